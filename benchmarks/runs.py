@@ -21,10 +21,15 @@ def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "run"
         command = [sys.executable, "-m", "thinwire", "train", "--json", *words, "--out", str(out)]
-        found = subprocess.run(command, check=True, capture_output=True, text=True)
-        records = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
-        steps = [record for record in records if "step_ms" in record]
-    return json.loads(found.stdout), steps
+        subprocess.run(command, check=True, capture_output=True, text=True)
+        return read_run(out)
+
+
+def read_run(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """(summary, the records of its steps) of a complete run."""
+    records = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    steps = [record for record in records if "step_ms" in record]
+    return json.loads((folder / "summary.json").read_text()), steps
 
 
 def where_and_when(words: list[str], summary: dict[str, Any]) -> dict[str, Any]:

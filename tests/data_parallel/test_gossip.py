@@ -124,3 +124,10 @@ def test_a_graph_that_does_not_join_all_is_one_line(graph: str, ranks: int, says
 def test_a_word_that_is_no_graph_is_one_line() -> None:
     with pytest.raises(SpecError, match="rnig is no graph; write ring, torus, full, or pairs"):
         exchange("powergossip:rnig")
+
+
+def test_powergossip_reaches_consensus_at_its_known_rate(monkeypatch) -> None:
+    monkeypatch.setitem(globals(), "SHAPES", {"matrix": (100, 100)})
+    before, after = models("powergossip:ring", 500, ranks=8)
+    assert (spread(after) / spread(before)) ** 2 == pytest.approx(2.1e-2, rel=0.2)
+    assert float((after.mean(0) - before.mean(0)).abs().max()) < 1e-12

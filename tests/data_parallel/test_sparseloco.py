@@ -22,7 +22,7 @@ def averages(steps: list[list[Tensor]], bias: Tensor) -> list[tuple[Tensor, Tens
     def work(rank: int, transport: Transport) -> list[tuple[Tensor, Tensor]]:
         named = [("matrix", torch.zeros(SHAPE)), ("vector", torch.zeros(bias.shape))]
         peers = Peers(transport, deadline=20)
-        averager, means = Averager(named, peers, exchange("sparseloco:0.125/bf16")), []
+        averager, means = Averager(named, peers, exchange("sparseloco:0.125/bf16,decay=0.95")), []
         for of_ranks in steps:
             tensors = of_ranks[rank].view(-1), bias * rank
             averaged = averager.average(lambda n: tensors[n])  # noqa: B023
@@ -43,9 +43,9 @@ def rows(*values: float) -> Tensor:
 
 def test_a_value_that_one_replica_sends_moves_by_its_size() -> None:
     first, second = rows(4, 1, 0, 0, 0, 0, 0, 0), rows(0, 0, 0, 8, 0, 0, 0, 0)
-    [(matrix, vector)] = averages([[first, second]], torch.arange(3.0))
+    [(matrix, vector)] = averages([[first, second]], torch.tensor([2.0, -2.0, 2.0]))
     assert torch.equal(matrix, rows(4, 0, 0, 8, 0, 0, 0, 0))
-    assert torch.equal(vector, torch.arange(3.0) / 2)  # as it is
+    assert vector.sign().tolist() == [1, -1, 1]  # none is left out
 
 
 def test_what_both_send_is_averaged_and_what_neither_sends_decays() -> None:
@@ -69,3 +69,28 @@ def test_two_bits_tell_the_largest_values_apart() -> None:
 def test_a_decay_that_grows_is_refused() -> None:
     with pytest.raises(SpecError, match=r"decay=2\.0 is not above 0 and at most 1"):
         exchange("sparseloco:0.1,decay=2")
+
+
+def test_each_chunk_sends_its_share_in_an_eighth_of_the_bytes_of_four_bits() -> None:
+    draw = torch.Generator().manual_seed(0)
+    matrix = torch.randn(64, 4096, generator=draw) * torch.logspace(-3, 0, 64)[:, None]
+    tensors = matrix, torch.randn(2500, generator=draw)
+
+    def sent(spec: str) -> tuple[Tensor, int]:
+        def work(rank: int, transport: Transport) -> tuple[Tensor, int]:
+            peers = Peers(transport, deadline=20)
+            averager = Averager(list(zip("mv", tensors, strict=True)), peers, exchange(spec))
+            mean = averager.average(lambda n: tensors[n].view(-1)).means[0]
+            return mean.view(64, -1), peers.counters.training.bytes
+
+        return together(work, ranks=2)[0]
+
+    mean, nbytes = sent("sparseloco")
+    assert (mean != 0).sum(1).tolist() == [256] * 64
+    assert 8 * nbytes < sent("ef(int4:symmetric)")[1]
+
+
+def test_what_is_left_out_of_a_spec_is_that_of_sparseloco() -> None:
+    assert exchange("sparseloco:0.02") == exchange("sparseloco:0.02/sign2")
+    local = exchange("local(sparseloco,every=30)")
+    assert (local.lr, local.momentum) == exchange("sparseloco").outer

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from safetensors.torch import load_file, save_file
@@ -23,6 +25,7 @@ from tests.distributed.runs import (
     text_in,
 )
 from thinwire.train.folder import checkpoint_part
+from thinwire.train.run import rounds
 
 TWO = ["--parallel.data=2", "--forward=delta(int4)"]
 ALONE = [*TWO, "--parallel.sync-every=3"]
@@ -99,6 +102,46 @@ def test_replicas_that_differ_stop_and_go_on_together(
     assert_equal_runs(Path(whole), Path(cut))
     files = digests(Path(cut), ("model",))
     assert files["rank-0/model.safetensors"] == files["rank-2/model.safetensors"]
+
+
+@pytest.mark.parametrize("gradients", ["powergossip:ring", "choco(int4)"])
+def test_a_stop_does_not_change_what_gossip_learns(gradients, pool: Pool, tmp_path: Path) -> None:
+    options = [*TINY, "--data.path", text_in(tmp_path), *TWO, f"--gradients={gradients}"]
+    whole, cut = tmp_path / "whole", tmp_path / "cut"
+    pool.run(run, options, str(whole), world_size=2)
+    found = pool.run(run, options, str(cut), ending=Ending(stop_at=3), world_size=2)
+    assert {one.how for one in found} == {"stopped"}
+    assert len(set(digests(cut, ("model",)).values())) == 1  # the mean, for eval and export
+    pool.run(run, [], str(cut), resumed=True, world_size=2)
+    assert digests(cut, ("model", "optimizer")) == digests(whole, ("model", "optimizer"))
+
+
+def unequal(rank: int, world_size: int, *args: Any, **options: Any) -> Any:
+    """A run in which a step takes 1 s on the first replica and 4 s on the second."""
+    ticks = itertools.count(step=1.0 if rank < world_size // 2 else 4.0)
+    with mock.patch.object(rounds, "time", mock.Mock(monotonic=ticks.__next__)):
+        return run(rank, world_size, *args, **options)
+
+
+@pytest.mark.parametrize(
+    ("more", "world_size", "steps"),
+    [
+        (["--parallel.sync-seconds=12"], 4, [36, 9]),
+        (["--parallel.sync-seconds=auto"], 2, [36, 18]),
+        (["--parallel.sync-seconds=12", "--parallel.overlap=4"], 2, [36, 12]),
+    ],
+)
+def test_a_slow_replica_leaves_out_steps(more, world_size, steps, pool, tmp_path) -> None:
+    options = [*TINY, "--data.path", text_in(tmp_path), *TWO, "--parallel.sync-every=12", *more]
+    folder = tmp_path / "run"
+    found = pool.run(unequal, [*options, "--steps=36"], str(folder), world_size=world_size)
+    assert {one.how for one in found} == {"complete"}, found[0]
+    assert summary_of(folder)["replica_steps"] == steps
+    assert len(set(digests(folder, ("model",)).values())) == world_size // 2
+    longer = ["--steps=100"], str(folder)
+    found = pool.run(unequal, *longer, resumed=True, ending=Ending(2), world_size=world_size)
+    assert len({(one.how, one.step) for one in found}) == 1
+    assert found[0].how == "stopped"
 
 
 def test_exchanges_beside_the_steps_go_on_after_a_stop(pool: Pool, tmp_path: Path) -> None:

@@ -157,4 +157,7 @@ def test_what_replicas_may_send_goes_with_when_they_exchange() -> None:
     assert last("--parallel.sync-every=5").startswith("adaptive(")
     assert last("--checkpoint.every=3").startswith("adaptive(")
     config = _with_gradients(read_arguments(["--parallel.data=2"]), last())
-    assert (config.parallel.sync_every, config.plan.gradients) == (2, "sparseloco:0.25/sign2")
+    assert (config.parallel.sync_every, config.plan.gradients) == (
+        2,
+        "sparseloco:0.25/sign2,decay=0.95",
+    )

@@ -316,6 +316,30 @@ def test_a_killed_worker_ends_the_run_and_is_named(tmp_path: Path) -> None:
         wait_until_gone(workers, 1)
 
 
+def gossiping(graph: str) -> list[str]:
+    replicas = "--parallel.data=4 --parallel.pipeline=1 --pipeline.microbatches=1"
+    return [*LONG, *replicas.split(), f"--gradients=powergossip:{graph}", "--parallel.keep-going"]
+
+
+def test_gossip_goes_on_without_a_killed_replica_and_resumes_with_it(tmp_path: Path) -> None:
+    with long_run(tmp_path, *gossiping("ring"), "--steps=40") as process:
+        os.kill(workers_of(process.pid)[2], signal.SIGKILL)
+        out, errors = process.communicate(timeout=100)
+        assert process.returncode == 0, errors
+    assert "replica 2 has ended; the others go on" in out
+    assert json.loads((tmp_path / "run/summary.json").read_text())["lost_replicas"] == [2]
+    assert "goes on after step 40" in run("--resume", "run", "--steps=42", cwd=tmp_path).stdout
+
+
+@pytest.mark.parametrize(("graph", "killed"), [("ring", 0), ("0-1/1-2/2-3", 2)])
+def test_gossip_ends_without_a_replica_that_it_needs(graph, killed, tmp_path: Path) -> None:
+    with long_run(tmp_path, *gossiping(graph)) as process:
+        os.kill(workers_of(process.pid)[killed], signal.SIGKILL)
+        _, errors = process.communicate(timeout=60)
+        assert process.returncode == 1
+        assert f"rank {killed} was ended by SIGKILL" in errors.splitlines()[-1]
+
+
 @pytest.mark.parametrize(("number", "by"), [(signal.SIGINT, ""), (signal.SIGHUP, " by SIGHUP")])
 def test_what_a_terminal_sends_stops_a_run_that_can_be_resumed_and_ends_all_workers(
     number: int, by: str, tmp_path: Path

@@ -22,7 +22,8 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from thinwire.data_parallel.averager import Averager, Averages
+from thinwire.data_parallel.averager import Averager
+from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.reducer import (
     DEFAULT,

@@ -22,14 +22,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import (
-    Averaged,
-    Averager,
-    Averages,
-    counted,
-    digest_of,
-    work_dtype,
-)
+from thinwire.data_parallel.averager import Averaged, Averager, counted, digest_of, work_dtype
+from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.background import Background
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
 from thinwire.data_parallel.exchanges.local import check_rounds
@@ -134,6 +128,9 @@ class LocalSteps(Averages):
         #: By number the parameters as they were when the exchange began whose result is due.
         self._starts: dict[int, Tensor] = {}
         self._waited = 0.0
+        #: A JSON value to send along with exchanges beside the steps, and those of all ranks.
+        self.message: Any = None
+        self.messages: list[Any] = []
         self._averager.form()
         self.restart()
 
@@ -175,6 +172,13 @@ class LocalSteps(Averages):
     def end_step(self, last: bool = False) -> bool:
         return self.step(now=last)
 
+    def leave_out(self, steps: int) -> None:
+        """Count steps that other ranks may take and this one doesn't; none may end a round."""
+        if not 0 <= steps < self._interval - self._since:
+            raise ValueError(f"{steps} steps can't be left out: the round ends before")
+        self._steps += steps
+        self._since += steps
+
     @torch.no_grad()
     def step(self, now: bool = False, samples: float = 1.0) -> bool:
         """Count a step of the inner optimizer on so many ``samples``; returns whether there was an
@@ -204,7 +208,10 @@ class LocalSteps(Averages):
                 self._begin(fragment)
                 return exchanged
             samples, self._samples = self._samples, 0.0
-            self._apply(self._averaged(fragment, samples), fragment)
+            began = time.perf_counter()
+            averaged = self._averaged(fragment, samples)
+            self._waited += time.perf_counter() - began
+            self._apply(averaged, fragment)
             if self._last_buffers and (now or not fragment):
                 self._synchronize_buffers()
         return True
@@ -253,7 +260,7 @@ class LocalSteps(Averages):
 
     def _averaged(self, fragment: int | None, samples: float, message: Any = None) -> Averaged:
         if self._weighted:
-            total = sum(self.peers.gather(samples))
+            total = sum(self.peers.tell(samples)())
             self._weight = samples * self.peers.size / total if total else 1.0
         averaged = self._averager.average(self._progress, message, fragment)
         self._averager.settle(averaged.finite)
@@ -300,7 +307,7 @@ class LocalSteps(Averages):
             if self.skipped:
                 parameter.copy_(anchor)
             elif number in self._starts:
-                parameter.copy_(anchor + (_wide(parameter) - self._starts[number]))
+                parameter.copy_(_wide(parameter).sub_(self._starts[number]).add_(anchor))
         self._starts = {}
 
     def _move_anchors(self, averaged: Averaged) -> None:
@@ -315,7 +322,7 @@ class LocalSteps(Averages):
         value = self._starts.get(number, parameter)
         # the parameter's value then, which in half precision differs from the anchor
         start = self._anchors[number].to(parameter.dtype).to(self._anchors[number].dtype)
-        change = (start - _wide(value)) * self._weight
+        change = (start - value.detach()).mul_(self._weight)
         return flat(change) if parameter.requires_grad or bool(change.any()) else None
 
     def _move(self, number: int, mean: Tensor) -> None:

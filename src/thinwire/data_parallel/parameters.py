@@ -12,11 +12,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from thinwire.data_parallel.averager import BUCKET, Averager, Averages
+from thinwire.data_parallel.averager import BUCKET, Averager
+from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange
 from thinwire.data_parallel.reducer import Params, check_seed, flat, model_of, peers_of, put
 from thinwire.data_parallel.synchronize import begin_alike, local
-from thinwire.errors import SpecError
+from thinwire.errors import LinkError, SpecError
 from thinwire.network import Transport
 
 
@@ -25,7 +26,8 @@ class ParameterExchange(Averages):
 
     ``spec`` names an exchange of parameters; the other arguments are those of ``GradientReducer``.
     If a value of any rank is not finite, the parameters stay as they are, and ``skipped`` is set.
-    Collective.
+    keep_going: go on without ranks whose processes end, as long as the others stay connected;
+    ``lost`` names them. Collective.
     """
 
     def __init__(
@@ -34,6 +36,7 @@ class ParameterExchange(Averages):
         group: dist.ProcessGroup | None = None,
         spec: str | Exchange = "raw",
         *,
+        keep_going: bool = False,
         seed: int = 0,
         bucket: int = BUCKET,
         deadline: float = 300.0,
@@ -51,7 +54,12 @@ class ParameterExchange(Averages):
         peers = peers_of(group, transport, deadline)
         super().__init__(Averager(local_parts, peers, parameter_exchange, seed, bucket))
         self._averager.form()
+        #: The ranks that have ended, the same list on all others.
+        self.lost: list[int] = []
         begin_alike(peers, model.parameters, model.module)
+        if keep_going:
+            parameter_exchange.cut_off(peers.size, ())
+        peers.keep_going = keep_going
 
     @property
     def reducer(self) -> StepAgreement:
@@ -62,13 +70,27 @@ class ParameterExchange(Averages):
         with self.peers.shared():
             averaged = self._averager.average(lambda n: flat(self._parameters[n]))
             # in gossip only neighbours know of a value that is not finite
-            self.skipped = not all(self.peers.tell(averaged.finite)())
+            self.skipped = not self._agree(averaged.finite)
             self._averager.settle(not self.skipped)
         for parameter, mean in zip(self._parameters, averaged.means, strict=True):
             if not self.skipped and mean is not None:
                 target = local(parameter)
                 target.copy_(mean.view(target.shape))
         return True
+
+    def _agree(self, finite: bool) -> bool:
+        """Return whether the values of all ranks are finite, and agree on who is lost."""
+        peers = self.peers
+        replies = peers.tell([finite, sorted(peers.lost)])()
+        lost = sorted({rank for _, ranks in replies for rank in ranks})
+        if lost != self.lost:
+            self.lost = lost
+            if apart := self._averager.exchange.cut_off(peers.size, lost):
+                raise LinkError(
+                    f"without replica {', '.join(map(str, lost))}, {self._averager.exchange} "
+                    f"doesn't join replica {min(apart)} to the others"
+                )
+        return all(is_finite for is_finite, _ in replies)
 
 
 class StepAgreement:

@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from thinwire.codecs.base import saturated
-from thinwire.data_parallel.averager import BUCKET, Averaged, Averager, Averages
+from thinwire.data_parallel.averager import BUCKET, Averaged, Averager
+from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradients
 from thinwire.data_parallel.synchronize import begin_alike, local, module_of
 from thinwire.errors import LinkError

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import Averages
+from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Liec, Local, exchange
 from thinwire.data_parallel.liec import LiecReducer
 from thinwire.data_parallel.local import LocalSteps

@@ -11,6 +11,7 @@ import contextlib
 import re
 import struct
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from typing import Any
@@ -18,7 +19,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from thinwire.network.transport import Handle, Message, Transport, TransportError
+from thinwire.network.transport import ConnectionLost, Handle, Message, Transport, TransportError
 
 _LENGTH = struct.Struct("<Q")
 #: gloo announces each message with a header of 48 bytes, and sends another before its data. Posting
@@ -66,7 +67,7 @@ class GlooTransport(Transport):
             group = _group_of(ranks or list(range(dist.get_world_size())), deadline)
         self._group = group
         self.address, self.size = group.rank(), group.size()
-        self._pending: list[tuple[dist.Work, Message]] = []
+        self._pending: deque[tuple[dist.Work, Message]] = deque()
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
         return _GlooHandle(source, channel, max_bytes, self.room(max_bytes), self._group)
@@ -97,11 +98,11 @@ class GlooTransport(Transport):
     def flush(self, timeout: float) -> None:
         super().flush(timeout)
         end = time.monotonic() + timeout
-        for work, message in self._pending:
+        while self._pending:  # after a lost connection, the next call goes on with the rest
+            work, message = self._pending.popleft()
             with _explained("a message was not taken", timeout):
                 _wait(work, end - time.monotonic())
             self.recycle(message)
-        self._pending.clear()
 
     def drain(self, timeout: float) -> None:
         super().drain(timeout)
@@ -179,6 +180,6 @@ def _explained(what: str, timeout: float = 0.0) -> Iterator[None]:
         lines = str(error).strip().splitlines()
         # without the location in gloo's source, and without its advice
         text = re.sub(r"^\[[^\]]*\] ", "", lines[0] if lines else "").split(". This is")[0]
-        timed_out = re.search("time(d )?out", text.lower())
-        reason = f"within {timeout:g} s" if timed_out else f"(the connection is gone: {text})"
-        raise TransportError(f"{what} {reason}") from error
+        if re.search("time(d )?out", text.lower()):  # which closes all connections of the group
+            raise TransportError(f"{what} within {timeout:g} s") from error
+        raise ConnectionLost(f"{what} (the connection is gone: {text})") from error

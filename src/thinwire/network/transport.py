@@ -23,6 +23,10 @@ class TransportError(RuntimeError):
     """A message could not be received: the deadline passed, or the peer is gone."""
 
 
+class ConnectionLost(TransportError):
+    """The connection to one endpoint has ended; those to the others still work."""
+
+
 class Message:
     """Bytes ``start … end`` of a buffer, with space before them for the transport's headers."""
 

@@ -34,8 +34,6 @@ class OptimizerExchange:
     ) -> None:
         self._optimizer: Any = optimizer
         self._parameters = parameters
-        self.message: Any = None
-        self.messages: list[Any] = []
 
     @property
     def peers(self) -> Peers:

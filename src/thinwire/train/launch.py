@@ -46,7 +46,7 @@ from thinwire.train.machines.stop import (
 from thinwire.train.machines.team import Team, bare, gathered
 from thinwire.train.machines.workers import Worker, first_reason
 from thinwire.train.settings import by_name
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.config import Config, ConfigError, ParallelConfig
 
 if TYPE_CHECKING:
     from thinwire.train.tasks.base import Data
@@ -251,11 +251,13 @@ def _run_workers(config: Config, scratch: Path, signals: _Signals, team: Team) -
         with held():
             for rank in team.ranks:  # appended one by one, so that a failure stops the earlier ones
                 workers.append(_start(rank, scratch, team, workers))
-        _wait(workers, signals, config.parallel.sync_every, scratch, team)
+        _wait(workers, signals, config.parallel, scratch, team)
     finally:
         _stop(workers)
         _show_cursor()
     failed = [worker for worker in workers if worker.failed]
+    if config.parallel.keep_going and any(not w.failed and not w.stopped for w in workers):
+        failed = [worker for worker in failed if worker.rank == 0]  # the run has done without them
     stop_codes = [worker.process.returncode for worker in workers if worker.ended_as_asked]
     if failed or (not stop_codes and any(worker.stopped for worker in workers)):
         return _explain(failed, scratch, config, team)
@@ -328,23 +330,26 @@ def _show_cursor() -> None:
 
 
 def _wait(
-    workers: list[Worker], signals: _Signals, sync_every: int | None, scratch: Path, team: Team
+    workers: list[Worker], signals: _Signals, parallel: ParallelConfig, scratch: Path, team: Team
 ) -> None:
     """Wait until all workers have ended, or a few seconds after one has failed or stopped, here or
-    on another machine. ``sync_every``: steps between exchanges of the replicas."""
+    on another machine. Replicas that keep going end by themselves if they can't."""
     give_up_at: float | None = None
     asked = False
     while any(worker.ended_at is None for worker in workers):
         now = time.monotonic()
         if signals.number is not None and not asked:
             asked = True
-            _ask_to_stop(workers[0], signals.number, sync_every)
+            running = next(worker for worker in workers if worker.ended_at is None)
+            _ask_to_stop(running, signals.number, parallel.sync_every)
         for worker in workers:
             if worker.ended_at is None and worker.process.poll() is not None:
                 worker.ended_at = now
-        if give_up_at is None and any(w.failed or w.ended_as_asked for w in workers):
+        needs_all = not parallel.keep_going or phase_in(scratch) is None
+        failed = any(w.failed and (needs_all or w.rank == 0) for w in workers)
+        if give_up_at is None and (failed or any(w.ended_as_asked for w in workers)):
             give_up_at = now + _GRACE_S
-        if give_up_at is None and team.has_faults:
+        if give_up_at is None and needs_all and team.has_faults:
             begun = phase_in(scratch) is not None  # else workers may still be waiting for others
             if team.has_failed(begun):
                 give_up_at = now + _GRACE_S * begun

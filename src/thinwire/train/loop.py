@@ -7,6 +7,7 @@ torchrun --nproc-per-node 2 -m thinwire train     the same under torchrun
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 from typing import Any
 
@@ -158,9 +159,10 @@ def fit(
     pipeline.
     """
     config, upcoming = run.config, run.upcoming(done)
-    part = next(upcoming)
-    for step in range(done + 1, run.steps + 1):
-        following = next(upcoming)
+    step, part = done + 1, next(upcoming)
+    while step <= run.steps:
+        left_out = run.replicas.begin_step(step, run.steps)
+        following = next(itertools.islice(upcoming, left_out, None))
         is_last = step == run.steps
         lr = learning_rate(step, run.steps, config.train)
         for group in run.optimizer.param_groups:
@@ -183,8 +185,9 @@ def fit(
         if ends_epoch and not is_last:
             validated = evaluate(run, run.samples.validation, codec=True)
             journal.end_epoch(step, part.epoch + 1, validated)
-        if is_last:
-            run.replicas.share_buffers()  # as the closing evaluation needs them
+        if is_last:  # as the closing evaluation needs them
+            run.replicas.unite()
+            run.replicas.share_buffers()
         if result.stop or is_last or checkpoints.due(step):
             # after the last step nothing more is sent, unless the run is made longer
             checkpoints.save(step, result.stop or config.checkpoint.every is not None)
@@ -194,7 +197,7 @@ def fit(
             plan = follow(automatic, run, journal, step)
             if plan is not None:
                 journal.note_plan(step, plan, described(plan))
-        part = following
+        step, part = step + 1 + left_out, following
 
 
 def learning_rate(step: int, steps: int, config: TrainConfig) -> float:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from typing import ClassVar, Literal, NamedTuple
 
 import torch
@@ -113,6 +113,13 @@ class Exchange(Named):
 
     def check_ranks(self, ranks: int) -> None:
         """Raise SpecError where it does not fit so many ranks."""
+
+    def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
+        """Return the ranks that have no way to the first remaining one without the ``lost`` ones.
+
+        Raises SpecError for an exchange that needs all ranks.
+        """
+        raise SpecError(f"{self} needs all replicas; gossip, choco and powergossip don't")
 
     def nbytes(self, shape: Sequence[int]) -> int:
         """Estimate the bytes that each of two ranks sends for a float32 tensor."""

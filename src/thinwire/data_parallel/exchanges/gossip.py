@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor
@@ -24,7 +24,7 @@ from thinwire.data_parallel.exchanges.coding import (
     parse_first_message,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.graph import check_gossip, neighbours
+from thinwire.data_parallel.exchanges.graph import check_gossip, neighbours, unreached
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.errors import SpecError
 from thinwire.spec import register
@@ -66,6 +66,9 @@ class Gossip(Exchange):
                 f"{self.codec} keeps too little of the parameters themselves; use "
                 f"choco({self.codec}), which sends their changes"
             )
+
+    def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
+        return unreached(neighbours(self.graph, ranks), lost)
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
@@ -111,8 +114,8 @@ class GossipAveraging(Averaging):
 
         present = [tensor is not None for tensor in tensors]
         sections = {rank: mine}
-        for partner in self._weights:
-            told = parse_first_message(exchanged.receive(partner), 0, exchanged, partner)
+        for partner, message in exchanged.arrivals():
+            told = parse_first_message(message, 0, exchanged, partner)
             sections[partner] = told.values[0] if told.finite else None
         if any(section is None for section in sections.values()):
             exchanged.close()
@@ -125,9 +128,10 @@ class GossipAveraging(Averaging):
         exchanged.close()
         if remembers:
             found = {source: self._estimates[source] + change for source, change in found.items()}
-            self._next = found
+            self._next = self._estimates | found
         for partner, weight in self._weights.items():
-            x += self._exchange.gamma * weight * (found[partner] - found[rank])
+            if partner in found:
+                x += self._exchange.gamma * weight * (found[partner] - found[rank])
         return Outcome(list(x.split(self._sizes)), present)
 
     def commit(self) -> None:

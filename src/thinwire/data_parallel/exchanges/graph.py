@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 
 from thinwire.errors import SpecError
 
@@ -32,7 +32,7 @@ def neighbours(graph: str, ranks: int) -> list[dict[int, float]]:
             raise SpecError(f"the pair {a}-{b} is not of two of the {ranks} replicas, from 0 on")
         partners[a].add(b)
         partners[b].add(a)
-    apart = set(range(ranks)) - _reached(partners)
+    apart = unreached(partners)
     if apart:
         raise SpecError(f"the graph {graph} joins replica 0 with all but {_listed(apart)}")
     return [
@@ -56,13 +56,14 @@ def _edges(graph: str, ranks: int) -> Iterable[tuple[int, int]]:
     return [(int(a), int(b)) for a, b in pairs]
 
 
-def _reached(partners: list[set[int]]) -> set[int]:
-    """The ranks that the first one reaches through others."""
-    reached, new = {0}, {0}
+def unreached(partners: Sequence[Iterable[int]], lost: Collection[int] = ()) -> set[int]:
+    """Return the ranks that the first one doesn't reach through others, ``lost`` ones left out."""
+    rest = set(range(len(partners))) - set(lost)
+    new = {min(rest)}
     while new:
-        new = set().union(*(partners[rank] for rank in new)) - reached
-        reached |= new
-    return reached
+        rest -= new
+        new = rest & {other for rank in new for other in partners[rank]}
+    return rest
 
 
 def _listed(ranks: Iterable[int]) -> str:

@@ -73,7 +73,8 @@ class Layout:
     averaged.
 
     group: how many values share a scale in the codec: 1 for none, 0 for a whole row. apart: whether
-    rows must also be coded by separate calls.
+    rows must also be coded by separate calls. chunked: whether each group is a row, for codecs that
+    know no groups.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Layout:
         ranks: int,
         group: int,
         apart: bool = False,
+        chunked: bool = False,
     ) -> None:
         parts: list[list[Span]] = [[] for _ in range(ranks)]
         for tensor, (numel, number) in enumerate(zip(sizes, numbers, strict=True)):
@@ -90,7 +92,7 @@ class Layout:
             for rank, (start, stop) in enumerate(itertools.pairwise(bounds)):
                 if start < stop:
                     parts[rank].append(Span(tensor, start, stop, 0))
-        laid = [_laid(spans, group, apart) for spans in parts]
+        laid = [_laid(spans, group, apart, chunked) for spans in parts]
         self.spans = [spans for spans, _ in laid]
         self.blocks = [blocks for _, blocks in laid]
         self.lengths = [blocks[-1].end for blocks in self.blocks]
@@ -122,7 +124,9 @@ class Layout:
         return (span.here for span in self.spans[rank] if span.tensor in chosen)
 
 
-def _laid(spans: Sequence[Span], group: int, apart: bool) -> tuple[list[Span], list[Block]]:
+def _laid(
+    spans: Sequence[Span], group: int, apart: bool, chunked: bool
+) -> tuple[list[Span], list[Block]]:
     """Place the parts of one rank in its buffer.
 
     Whole groups lie end to end in a single row; what does not fill a group gets a row of its own,
@@ -139,7 +143,8 @@ def _laid(spans: Sequence[Span], group: int, apart: bool) -> tuple[list[Span], l
         if grouped < size:
             block = number if apart else (size - grouped).bit_length()
             remainders.setdefault(block, []).append(span._replace(start=span.start + grouped))
-    blocks = [Block(0, 1, at)] if at or not remainders else []
+    whole = Block(0, at // group, group) if chunked and at else Block(0, 1, at)
+    blocks = [whole] if at or not remainders else []
     for rows in remainders.values():
         lengths = [span.stop - span.start for span in rows]
         width = max(lengths)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Sequence
 
 import torch
@@ -32,6 +33,11 @@ def check_rounds(every: int, overlap: int, fragments: int) -> None:
 _FEEDBACK = ErrorFeedback(codec("int4:symmetric"))
 
 
+def _outer(local: Local) -> tuple[float, float]:
+    """Return the learning rate and momentum of the outer step that suit the exchange."""
+    return getattr(local.spec, "outer", Exchange.outer)
+
+
 @register("exchange", "local")
 @dataclasses.dataclass(frozen=True)
 class Local(Exchange):
@@ -40,8 +46,10 @@ class Local(Exchange):
 
     every: int
     spec: Named = _FEEDBACK
-    lr: float = 0.7
-    momentum: float = 0.9
+    lr: float = dataclasses.field(default=math.nan, metadata={"derive": lambda x: _outer(x)[0]})
+    momentum: float = dataclasses.field(
+        default=math.nan, metadata={"derive": lambda x: _outer(x)[1]}
+    )
     overlap: int = 0
     fragments: int = 1
 
@@ -54,6 +62,9 @@ class Local(Exchange):
             raise SpecError(
                 f"local: {self.spec} cannot average local steps; use ef(int4:symmetric)"
             )
+        for name, default in zip(("lr", "momentum"), _outer(self), strict=True):
+            if math.isnan(getattr(self, name)):
+                object.__setattr__(self, name, default)
         if self.every < 1:
             raise SpecError(f"local: every={self.every} is not a number of steps from 1 on")
         if not self.lr > 0 or not 0 <= self.momentum < 1:

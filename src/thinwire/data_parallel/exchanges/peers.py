@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,7 +21,7 @@ from thinwire.counters import LinkCounters
 from thinwire.errors import FrameError, LinkError, PeerAborted
 from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Transport
-from thinwire.network.transport import Handle, TransportError
+from thinwire.network.transport import ConnectionLost, Handle, TransportError
 
 _SETUP = 0
 _MAX_SETUP_NBYTES = 1 << 24
@@ -38,6 +38,9 @@ class Peers:
     ``deadline``: seconds that a message may take. ``what``: what the messages carry, for errors and
     counters. ``channel``: the first of the ``1 + ROUNDS`` transport channels to use. ``run``: a
     random number that the ranks share and that marks their frames; None: they agree on one here.
+
+    Once ``keep_going`` is set, a rank whose connection ends is added to ``lost`` and left out of
+    later rounds. That suits only exchanges which receive by ``Round.arrivals``.
     """
 
     def __init__(
@@ -59,6 +62,8 @@ class Peers:
         self.step = 0
         self._agreed = 0
         self._aborted = False
+        self.keep_going = False
+        self.lost: set[int] = set()
         if run is None:  # all ranks take the first one's
             self.run = int(self.gather(random.SystemRandom().getrandbits(63))[0])
 
@@ -66,7 +71,17 @@ class Peers:
     def others(self) -> list[int]:
         """All other ranks, beginning with the next one, so that not all ranks send to the same one
         first."""
-        return [(self.rank + k) % self.size for k in range(1, self.size)]
+        ranks = ((self.rank + k) % self.size for k in range(1, self.size))
+        return [rank for rank in ranks if rank not in self.lost]
+
+    def without(self, lost: Collection[int]) -> Peers:
+        """Return a group of the remaining ranks, in which none may be lost; to be used between two
+        steps of this one."""
+        addresses = [address for rank, address in enumerate(self.addresses) if rank not in lost]
+        self.flush()
+        rest = Peers(self.transport, addresses, self.deadline, self._what, self.channel, self.run)
+        rest.counters = self.counters
+        return rest
 
     def gather(self, value: Any) -> list[Any]:
         """Return all ranks' JSON values, in rank order; only between two steps (collective)."""
@@ -92,15 +107,14 @@ class Peers:
 
     def _receive_values(self, value: Any, setup: Round) -> list[Any]:
         """Receive the other ranks' values in a round in which this rank has sent ``value``."""
-        values = [value] * self.size
-        for other in self.others:
-            (section,) = setup.receive(other)
+        values = {self.rank: value}
+        for other, (section,) in setup.arrivals():
             try:
                 values[other] = json.loads(bytes(section.payload.numpy()))
             except ValueError as error:
                 raise LinkError(f"{self._what}: rank {other} sent invalid JSON") from error
         setup.close()
-        return values
+        return [values[rank] for rank in sorted(values)]
 
     def broadcast(self, x: Tensor) -> None:
         """Overwrite ``x``, contiguous and on the CPU, with the first rank's values (collective)."""
@@ -121,11 +135,23 @@ class Peers:
 
     def begin_step(self) -> None:
         """Advance to the next step, on all ranks."""
-        try:  # the last step's messages have arrived by now, or nearly
-            self.transport.flush(self.deadline)
-        except TransportError as error:
-            raise LinkError(f"rank {self.rank}: {self._what} of the last step: {error}") from error
+        self.flush()  # the last step's messages have arrived by now, or nearly
         self.step += 1
+
+    def flush(self) -> None:
+        """Wait until all ranks that are not lost have received what was sent to them."""
+        while True:
+            try:
+                return self.transport.flush(self.deadline)
+            except TransportError as error:
+                if not self.survives(error):
+                    raise LinkError(
+                        f"rank {self.rank}: {self._what} of the last step: {error}"
+                    ) from error
+
+    def survives(self, error: BaseException | None) -> bool:
+        """Return whether this rank goes on after an error of the transport."""
+        return self.keep_going and isinstance(error, ConnectionLost)
 
     def round(self, number: int, bucket: int, most: Sequence[int] | Mapping[int, int]) -> Round:
         """Begin round ``number``, from 1 on, of a bucket.
@@ -162,8 +188,8 @@ class Peers:
     def close(self) -> None:
         """Release the transport, once the other ranks have received everything."""
         if not self._aborted:
-            with contextlib.suppress(TransportError):  # a rank that is gone receives nothing
-                self.transport.flush(self.deadline)
+            with contextlib.suppress(LinkError):  # a rank that is gone receives nothing
+                self.flush()
         self.transport.close()
 
 
@@ -188,7 +214,7 @@ class Round:
                     peers.addresses[other], self._channel, nbytes
                 )
             except TransportError as error:
-                raise self._error("from", other, error) from error
+                self._lose("from", other, error)
 
     def send(
         self, target: int, sections: Sequence[Section], values: int, train: bool = True
@@ -202,7 +228,7 @@ class Round:
             parts = frame.build(self._place, message)
             peers.transport.send(peers.addresses[target], self._channel, parts)
         except TransportError as error:
-            raise self._error("to", target, error) from error
+            self._lose("to", target, error)
 
     def receive(self, source: int) -> list[Section]:
         """Return the sections from rank ``source``; their payloads are valid until ``close``."""
@@ -222,6 +248,21 @@ class Round:
                 f"{size} payload bytes, of which the round names {self._most[source]} at most",
             )
         return sections
+
+    def arrivals(self) -> Iterator[tuple[int, list[Section]]]:
+        """Yield each partner that is not lost, in rank order, and the sections from it."""
+        for source in sorted(set(self.partners) - self.peers.lost):
+            try:
+                yield source, self.receive(source)
+            except LinkError as error:
+                if not self.peers.survives(error.__cause__):
+                    raise
+                self.peers.lost.add(source)
+
+    def _lose(self, direction: str, other: int, error: TransportError) -> None:
+        if not self.peers.survives(error):
+            raise self._error(direction, other, error) from error
+        self.peers.lost.add(other)
 
     def refuse(self, source: int, why: str) -> LinkError:
         """Return the error for an invalid message from ``source``."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor
@@ -24,7 +24,7 @@ from thinwire.data_parallel.exchanges.coding import (
     parse_first_message,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.graph import check_gossip, neighbours
+from thinwire.data_parallel.exchanges.graph import check_gossip, neighbours, unreached
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.data_parallel.exchanges.power_iteration import orthonormal, product, random_factor
 from thinwire.errors import SpecError
@@ -52,6 +52,9 @@ class PowerGossip(Exchange):
 
     def check_ranks(self, ranks: int) -> None:
         neighbours(self.graph, ranks)
+
+    def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
+        return unreached(neighbours(self.graph, ranks), lost)
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
@@ -114,8 +117,9 @@ class PowerGossipAveraging(Averaging):
 
         theirs: dict[int, Tensor] = {}
         finite = True
-        for partner, values in mine.items():
-            told = parse_first_message(exchanged.receive(partner), 0, exchanged, partner)
+        for partner, message in exchanged.arrivals():
+            values = mine[partner]
+            told = parse_first_message(message, 0, exchanged, partner)
             if told.finite:
                 theirs[partner] = decoded(_RAW, told.values[0], values, exchanged, partner)
             finite = finite and told.finite and bool(torch.isfinite(values).all())

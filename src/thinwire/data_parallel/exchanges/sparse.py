@@ -45,9 +45,9 @@ class Sparse(Coded):
 class SparseAveraging(Averaging):
     """One rank's residual for a bucket.
 
-    ``group``: 1 if the codec selects among all values of the bucket, 0 if it selects per tensor.
-    ``decay``: factor of the residual in each step. ``by_senders``: average a value over the ranks
-    that have sent it, not over all.
+    ``group``: 1 if the codec selects among all values of the bucket, 0 if it selects per tensor,
+    else the size of the chunks within which it selects. ``decay``: factor of the residual in each
+    step. ``by_senders``: average a value over the ranks that have sent it, not over all.
     """
 
     def __init__(
@@ -65,7 +65,8 @@ class SparseAveraging(Averaging):
         self.codec = exchange.codec  # may change from step to step
         self.sent: list[Section] | None = None  # in the last step
         self._decay, self._by_senders = decay, by_senders
-        self.layout = Layout([m.numel for m in members], [m.number for m in members], 1, group)
+        sizes, numbers = [m.numel for m in members], [m.number for m in members]
+        self.layout = Layout(sizes, numbers, 1, group, chunked=group > 1)
         self._residual: Residual | None = None
         if exchange.residual:
             residual_dtype = RESIDUALS[exchange.residual] or dtype

@@ -49,7 +49,7 @@ from thinwire.train.tasks.registry import task_of
 _AVERAGED = {"raw": 32.0, "bf16": 16.0, DEFAULT: 4.3}
 #: The same where layers may differ; runs that started without this continue without it.
 #: The last one sends what two steps have learned.
-_SPARSEST = "local(sparseloco:0.25/sign2,every=2,lr=1,momentum=0)"
+_SPARSEST = "local(sparseloco:0.25/sign2,decay=0.95,every=2,lr=1,momentum=0)"
 _ADAPTED = {"raw": 32.0, "bf16": 16.0, f"adaptive({DEFAULT})": 4.3, _SPARSEST: 1.1}
 _PROBE_SHARE = 0.01  # of the training time, for probing links
 _PROBE_SHARE_SLOW = 0.1  # the same once steps have become slower

@@ -177,7 +177,7 @@ def _newest_complete(
     parts_of: dict[Any, dict[int, checkpoint_part.CheckpointPart]] = {}
     for part in intact:
         parts_of.setdefault(key_of(part), {})[part.manifest["rank"]] = part
-    complete = [key for key, parts in parts_of.items() if len(parts) == key.world_size]
+    complete = [key for key, parts in parts_of.items() if len(parts) == key.parts]
     return [part for _, part in sorted(parts_of[max(complete)].items())] if complete else []
 
 

@@ -182,6 +182,7 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
 }
 _ABOVE_ZERO = {
     "parallel.outer_lr": math.inf,
+    "parallel.sync_seconds": _DAY,
     "train.lr": math.inf,
     "lora.alpha": math.inf,
     "pipeline.deadline": _DAY,

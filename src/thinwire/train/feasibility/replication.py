@@ -157,3 +157,36 @@ def check_optimizer(config: Config) -> None:
             f"--gradients: {averaged} has momentum of its own, and so has train.optimizer {name}; "
             "take ef(topk:0.01), or --train.optimizer 'sgd(momentum=0)'"
         )
+
+
+def check_unequal(config: Config) -> None:
+    """Raise ConfigError unless replicas can be as slow, or be lost, as the settings allow."""
+    from thinwire.data_parallel.exchanges import exchange
+    from thinwire.errors import SpecError
+
+    parallel, gradients = config.parallel, config.plan.gradients
+    if isinstance(parallel.sync_seconds, str) and parallel.sync_seconds != AUTO:
+        raise ConfigError(
+            f"parallel.sync_seconds is '{parallel.sync_seconds}'; write a number, as 60, or auto"
+        )
+    if parallel.sync_seconds is not None and parallel.sync_every is None:
+        raise ConfigError(
+            "parallel.sync_seconds shortens the rounds of local steps; set --parallel.sync-every "
+            "to the steps of the fastest replica"
+        )
+    if config.plan.auto and (parallel.sync_seconds is not None or parallel.keep_going):
+        name = "keep-going" if parallel.keep_going else "sync-seconds"
+        raise ConfigError(
+            f"an automatic plan needs all replicas in each step; name the codecs, or leave "
+            f"--parallel.{name} out"
+        )
+    if not parallel.keep_going:
+        return
+    try:
+        exchange("int4" if gradients == BY_REPLICAS else gradients).cut_off(parallel.data, ())
+    except SpecError as error:
+        raise ConfigError(f"--parallel.keep-going: {one_line(error)}") from None
+    if config.ranks > 1:
+        raise ConfigError(
+            "--parallel.keep-going is for replicas of one process; set --parallel.pipeline 1"
+        )

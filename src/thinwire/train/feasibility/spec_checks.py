@@ -51,6 +51,7 @@ def check_plan(config: Config, quiet: bool = False) -> Config:
 
     config = replication.with_exchange(config)
     replication.check_optimizer(config)
+    replication.check_unequal(config)
     _check_links(config)
     if config.train.compile is not None:  # the list takes long to import
         backends = torch.compiler.list_backends(exclude_tags=())

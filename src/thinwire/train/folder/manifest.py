@@ -72,5 +72,6 @@ _MANIFEST: dict[str, Any] = {
         | {"hidden_s": Sometimes(number)},
     },
     "exchange": Sometimes(counters),  # of several replicas
+    "lost": Sometimes(list_of(whole)),
     "files": _files,
 }

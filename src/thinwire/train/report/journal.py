@@ -161,7 +161,7 @@ class Journal:
         return step % self._shown_every == 0 or step in (1, self._steps)
 
     def begin_step(self) -> None:
-        self._shares = self._run.replicas.shares
+        self._shares, self._lost = self._run.replicas.shares, self._run.replicas.lost
         self._link_s = self._busy_s() if self._busy_s else 0.0
         self._began, self._cpu_began = time.perf_counter(), time.process_time()
 
@@ -212,12 +212,22 @@ class Journal:
             self._logged = (self.tokens, self.clock.step_s)
         if measured:
             record["fidelity"] = self._run.pipeline.fidelity_reports()
-        if (shares := self._run.replicas.shares) != self._shares:
-            record["gradients"] = shares
-            self._screen.print(
-                f"step {step}: gradients {shares_text(shares)}", soft_wrap=True, markup=False
-            )
-        self._write(record)
+        self._write(record | self._news_of_replicas(step))
+
+    def _news_of_replicas(self, step: int) -> dict[str, Any]:
+        """Show what has changed between replicas in this step; returns it for the step's record."""
+        replicas = self._run.replicas
+        news: dict[str, Any] = {"round_steps": replicas.round_steps} if replicas.round_steps else {}
+        lines = []
+        if (shares := replicas.shares) != self._shares:
+            news["gradients"] = shares
+            lines.append(f"gradients {shares_text(shares)}")
+        if lost := [replica for replica in replicas.lost if replica not in self._lost]:
+            news["lost_replicas"] = lost
+            lines += [f"replica {replica} has ended; the others go on" for replica in lost]
+        for line in lines:
+            self._screen.print(f"step {step}: {line}", soft_wrap=True, markup=False)
+        return news
 
     def _timers(self, after_s: float) -> dict[str, float]:
         """Seconds of a step by what they went into; ``after_s``: those since the pipeline's."""

@@ -167,6 +167,10 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
         found.append(
             f"the model is the mean of its replicas, which were {100 * apart:.2g} % apart at last"
         )
+    if lost := summary.get("lost_replicas"):
+        found.append(f"note: the run went on without replica {', '.join(map(str, lost))}")
+    if steps := summary.get("replica_steps"):
+        found.append(f"steps that the replicas took: {', '.join(map(str, steps))}")
     return [line for line in found if line]
 
 

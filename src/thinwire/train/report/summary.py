@@ -11,6 +11,7 @@ from thinwire.train.folder.manifest import versions
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.step_costs import bound_sentence, brief, next_flag, step_costs
 from thinwire.train.report.traffic import references, traffic
+from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
 
 
@@ -24,11 +25,11 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
     timed = journal.clock.steps  # a run resumed on other processes is timed from there on
     costs = step_costs(per_rank, timed, hops, config)
     train_s = per_rank[0]["step_s"]
-    apart = {} if run.replicas.apart is None else {"replicas_apart": run.replicas.apart}
+    replicas = _of_replicas(run, journal)
     return {
         "train_loss": journal.loss,
         **reached,
-        **apart,
+        **replicas,
         f"{unit}_per_s": journal.clock.tokens / train_s,
         "step_ms_median": journal.clock.median_ms,
         "train_s": train_s,
@@ -61,6 +62,17 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "versions": versions(),
         "config": dataclasses.asdict(config),
     }
+
+
+def _of_replicas(run: Run, journal: Journal) -> dict[str, Any]:
+    """How far replicas were apart, which were lost, and the steps of each, where these apply."""
+    facts: dict[str, Any] = {
+        "replicas_apart": run.replicas.apart,
+        "lost_replicas": run.replicas.lost,
+    }
+    if run.config.parallel.sync_seconds is not None:
+        facts["replica_steps"] = ranks.gather_json(journal.clock.steps, run.groups.data)
+    return {name: value for name, value in facts.items() if value}
 
 
 def mean_bits(links: list[dict[str, Any]], direction: str) -> float | None:

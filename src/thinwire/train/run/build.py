@@ -270,7 +270,7 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         transport=among or tw.MemoryTransport(1),
         deadline=config.pipeline.first_deadline,
     )
-    others = Replicas(config, model.named_tensors(stages), among, optimizer)
+    others = Replicas(config, model.named_tensors(stages), among, optimizer, groups.pipeline)
     pipeline = build_pipeline(config, place, task, model, stages, transport, kept, others, groups)
     ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
     return Run(

@@ -68,7 +68,8 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     sums: list[float] = [0.0, 0]  # the loss and what it counts, then what is right, if that is told
     batches = evaluation_batches(samples, config.replica_batch, config.pipeline.microbatches)
     if shares:
-        batches = itertools.islice(batches, run.place.replica, None, run.place.replicas)
+        present = [r for r in range(run.place.replicas) if r not in run.replicas.lost]
+        batches = itertools.islice(batches, present.index(run.place.replica), None, len(present))
     for batch in batches:
         part = run.sized(batch, samples)
         result = run.pipeline.eval(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -19,6 +19,13 @@ from thinwire.errors import LinkError
 
 #: Counts what this process sends by these functions; global, like torch's default process group.
 _counted = [Tally()]
+#: Gathers among all ranks instead of torch, whose collectives fail once a rank is lost.
+_survivors: list[Callable[[Any], list[Any]]] = []
+
+
+def gather_by(gather: Callable[[Any], list[Any]] | None) -> None:
+    """Let ``gather`` serve groups of all ranks, leaving out those that are lost; None: torch."""
+    _survivors[:] = [gather] if gather else []
 
 
 def count_into(tally: Tally) -> None:
@@ -35,6 +42,8 @@ def count_anew() -> None:
 def gather_json(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]:
     """Gather every rank's JSON value, in rank order (collective in ``group``, by default all).
     Raises LinkError if a rank is gone."""
+    if _survivors and dist.get_world_size(group) == dist.get_world_size():
+        return _survivors[0](value)
     text = json.dumps(value, separators=(",", ":")).encode()
     payload = torch.frombuffer(bytearray(text), dtype=torch.uint8)
     with _raising_link_errors():

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -17,14 +18,17 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import thinwire as tw
 from thinwire.data_parallel import LiecReducer, averages_of
-from thinwire.data_parallel.averager import Replicating, digest_of
+from thinwire.data_parallel.averager import digest_of
+from thinwire.data_parallel.averages import Replicating
 from thinwire.data_parallel.exchanges import Exchange, Local, exchange
 from thinwire.data_parallel.synchronize import average_buffers
 from thinwire.optimizers.exchanging import OptimizerExchange, exchanges
 from thinwire.train.run import ranks
+from thinwire.train.run.rounds import Effort, TimedRounds
 from thinwire.train.settings.config import Config
 
 _STATE = "exchange.safetensors"
+_OWN = "own."  # before the names of a replica's own tensors, where the saved model is the mean
 _SLOWER = 4
 
 
@@ -68,7 +72,8 @@ class Replicas:
     """This rank among those that hold the same stages; alone, it has nothing to do.
 
     tensors: its parameters and buffers by name. transport: among these ranks, None for one replica.
-    optimizer: that of the run, which may exchange by itself. Collective.
+    optimizer: that of the run, which may exchange by itself. pipeline: the ranks of this replica.
+    Collective.
     """
 
     def __init__(
@@ -77,6 +82,7 @@ class Replicas:
         tensors: Mapping[str, Tensor],
         transport: tw.Transport | None,
         optimizer: torch.optim.Optimizer,
+        pipeline: dist.ProcessGroup | None = None,
     ) -> None:
         self._averages: Replicating | None = None
         self._deadline, self._exchanged = config.pipeline.first_deadline, time.monotonic()
@@ -87,6 +93,14 @@ class Replicas:
         #: How far the models of replicas that never agree were from their mean, relative to it,
         #: when they last became that.
         self.apart: float | None = None
+        #: The steps of each replica in a round that ended by time, in the last step.
+        self.round_steps: list[int] = []
+        self._own: dict[str, Tensor] = {}
+        self._rounds: TimedRounds | None = None
+        self._left_out = 0
+        options = {"keep_going": True} if config.parallel.keep_going else {}
+        if config.parallel.sync_seconds is not None:
+            self._rounds, options["weighted"] = TimedRounds(config.parallel, pipeline), True
         if transport is not None and exchanges(optimizer):
             self._averages = OptimizerExchange(optimizer, self._parameters)
         elif transport is not None:
@@ -97,7 +111,9 @@ class Replicas:
                 seed=config.train.seed,
                 deadline=self._deadline,  # a whole step of another replica may lie in between
                 transport=transport,
+                **options,
             )
+            ranks.gather_by(self._averages.peers.gather if config.parallel.keep_going else None)
         #: What the pipeline is given, where replicas tell each other anything in its steps.
         self.reducer = None if self._averages is None else self._averages.reducer
 
@@ -117,6 +133,17 @@ class Replicas:
         """Whether replicas exchange after the pipeline's part of a step."""
         return self._averages is not None and self.reducer is not self._averages
 
+    @property
+    def lost(self) -> list[int]:
+        """The replicas without which the run goes on."""
+        return getattr(self._averages, "lost", [])
+
+    def begin_step(self, step: int, last: int) -> int:
+        """Return how many steps this replica leaves out after ``step``, of those up to ``last``."""
+        if self._rounds is not None:
+            self._left_out = self._rounds.begin_step(step, last) - step - 1
+        return self._left_out
+
     def end_step(self, result: tw.StepResult, targets: int, last: bool) -> tw.StepResult:
         """After the optimizer's step: average what is due then, also in the ``last`` one.
 
@@ -126,26 +153,61 @@ class Replicas:
         averages = self._averages
         if averages is None:
             return result
-        if self.reducer is None:  # others may need some times as long for as many steps
-            spent = time.monotonic() - self._exchanged
-            averages.peers.deadline = self._deadline + _SLOWER * spent
-        averages.message = result.stop
+        if isinstance(averages, tw.LocalSteps):
+            return self._end_local_step(averages, result, targets, last)
         exchanged = averages.end_step(last)
-        if exchanged and averages.skipped:
-            raise tw.NonFiniteError("the parameters of a replica are not finite")
+        _check_finite(averages, exchanged)
+        if 0 in self.lost:
+            raise tw.LinkError("replica 0, which keeps the run's records, has ended")
         if isinstance(averages, LiecReducer):
             if exchanged:
                 self.share_buffers()
                 self.apart = None
-            # to stop between two averages of the models would take one more, and change the run
+            # to stop between two averages of the models would take one more
             return dataclasses.replace(result, stop=result.stop and exchanged)
-        if self.reducer is not None:
-            return result
-        stop = False
-        if exchanged:
-            self._exchanged = time.monotonic()
-            stop = any(averages.messages or averages.peers.gather(result.stop))
-        return dataclasses.replace(result, tokens=targets, stop=stop)
+        return result
+
+    def _end_local_step(
+        self, local: tw.LocalSteps, result: tw.StepResult, targets: int, last: bool
+    ) -> tw.StepResult:
+        rounds, self.round_steps = self._rounds, []
+        # others may need some times as long for as many steps
+        local.peers.deadline = self._deadline + _SLOWER * (time.monotonic() - self._exchanged)
+        if rounds is not None:
+            targets = result.tokens  # those of the others are counted at the exchange
+            rounds.end_step(targets)
+        local.message = [result.stop, *(() if rounds is None else rounds.effort)]
+        exchanged = local.step(now=last, samples=result.tokens)
+        local.leave_out(self._left_out)
+        _check_finite(local, exchanged)
+        if not exchanged:
+            return dataclasses.replace(result, tokens=targets, stop=False)
+        self._exchanged = time.monotonic()
+        messages = local.messages or local.peers.gather(local.message)
+        if rounds is not None:
+            added = rounds.exchanged([Effort(*effort) for _, *effort in messages])
+            self.round_steps = [effort.steps for effort in added]
+            targets += sum(added[other].targets for other in local.peers.others)
+        return dataclasses.replace(result, tokens=targets, stop=any(m[0] for m in messages))
+
+    @contextlib.contextmanager
+    def united(self) -> Iterator[None]:
+        """``unite`` for a checkpoint, and go on from this replica's own model afterwards: when a
+        run is saved must not change what it learns."""
+        if self._averages is None or self._averages.agrees:
+            yield
+            return
+        own, apart = {name: x.detach().clone() for name, x in self._tensors.items()}, self.apart
+        self.unite()
+        self._own = {n: x for n, x in own.items() if not torch.equal(x, self._tensors[n])}
+        yield
+        self._take(self._own)
+        self._own, self.apart = {}, apart
+
+    @torch.no_grad()
+    def _take(self, tensors: Mapping[str, Tensor]) -> None:
+        for name, x in tensors.items():
+            self._tensors[name].copy_(x)
 
     def unite(self) -> None:
         """Make the models of replicas that never agree by themselves their mean, as an evaluation
@@ -168,6 +230,8 @@ class Replicas:
     def _average(self, tensors: Mapping[str, Tensor]) -> None:
         assert self._averages is not None
         peers = self._averages.peers
+        if peers.keep_going:
+            peers = peers.without(self.lost)
         with peers.shared():
             finite = average_buffers(peers, tensors)
         if not finite:
@@ -193,14 +257,18 @@ class Replicas:
         """Write the state of the exchange to ``folder``; returns its section of the manifest."""
         if self._averages is None:
             return {}
-        save_file(self._averages.state_dict(), folder / _STATE)
-        return {"exchange": self._averages.peers.counters.state()}
+        own = {_OWN + name: x.contiguous() for name, x in self._own.items()}
+        save_file(self._averages.state_dict() | own, folder / _STATE)
+        lost = {"lost": self.lost} if self.lost else {}
+        return {"exchange": self._averages.peers.counters.state(), **lost}
 
     def load(self, folder: Path, manifest: Mapping[str, Any]) -> None:
         """Go on from what ``save`` has written on this rank of as many replicas. Raises ValueError
         where it does not fit."""
         if self._averages is not None:
-            self._averages.load_state_dict(load_file(folder / _STATE))
+            state = load_file(folder / _STATE)
+            self._take({n: state.pop(_OWN + n) for n in self._tensors if _OWN + n in state})
+            self._averages.load_state_dict(state)
             self._averages.peers.counters.add(manifest["exchange"])
 
     def restart(self, done: int) -> None:
@@ -216,8 +284,14 @@ class Replicas:
 
     def close(self) -> None:
         """Release the transport."""
+        ranks.gather_by(None)
         if self._averages is not None:
             self._averages.close()
+
+
+def _check_finite(averages: Replicating, exchanged: bool) -> None:
+    if exchanged and averages.skipped:
+        raise tw.NonFiniteError("the parameters of a replica are not finite")
 
 
 def _square(x: Tensor) -> float:

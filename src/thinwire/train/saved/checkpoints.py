@@ -36,17 +36,26 @@ KEPT = 2  # the last one may turn out damaged
 
 
 class Key(NamedTuple):
-    """What the parts of one checkpoint have in common: step, attempt and world size."""
+    """What the parts of one checkpoint have in common: step, attempt, world size, and how many
+    ranks the run had lost."""
 
     step: int
     attempt: str
     world_size: int
+    lost: int = 0
+
+    @property
+    def parts(self) -> int:
+        """The number of parts of a complete checkpoint."""
+        return self.world_size - self.lost
 
 
 def key_of(part: checkpoint_part.CheckpointPart) -> Key:
     """Return the key of the checkpoint that a part belongs to."""
     manifest = part.manifest
-    return Key(manifest["step"], manifest["attempt"], manifest["world_size"])
+    return Key(
+        manifest["step"], manifest["attempt"], manifest["world_size"], len(manifest.get("lost", ()))
+    )
 
 
 class Checkpoints:
@@ -70,13 +79,13 @@ class Checkpoints:
         if step == self._saved:
             return
         start = time.perf_counter()
-        self._run.replicas.unite()
         self._journal.sync()
         problem, nbytes = None, 0
         try:
-            part = checkpoint_part.write(
-                self._rank_folder, step, lambda folder: self._write_files(folder, references)
-            )
+            with self._run.replicas.united():
+                part = checkpoint_part.write(
+                    self._rank_folder, step, lambda folder: self._write_files(folder, references)
+                )
             nbytes = part.nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
@@ -187,9 +196,7 @@ def _complete(parts: Iterable[tuple[int, Key]]) -> list[Key]:
     writers: dict[Key, set[int]] = {}
     for writer, key in parts:
         writers.setdefault(key, set()).add(writer)
-    return [
-        key for key, ranks_with_part in writers.items() if len(ranks_with_part) == key.world_size
-    ]
+    return [key for key, ranks_with_part in writers.items() if len(ranks_with_part) == key.parts]
 
 
 def _clear(folder: Path) -> None:

@@ -73,7 +73,8 @@ def choose(
             for writer in writers:
                 viewers.setdefault(Key(*key), {}).setdefault(writer, set()).add(viewer)
     for key in sorted(viewers, reverse=True):
-        if lacking := sorted(set(range(key.world_size)) - set(viewers[key])):
+        if len(viewers[key]) < key.parts:
+            lacking = sorted(set(range(key.world_size)) - set(viewers[key]))
             missing = ", ".join(f"rank-{writer}" for writer in lacking)
             lines.append(f"step {key.step} is skipped: there is no part of {missing}")
             continue
@@ -128,7 +129,7 @@ def _verify_parts(
             damaged.append(f"{part.folder.parent.name}/{part.folder.name}: {error}")
     results = ranks.gather_json({"intact": sorted(intact), "damaged": damaged})
     writers = {writer for result in results for writer in result["intact"]}
-    return intact, len(writers) == key.world_size, _unique_lines(results, "damaged")
+    return intact, len(writers) == key.parts, _unique_lines(results, "damaged")
 
 
 def _unique_lines(results: list[dict[str, Any]], name: str) -> list[str]:

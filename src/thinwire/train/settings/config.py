@@ -360,6 +360,15 @@ class ParallelConfig:
     fragments: int = setting(
         1, "with sync_every: parts of the model that are exchanged in turn, so that none is large"
     )
+    sync_seconds: float | str | None = setting(
+        None,
+        "with sync_every, for machines of unequal speed: a replica leaves out the steps of a round "
+        "that it can't take in so many seconds, and counts for less; auto: as long as the fastest "
+        "one needs; none: all take every step",
+    )
+    keep_going: bool = setting(
+        False, "in gossip, go on without a replica whose process ends, unless it is the first"
+    )
 
 
 @dataclass(frozen=True)

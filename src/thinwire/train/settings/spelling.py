@@ -24,7 +24,7 @@ CONFIG_FILE = "config.toml"  # in a run folder: the settings of the run
 
 #: Settings that a file may also give as a number, as the command line does.
 _QUANTITIES = ("link.rate", "link.latency", "ref.budget", "ref.disk")
-_TIMES = ("pipeline.deadline", "pipeline.first_deadline")
+_TIMES = ("pipeline.deadline", "pipeline.first_deadline", "parallel.sync_seconds")
 
 
 def text_of(path: Path) -> str:

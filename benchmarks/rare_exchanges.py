@@ -1,0 +1,101 @@
+"""Replicas that hardly talk: loss and bytes of SparseLoCo and of gossip, and time over a slow link.
+
+    python -m benchmarks.rare_exchanges loss      # a GPT of 137,000 parameters; ten minutes
+    python -m benchmarks.rare_exchanges gossip    # eight replicas on Fashion-MNIST; as long
+    sudo .venv/bin/python -m benchmarks.rare_exchanges time    # 19 million, shaped; as long
+
+Each row is one `thinwire train`, written to results/rare_exchanges.json when it ends. Rows that are
+there are not run again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from benchmarks.replicas import place
+from benchmarks.runs import document, read_run, train
+from thinwire.bench.pipeline.shaped import heed_signals, python, shaped_hosts
+
+RESULTS = Path(__file__).parent / "results" / "rare_exchanges.json"
+COMMON = "--parallel.pipeline 1 --pipeline.microbatches 1 --threads 1 --link.rate none"
+LOCAL = "--parallel.sync-every 30"
+SMALL = "--model.layers 2 --model.dim 64 --model.context 64 --train.batch 8 --train.lr 2e-3"
+LARGE = "--model.layers 6 --model.dim 512 --model.heads 8 --train.batch 4 --train.lr 4e-4"
+LARGE += " --data.validation 0.02 --parallel.data 2"
+IMAGES = "--model.kind resnet8 --data.path /usr/share/datasets/fashion-mnist --train.samples 8192"
+SPARSE = f"{LARGE} {LOCAL} --gradients sparseloco"
+#: The options of each run, and the Mbit/s to which its link is shaped, if at all.
+RUNS = {
+    "loss": [
+        (f"{SMALL} {LOCAL} --steps 960 --parallel.data {n} --train.seed {s} --gradients {g}", 0)
+        for gradients in (("ef(int4:symmetric)", "sparseloco"), ("sparseloco:0.015625",))
+        for n in (2, 4)
+        for s in range(3)
+        for g in gradients
+    ],
+    "gossip": [
+        (f"{IMAGES} --parallel.data 8 --train.seed {seed} --gradients {gradients}", 0)
+        for seed in range(3)
+        for gradients in ("raw", "powergossip:ring")
+    ],
+    "time": [
+        (f"{LARGE} --steps 180", 100),
+        (f"{SPARSE} --steps 300", 100),
+        (f"{SPARSE} --steps 90 --parallel.fragments 3 --parallel.overlap 3", 30),
+    ],
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("parts", nargs="+", choices=list(RUNS))
+    parser.add_argument("--json", type=Path, default=RESULTS)
+    args = parser.parse_args()
+    heed_signals()
+    rows = json.loads(args.json.read_text())["rows"] if args.json.exists() else []
+    done = {(row["options"], row["rate_mbit"]) for row in rows}
+    for options, rate in (run for part in args.parts for run in RUNS[part] if run not in done):
+        words = [*COMMON.split(), *options.split()]
+        results = figures(*(shaped(words, rate) if rate else train(words)))
+        rows.append({"options": options, "rate_mbit": rate, **results})
+        args.json.write_text(json.dumps(document("rare_exchanges", rows), indent=1) + "\n")
+        print(json.dumps(rows[-1]), flush=True)
+
+
+def shaped(words: list[str], rate: float) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Like ``train``, on two hosts with a link of so many Mbit/s."""
+    with contextlib.ExitStack() as stack:
+        hosts = stack.enter_context(shaped_hosts(2, rate * 1e6, "5kb"))
+        out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
+        command = ["-m", "thinwire", "train", *words, "--out", str(out)]
+        processes = [
+            stack.enter_context(
+                python(command, host, env=place(rank, hosts), stdout=subprocess.DEVNULL)
+            )
+            for rank, host in enumerate(hosts)
+        ]
+        if any(process.wait() for process in processes):
+            raise SystemExit(1)
+        return read_run(out)
+
+
+def figures(summary: dict[str, Any], steps: list[dict[str, Any]]) -> dict[str, float]:
+    """What a run reached and a replica sent, and the largest share of a step that waited for an
+    exchange; the last step is left out, since nothing follows that could hide one."""
+    names = ("val_loss", "test_accuracy", "train_s", "step_ms_median", "parameters")
+    exchanges = summary["exchanges"]
+    waits = [step["timers_ms"]["exchange"] / step["step_ms"] for step in steps[:-1]]
+    return {name: round(summary[name], 4) for name in names if name in summary} | {
+        "sent_bytes": sum(exchange["sent_bytes"] for exchange in exchanges) // len(exchanges),
+        "longest_wait": round(max(waits), 4),
+    }
+
+
+if __name__ == "__main__":
+    main()
