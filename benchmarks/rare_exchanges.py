@@ -26,8 +26,8 @@ RESULTS = Path(__file__).parent / "results" / "rare_exchanges.json"
 COMMON = "--parallel.pipeline 1 --pipeline.microbatches 1 --threads 1 --link.rate none"
 LOCAL = "--parallel.sync-every 30"
 SMALL = "--model.layers 2 --model.dim 64 --model.context 64 --train.batch 8 --train.lr 2e-3"
-LARGE = "--model.layers 6 --model.dim 512 --model.heads 8 --train.batch 4 --train.lr 4e-4"
-LARGE += " --data.validation 0.02 --parallel.data 2"
+LARGE = "--model.layers 6 --model.dim 512 --model.heads 8 --train.batch 2 --train.lr 2e-4"
+LARGE += " --model.context 64 --data.validation 0.02 --parallel.data 2"
 IMAGES = "--model.kind resnet8 --data.path /usr/share/datasets/fashion-mnist --train.samples 8192"
 SPARSE = f"{LARGE} {LOCAL} --gradients sparseloco"
 #: The options of each run, and the Mbit/s to which its link is shaped, if at all.
@@ -45,9 +45,10 @@ RUNS = {
         for gradients in ("raw", "powergossip:ring")
     ],
     "time": [
-        (f"{LARGE} --steps 180", 100),
-        (f"{SPARSE} --steps 300", 100),
-        (f"{SPARSE} --steps 90 --parallel.fragments 3 --parallel.overlap 3", 30),
+        (f"{LARGE} --steps 150", 100),
+        (f"{SPARSE} --steps 390", 100),
+        (f"{SPARSE} --steps 300 --parallel.outer-lr 1", 100),
+        (f"{SPARSE} --steps 90 --parallel.fragments 2 --parallel.overlap 10", 30),
     ],
 }
 

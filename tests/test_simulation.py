@@ -15,6 +15,7 @@ from thinwire.simulation import (
     ReplicaExchange,
     Route,
     simulate,
+    with_depth,
 )
 from thinwire.simulation.order import What, in_flight, order
 
@@ -149,3 +150,15 @@ def test_a_full_uplink_holds_back_what_comes_down() -> None:
 
     assert seconds(way, 50_000.0) > 1.1 * seconds(free, 50_000.0)
     assert seconds(way, 0.0) == seconds(free, 0.0)
+
+
+def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
+    def depth(rate: float, latency: float, room=None) -> int:
+        network = Network([Host(rate * MBIT, rate * MBIT)] * 2, latency)
+        edges = [Edge(Message(70e3), Message(70e3))]
+        job = Job("Ahead1F1B", 2, 16, [Compute(0.006, 0.012)] * 2, edges, network)
+        return with_depth(job, room).ahead
+
+    assert 2 == depth(1000, 0) < depth(30, 0) < depth(30, 0.03)
+    assert depth(30, 0.03, room=[5, 1]) == 4
+    assert depth(30, 0.03, room=[1, 1]) == 2  # what torch's own takes

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from tests.forks import descendants, done, has_ended, thinwire
-from thinwire.bench.pipeline import driver, pipeline_command, shaped
+from thinwire.bench.option_values import listed
+from thinwire.bench.pipeline import driver, shaped
 from thinwire.bench.pipeline.driver import PipelineBenchmark
 from thinwire.bench.pipeline.pipeline_command import run
 from thinwire.bench.pipeline.workload import Workload
@@ -40,14 +41,14 @@ needs_namespaces = pytest.mark.skipif(not possible(), reason="no namespaces can 
 @needs_namespaces
 @pytest.mark.timeout(300)
 def test_rows_have_what_was_sent_taken_and_predicted(tmp_path: Path) -> None:
-    plans = ["--plan", "stock fp32", "--plan", "int4 / int8"]
+    plans = ["--plan", "stock bf16", "--plan", "int4 / int8"]
     shown = done(*COMMAND, *plans, "--json", cwd=tmp_path, timeout=250).stdout
     document: dict[str, Any] = json.loads(shown)
     stock, ours = document["rows"]
-    assert (stock["plan"], ours["plan"]) == ("stock fp32", "int4 / int8")
+    assert (stock["plan"], ours["plan"]) == ("stock bf16", "int4 / int8")
     assert {row["rate_mbit"] for row in document["rows"]} == {20.0}
-    assert stock["bytes_forward"] == stock["bytes_backward"] == 4 * 4 * 4 * 256 * 128
-    assert ours["bytes_forward"] == pytest.approx(stock["bytes_forward"] / 7.3, rel=0.05)
+    assert stock["bytes_forward"] == stock["bytes_backward"] == 2 * 4 * 4 * 256 * 128
+    assert ours["bytes_forward"] == pytest.approx(stock["bytes_forward"] / 3.65, rel=0.05)
     # so many bytes can't cross a link of 20 Mbit/s any faster
     assert stock["step_ms"] > 8 * stock["bytes_forward"] / 20e6 * 1e3
     assert ours["step_ms"] < 0.6 * stock["step_ms"]
@@ -89,7 +90,7 @@ def test_rows_are_null_where_no_link_can_be_shaped(
     shown = capfd.readouterr()
     assert "no link can be shaped here: unshare: Operation not permitted" in shown.err
     rows = json.loads(shown.out)["rows"]
-    assert len(rows) == 5
+    assert len(rows) == 6
     assert {row["step_ms"] for row in rows} == {row["predicted_ms"] for row in rows} == {None}
 
 
@@ -122,6 +123,20 @@ def test_all_combinations_are_rows() -> None:
 
 
 def test_a_comma_after_a_number_without_unit_is_a_decimal_one() -> None:
-    rates = pipeline_command._listed("--rate", ["1,5gbit,100mbit"], parse_rate)
+    rates = listed("--rate", ["1,5gbit,100mbit"], parse_rate)
     assert rates == [1.5e9, 1e8]
-    assert pipeline_command._listed("--latency", ["0,30ms"], parse_latency) == [0, 0.03]
+    assert listed("--latency", ["0,30ms"], parse_latency) == [0, 0.03]
+
+
+@needs_namespaces
+@pytest.mark.timeout(300)
+def test_exchanges_stand_beside_a_hook_with_their_bytes_on_the_wire(tmp_path: Path) -> None:
+    plans = [f"--plan={plan}" for plan in ("stock fp16 hook", "int4", "local(int4,every=30)")]
+    words = "bench", "exchange", *plans, "--layers=2", "--rounds=1", "--out=rows.json"
+    assert "x stock" in done(*words, cwd=tmp_path, timeout=250).stdout
+    hook, ours, local = json.loads((tmp_path / "rows.json").read_text())["rows"]
+    assert hook["bytes_sent"] == pytest.approx(2 * 2 * 512**2, rel=0.2)
+    assert ours["bytes_sent"] == pytest.approx(hook["bytes_sent"] * 4.375 / 16, rel=0.2)
+    assert local["bytes_sent"] == pytest.approx(ours["bytes_sent"], rel=0.2)
+    assert local["step_ms"] == local["exchange_ms"] / 30
+    assert ours["x_stock"] == hook["step_ms"] / ours["step_ms"]

@@ -65,6 +65,7 @@ class Case:
     lr: float = 0.05
     seed: int = 0
     frozen: int = 0  # stages, from the first on
+    ahead: int | None = None
 
 
 @dataclasses.dataclass
@@ -123,7 +124,11 @@ def build(
             }
         stages.append(kind(module, index, case.num_stages, torch.device("cpu"), **example))
     loss = tw.TokenLoss()
-    return stages, tw.build_schedule(case.schedule, stages, case.microbatches, loss), loss
+    return (
+        stages,
+        tw.build_schedule(case.schedule, stages, case.microbatches, loss, case.ahead),
+        loss,
+    )
 
 
 def transport_of(case: Case) -> tw.Transport | None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.distributed.setup import Case, Outcome, merged, run, without_run
 
@@ -53,6 +54,32 @@ def test_an_edge_that_is_off_uses_torchs_operations_and_sends_no_message(
     *links, control = ours[0].links
     assert control["edge"] == -1
     assert {link["codec"] for link in links} == {"off"}
+
+
+@pytest.mark.parametrize(("ranks", "ahead"), [(2, 1), (2, 3), (2, 100), (4, 2), (4, 3)])
+def test_running_ahead_changes_no_bit_of_torchs_1f1b(pool: Pool, ranks: int, ahead: int) -> None:
+    stock = pool.run(run, Case("1F1B", ranks, 8, 3, transport="stock"), world_size=ranks)
+    for spec in ("raw", "off"):
+        ours = pool.run(
+            run, Case("Ahead1F1B", ranks, 8, 3, spec, spec, ahead=ahead), world_size=ranks
+        )
+        assert merged(ours) == merged(stock)
+        assert ours[0].losses == stock[-1].losses
+
+
+def test_a_run_goes_further_ahead_over_a_far_link_and_learns_the_same(pool: Pool, tmp_path) -> None:
+    options = [
+        *runs.TINY,
+        "--data.path",
+        runs.text_in(tmp_path),
+        "--steps=4",
+        "--model.dropout=0.1",
+    ]
+    far = [*options, "--link.rate=100mbit", "--link.latency=60ms"]
+    found = pool.run(runs.run, far, str(tmp_path / "far"), world_size=2)
+    assert "from step 3 stages run 3 micro-batches ahead" in found[0].shown
+    pool.run(runs.run, [*options, "--pipeline.schedule=1F1B"], str(tmp_path / "near"), world_size=2)
+    assert runs.digests(tmp_path / "far", ("model",)) == runs.digests(tmp_path / "near", ("model",))
 
 
 def coded(outcome: Outcome) -> list[dict[str, Any]]:

@@ -37,13 +37,16 @@ class Wire(Transport):
     def __init__(self) -> None:
         super().__init__()
         self.sent: list[bytes] = []
+        self.posted = 0
         self.tamper: Callable[[bytearray], bytearray] = lambda data: data
         self._messages: dict[int, bytearray] = {}
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
+        self.posted += 1
         return Handle(source, channel, max_bytes)
 
     def wait(self, handle: Handle, timeout: float) -> memoryview:
+        assert len(self._messages[handle.channel]) <= handle.max_bytes
         return memoryview(self.tamper(self._messages.pop(handle.channel)))
 
     def _send(self, target: int, channel: int, message: Message) -> None:
@@ -289,3 +292,22 @@ def test_the_cpu_time_of_both_ends_is_counted() -> None:
     found = link.sender.timers.take()
     assert found["encode_s"] > 0
     assert found["decode_s"] > 0
+
+
+def test_the_next_receive_is_posted_before_its_step_is_known() -> None:
+    link, x = Link("raw"), normal(0)
+    link.begin(MicroBatch(1), seq_len=1)
+    link.move(x[:1, :1])
+    posted = link.wire.posted
+    link.begin(MicroBatch(ROWS))
+    assert link.wire.posted == posted
+    assert torch.equal(link.move(x), x)
+
+
+def test_a_message_that_exceeds_the_standing_receive_gets_one_of_its_own() -> None:
+    link, x = Link("raw"), normal(0)
+    link.sender.capacity = link.receiver.capacity = 4096
+    for rows, positions in ((1, 1), (ROWS, POSITIONS), (1, 1)):
+        link.begin(MicroBatch(rows), seq_len=positions)
+        assert torch.equal(link.move(x[:rows, :positions]), x[:rows, :positions])
+    assert link.wire.posted == 4

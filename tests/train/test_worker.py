@@ -9,6 +9,7 @@ import torch
 
 from thinwire.train import worker
 from thinwire.train.feasibility import consistency
+from thinwire.train.run import threads as run_threads
 from thinwire.train.settings.config import Config, LinkConfig
 
 
@@ -36,22 +37,47 @@ def test_stages_in_one_process_get_the_threads_of_as_many_processes(
     cores: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(worker, "_cores", lambda: cores)
+    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(cores)))
     memory = dataclasses.replace(Config(), link=LinkConfig(transport="memory"))
-    assert worker.default_threads(consistency.resolved(memory), 1) == threads
-    assert worker.default_threads(consistency.resolved(Config()), 2) == threads
+    assert run_threads.default_threads(consistency.resolved(memory), 1) == threads
+    assert run_threads.default_threads(consistency.resolved(Config()), 2) == threads
 
 
 def test_threads_that_the_environment_asks_for_are_taken_unless_torchrun_did(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(worker, "_cores", lambda: 8)
+    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(8)))
     config = consistency.resolved(Config())
     monkeypatch.delenv("TORCHELASTIC_RUN_ID", raising=False)
     for asked, threads in (("3", 3), ("1", 1), ("3,2", 3), ("many", 4), ("0", 4), ("", 4)):
         monkeypatch.setenv("OMP_NUM_THREADS", asked)
-        assert worker.default_threads(config, 2) == threads
+        assert run_threads.default_threads(config, 2) == threads
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "none")
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # as torchrun does for several processes
-    assert worker.default_threads(config, 2) == 4
-    assert worker.default_threads(config, 1) == 1
+    assert run_threads.default_threads(config, 2) == 4
+    assert run_threads.default_threads(config, 1) == 1
+
+
+@pytest.mark.parametrize(("ranks", "busy", "threads"), [(1, 0, 8), (2, 0, 4), (2, 4, 2), (1, 8, 1)])
+def test_ranks_of_one_host_share_its_idle_cores(ranks, busy, threads, monkeypatch) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    ticks = iter([(0, 0), (15 * busy, 15 * 8)])
+    elsewhere = ["another host", [0, 1]]
+    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(8)))
+    monkeypatch.setattr(run_threads, "_ticks", lambda cores: next(ticks))
+    monkeypatch.setattr(run_threads.ranks, "gather_json", lambda own: [own] * ranks + [elsewhere])
+    assert run_threads.beside_other_work(consistency.resolved(Config()), 1) == threads
+
+
+@pytest.fixture(autouse=True)
+def quota(monkeypatch, tmp_path):
+    """The file with the container's share of the cores; there is none unless a test writes it."""
+    monkeypatch.setattr(run_threads, "_QUOTA", tmp_path / "cpu.max")
+    return tmp_path / "cpu.max"
+
+
+def test_a_container_has_no_more_threads_than_its_quota(quota, monkeypatch) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(64)))
+    quota.write_text("400000 100000\n")
+    assert run_threads.default_threads(consistency.resolved(Config()), 2) == 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import json
 import re
 import signal
@@ -47,6 +48,7 @@ _EXAMPLES = """examples:
   thinwire bench codecs --quick                     4M values, less than a minute
   thinwire bench codecs --sizes 1M --codecs int4,int8:group=64 --json
   thinwire bench pipeline --rate 100mbit            two stages over a shaped link
+  thinwire bench exchange --rate 100mbit            two replicas over one
 """
 
 
@@ -72,18 +74,17 @@ def run(arguments: Sequence[str]) -> int:
         description="Measure on this machine what codecs cost, or what a pipeline gains.",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("what", nargs="?", help="what to measure: codecs, or pipeline")
+    parser.add_argument("what", nargs="?", help="what to measure: codecs, pipeline or exchange")
     options, rest = parser.parse_known_args(list(arguments[:1]))
-    if options.what == "pipeline" and sys.platform != "linux":
-        raise ConfigError("thinwire bench pipeline needs Linux, whose kernel shapes its link")
-    if options.what == "pipeline":
-        from thinwire.bench.pipeline.pipeline_command import run as pipeline
-
-        return pipeline(arguments[1:])
+    if (name := options.what) in ("pipeline", "exchange"):
+        if sys.platform != "linux":
+            raise ConfigError(f"thinwire bench {name} needs Linux, whose kernel shapes its link")
+        command = importlib.import_module(f"thinwire.bench.{name}.{name}_command")
+        return int(command.run(arguments[1:]))
     if rest or options.what != "codecs":
         requested = options.what or (rest[0] if rest else "")
         raise ConfigError(
-            f"can't measure '{requested}'; write thinwire bench codecs, or thinwire bench pipeline"
+            f"can't measure '{requested}'; write thinwire bench codecs, pipeline or exchange"
         )
     return measure(read_options(arguments[1:]))
 

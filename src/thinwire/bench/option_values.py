@@ -1,12 +1,17 @@
-"""Parse option values that both benchmarks have in common."""
+"""Parse option values that the benchmarks have in common."""
 
 from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 from thinwire.console.errors import ConfigError
+from thinwire.console.words import one_line
+
+T = TypeVar("T")
 
 
 def number(option: str, text: str, maximum: int) -> int:
@@ -28,3 +33,31 @@ def writable(text: str) -> Path:
     except (OSError, ValueError) as error:  # a name too long, or with a NUL character
         raise ConfigError(f"--out: can't use {text}: {error}") from None
     return path
+
+
+def listed(option: str, texts: Sequence[str], parse: Callable[[str], T | None]) -> list[T]:
+    """Parse comma-separated lists, without duplicates."""
+    return list(dict.fromkeys(value for text in texts for value in values_of(option, text, parse)))
+
+
+def values_of(option: str, text: str, parse: Callable[[str], T | None]) -> list[T]:
+    """Parse a comma-separated list. A comma after a number without a unit is a decimal comma, as in
+    ``1,5gbit``."""
+    values: list[T] = []
+    prefix = ""
+    for part in text.split(","):
+        number_text = prefix + part
+        try:
+            value = parse(number_text)
+        except ValueError as error:
+            if not prefix and part.strip().isdecimal() and part is not text:
+                prefix = f"{part},"
+                continue
+            raise ConfigError(f"{option}: {one_line(error)}") from None
+        if value is None:
+            raise ConfigError(f"{option}: '{number_text}' can't be shaped; write 100mbit")
+        values.append(value)
+        prefix = ""
+    if prefix:
+        raise ConfigError(f"{option}: '{prefix[:-1]}' has no unit; write 100mbit, or 5ms")
+    return values

@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from thinwire.counters import Tally
 from thinwire.network import Handle, Transport
 
 _SMALL = 64
@@ -102,9 +103,7 @@ def measure_link(transports: Sequence[Transport], peer: int) -> MeasuredLink:
     outgoing, incoming = (first_way[0], second_way[1]) if begins else (second_way[0], first_way[1])
     rates_both = rates(True, True)
     lanes_rate = max(rates(begins, not begins, len(transports))) if len(transports) > 1 else None
-    burst_size = min(_BURST, 4 * size)
-    first, second = (end.burst(sends, burst_size, latency) for sends in (begins, not begins))
-    bursts = (first, second) if begins else (second, first)
+    bursts = end.bursts(min(_BURST, 4 * size), latency, _BURSTS)
     return MeasuredLink(
         latency, jitter, message, outgoing, incoming, *rates_both, *bursts, end.sending, lanes_rate
     )
@@ -116,16 +115,28 @@ def probe_link(transport: Transport, peer: int, size: int, latency: float) -> tu
     Runs between two training steps, over the same ``transport``; ``peer`` has to call this too,
     with the same numbers. Raises TransportError if the peer is silent for a minute.
     """
-    end = _End([transport], peer, _PROBE_CHANNEL)
-    begins = transport.address < peer
-    first, second = (end.burst(sends, size, latency, PROBES) for sends in (begins, not begins))
-    return (first, second) if begins else (second, first)
+    return _End([transport], peer, _PROBE_CHANNEL).bursts(size, latency, PROBES)
+
+
+def glance_at_link(transport: Transport, peer: int, size: int, sent: Tally) -> list[float]:
+    """Like ``probe_link`` where the latency is not known: returns it, and then both rates.
+    ``sent`` counts the messages."""
+    end = _End([transport], peer, _PROBE_CHANNEL, sent)
+    latency, _ = end.trips(transport.address < peer, PROBES)
+    return [latency, *end.bursts(size, latency, PROBES)]
 
 
 class _End:
     """One end of the measured link; uses the two channels from ``channel`` on."""
 
-    def __init__(self, transports: Sequence[Transport], peer: int, channel: int = 0) -> None:
+    def __init__(
+        self,
+        transports: Sequence[Transport],
+        peer: int,
+        channel: int = 0,
+        sent: Tally | None = None,
+    ) -> None:
+        self.sent = sent or Tally()
         self.transports, self.peer, self.channel = transports, peer, channel
         self.sending = 0.0  # seconds per byte, of the last message of ``burst``
 
@@ -139,12 +150,13 @@ class _End:
 
     def _send(self, data: bytes, channel: int = 0, lane: int = 0) -> None:
         self.transports[lane].send(self.peer, self.channel + channel, [data])
+        self.sent.add(len(data), len(data), 0)
 
-    def trips(self, begins: bool) -> tuple[float, float]:
+    def trips(self, begins: bool, count: int = _PINGS) -> tuple[float, float]:
         """Return the median one-way seconds of small messages, and the 90th percentile above
         it."""
         seconds = []
-        for _ in range(_PINGS + _WARM_PINGS):
+        for _ in range(count + _WARM_PINGS):
             handle = self._post(_SMALL)
             start = time.perf_counter()
             if begins:
@@ -159,7 +171,13 @@ class _End:
         other = self.swap(*numbers)
         return numbers if begins else (other[0], other[1])
 
-    def burst(self, sends: bool, size: int, latency: float, count: int = _BURSTS) -> float:
+    def bursts(self, size: int, latency: float, count: int) -> tuple[float, float]:
+        """Return the rates of single messages out and in, in bit/s."""
+        begins = self.transports[0].address < self.peer
+        first, second = (self.burst(sends, size, latency, count) for sends in (begins, not begins))
+        return (first, second) if begins else (second, first)
+
+    def burst(self, sends: bool, size: int, latency: float, count: int) -> float:
         """Return the rate of a single message in one direction, in bit/s, at both ends."""
         seconds, payload = [], bytes(size * sends)
         for _ in range(count):

@@ -16,6 +16,7 @@ from torch.distributed.pipelining import schedules
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.errors import EngineError
+from thinwire.pipeline.ahead_schedule import AHEAD, ScheduleAhead1F1B
 from thinwire.pipeline.loss import TokenLoss, adds_up
 from thinwire.pipeline.torch_internals import loss_of as loss_of
 from thinwire.pipeline.torch_internals import microbatches_of as microbatches_of
@@ -34,6 +35,7 @@ SCHEDULES: dict[str, type[Any]] = {
     "InterleavedZeroBubble": schedules.ScheduleInterleavedZeroBubble,
     "ZBV": schedules.ScheduleZBVZeroBubble,
     "V1F1B": ScheduleV1F1B,
+    AHEAD: ScheduleAhead1F1B,
 }
 #: Schedules with one stage on each rank.
 SINGLE = ("GPipe", "1F1B")
@@ -140,7 +142,7 @@ def check_microbatches(schedule: str, num_stages: int, ranks: int, n_microbatche
             f"1F1B needs at least as many micro-batches as stages: {n_microbatches} < "
             f"{num_stages}; use more micro-batches, or GPipe"
         )
-    if schedule in ("Interleaved1F1B", "InterleavedZeroBubble"):
+    if schedule in ("Interleaved1F1B", "InterleavedZeroBubble", AHEAD):
         rounds = max(1, n_microbatches // ranks)
         if n_microbatches % rounds:
             raise ValueError(
@@ -154,8 +156,11 @@ def build_schedule(
     stages: Sequence[Any],
     n_microbatches: int,
     loss_fn: Callable[..., torch.Tensor] | None,
+    ahead: int | None = None,
 ) -> Any:
     """Create torch's schedule of this name over the local ``stages``.
+
+    ``ahead``: for ``Ahead1F1B``, forward passes that a stage runs ahead for each stage after it.
 
     Gradients are those of the batch's mean loss, whatever ``n_microbatches``, unless the losses of
     micro-batches add up: ``TokenLoss``, or a loss with ``reduction="sum"``.
@@ -176,9 +181,14 @@ def build_schedule(
     check_microbatches(name, first.num_stages, first.group_size, n_microbatches)
     check_modules(name, [s.submod for s in stages])
     target: Any = stages[0] if name in SINGLE else stages
-    return SCHEDULES[name](
+    schedule = SCHEDULES[name](
         target, n_microbatches, loss_fn=loss_fn, scale_grads=not adds_up(loss_fn)
     )
+    if ahead is not None:
+        if name != AHEAD:
+            raise ValueError(f"ahead={ahead} is an option of {AHEAD}, not of {name}")
+        schedule.run_ahead(ahead)
+    return schedule
 
 
 def check_modules(name: str, modules: Sequence[nn.Module]) -> None:

@@ -164,6 +164,7 @@ class JoinedStages:
         """Compare the arguments of all ranks, or tell them that this one has failed."""
         settings = {
             "schedule": schedule,
+            "ahead": getattr(self.schedule, "depth", None),
             "microbatches": self.n_microbatches,
             "num_stages": self.stages[0].num_stages,
             "loss": self._loss is not None,

@@ -36,8 +36,11 @@ def missing() -> str | None:
         for name in names:
             if name not in code.co_names:
                 return f"{owner.__name__}.{name}"
-    name = "_calculate_single_rank_operations"
-    return None if hasattr(schedules.ScheduleLoopedBFS, name) else f"ScheduleLoopedBFS.{name}"
+    for owner in (schedules.ScheduleLoopedBFS, schedules.ScheduleInterleaved1F1B):
+        for name in ("_calculate_single_rank_operations", "_prepare_schedule_with_comms"):
+            if not hasattr(owner, name):
+                return f"{owner.__name__}.{name}"
+    return None
 
 
 class OrderedSchedule(schedules.ScheduleLoopedBFS):
@@ -52,6 +55,26 @@ class OrderedSchedule(schedules.ScheduleLoopedBFS):
     def _calculate_single_rank_operations(self, rank: int) -> list[Any]:
         order = self.order(self.pp_group_size, self._n_microbatches)
         return [schedules._Action.from_str(action) for action in order[rank]]
+
+
+class ReorderedSchedule(schedules.ScheduleInterleaved1F1B):
+    """torch's Interleaved1F1B, in an order of our own where each rank has one stage."""
+
+    def order(self, rank: int, ranks: int, microbatches: int) -> Sequence[str]:
+        """Return a rank's actions, in the form of ``OrderedSchedule.order``."""
+        raise NotImplementedError
+
+    def reorder(self) -> None:
+        """Ask for the order again."""
+        ranks = range(self.pp_group_size)
+        self.pipeline_order = {r: self._calculate_single_rank_operations(r) for r in ranks}
+        self._prepare_schedule_with_comms(self.pipeline_order)
+
+    def _calculate_single_rank_operations(self, rank: int) -> list[Any]:
+        if len(self._stages) > 1:
+            return super()._calculate_single_rank_operations(rank)
+        order = self.order(rank, self.pp_group_size, self._n_microbatches)
+        return [schedules._Action.from_str(action) for action in order]
 
 
 def microbatches_of(schedule: Any) -> int:

@@ -16,12 +16,12 @@ from thinwire.models.balance import balanced
 from thinwire.pipeline.engine import check_microbatches
 from thinwire.plan.sites import Site, Sites
 from thinwire.plan.work import MachineCosts, Work
-from thinwire.simulation import Job, ReplicaExchange, SimulatedStep, simulate
+from thinwire.simulation import Job, ReplicaExchange, SimulatedStep, simulate, with_depth
 from thinwire.train.tasks.cuts import even, span
 
 OFF = ("off", "off")
 _EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))
-_SCHEDULES = ("Interleaved1F1B", "GPipe", "1F1B")
+_SCHEDULES = ("Interleaved1F1B", "Ahead1F1B", "GPipe", "1F1B")
 _V = "V1F1B"  # keeps the first and the last stage, which share parameters, in one process
 _LOCAL_STEPS = 20
 _ALL_ORDERS = 4  # up to this many machines, every order of every subset is tried
@@ -323,22 +323,21 @@ class Search:
             self.costs.edge(candidate.plan, blocks.stop, rows, first) for blocks in stages[:-1]
         ]
         speeds = [self.sites.sites[site].speed for site in layout.order]
-        return simulate(
-            Job(
-                candidate.schedule if layout.ranks > 1 else "GPipe",
-                layout.ranks,
-                candidate.microbatches,
-                [work.compute(rows, blocks) for blocks in stages],
-                edges,
-                self.sites.network(layout.order, **network),
-                replicas=layout.replicas,
-                slowness=[1 / speed for speed in speeds],
-                exchange=self._exchange(candidate),
-                overhead=self.costs.overhead(candidate.plan),
-                together=candidate.plan != OFF and layout.ranks > 1,
-                tied=self._tied(candidate),
-            )
+        job = Job(
+            candidate.schedule if layout.ranks > 1 else "GPipe",
+            layout.ranks,
+            candidate.microbatches,
+            [work.compute(rows, blocks) for blocks in stages],
+            edges,
+            self.sites.network(layout.order, **network),
+            replicas=layout.replicas,
+            slowness=[1 / speed for speed in speeds],
+            exchange=self._exchange(candidate),
+            overhead=self.costs.overhead(candidate.plan),
+            together=candidate.plan != OFF and layout.ranks > 1,
+            tied=self._tied(candidate),
         )
+        return simulate(with_depth(job))
 
     def _tied(self, candidate: Candidate) -> float:
         """Bytes per step for the gradients of parameters that the first and the last stage

@@ -23,6 +23,7 @@ from torch import Tensor
 
 from thinwire.codecs import Codec, codec
 from thinwire.codecs.base import unfit_value
+from thinwire.codecs.finite import all_finite
 from thinwire.codecs.topk import TopK
 from thinwire.errors import FrameError, SpecError
 from thinwire.frame import Kind, Section
@@ -76,7 +77,7 @@ def check_finite(x: Tensor, coder: object, lengths: Sequence[int] | None) -> Non
     """
     rows = x.reshape(x.shape[0], -1) if x.dim() else x.reshape(1, 1)
     valid = [rows] if lengths is None else [r[:n] for r, n in zip(rows, lengths, strict=True)]
-    if not all(bool(torch.isfinite(part).all()) for part in valid):
+    if not all(all_finite(part) for part in valid):
         raise unfit_value(x, coder, lengths, len(rows))
 
 

@@ -11,6 +11,7 @@ from thinwire.simulation.costs import (
     ReplicaExchange,
     Route,
 )
+from thinwire.simulation.depth import with_depth
 from thinwire.simulation.run import SimulatedStep, Span, simulate
 
 __all__ = [
@@ -25,4 +26,5 @@ __all__ = [
     "SimulatedStep",
     "Span",
     "simulate",
+    "with_depth",
 ]

@@ -140,7 +140,7 @@ class Job:
     + k``. ``slowness``: by process, the factor on compute times. ``overhead``: additional seconds
     of each rank's step. ``window``: the number of receives posted ahead. ``together``: whether
     ranks exchange the result of each step. ``tied``: bytes of gradients of tied parameters that the
-    first and last process of a replica exchange.
+    first and last process of a replica exchange. ``ahead``: the depth of ``Ahead1F1B``.
     """
 
     schedule: str
@@ -157,3 +157,4 @@ class Job:
     together: bool = True
     tied: float = 0.0
     in_memory: bool = False
+    ahead: int | None = None

@@ -63,7 +63,12 @@ class Action(NamedTuple):
 
 @functools.lru_cache(maxsize=64)
 def order(
-    schedule: str, ranks: int, num_stages: int, microbatches: int, in_memory: bool = False
+    schedule: str,
+    ranks: int,
+    num_stages: int,
+    microbatches: int,
+    in_memory: bool = False,
+    ahead: int | None = None,
 ) -> tuple[tuple[Action, ...], ...]:
     """Return, by rank, the actions of a training step under this schedule.
 
@@ -76,7 +81,9 @@ def order(
         actions: list[Action] = []
         stages = [_DummyStage(index, owner, actions, in_memory) for index in indices]
         if engine_schedule is None or schedule in SINGLE:
-            engine_schedule = build_schedule(schedule, stages, microbatches, lambda *_: _NO_LOSS)
+            engine_schedule = build_schedule(
+                schedule, stages, microbatches, lambda *_: _NO_LOSS, ahead
+            )
         run_on(engine_schedule, stages)
         last = any(stage.is_last for stage in stages)
         with torch.enable_grad(), _recording():

@@ -55,7 +55,9 @@ def simulate(job: Job, traced: bool = False) -> SimulatedStep:
 
     Raises ValueError if the schedule does not support these numbers.
     """
-    actions = order(job.schedule, job.ranks, len(job.compute), job.microbatches, job.in_memory)
+    actions = order(
+        job.schedule, job.ranks, len(job.compute), job.microbatches, job.in_memory, job.ahead
+    )
     simulator = _Simulator(job, actions)
     began = ended = 0.0
     for _ in range(_STEPS):
@@ -156,7 +158,7 @@ class _Simulator:
         self.ends, self.count = ends, len(number)
         self.nbytes = [_nbytes(job.edges, transfer) for transfer in number]
         self.programs = [list(_operations(rank_actions, job, number)) for rank_actions in actions]
-        self.early = [  # posted when a step begins
+        self.early = [  # standing receives, posted in the step before
             at
             for transfer, at in number.items()
             if job.edges[transfer.edge].own and transfer.microbatch < job.window
@@ -175,7 +177,7 @@ class _Simulator:
         self.traced = False
 
     def begin_step(self, traced: bool) -> None:
-        """Start a step: all ranks hear of it from the first of their replica, and post receives."""
+        """Start a step: all ranks hear of it from the first of their replica."""
         self.traced = traced
         self.spans.clear()
         self.compute, self.coding = [0.0] * self.size, [0.0] * self.size
@@ -202,10 +204,7 @@ class _Simulator:
                 self.now[rank] += self.job.overhead
         for replica in range(self.job.replicas):
             for at in self.early:
-                rank = replica * self.job.ranks
-                rank += 0 if self.job.in_memory else self.ends[at][1]
-                transfer = replica * self.count + at
-                self._post(self.now[rank], transfer)
+                self.known_at[replica * self.count + at] = 0.0
 
     def run(self) -> float:
         """Run the step on all ranks, and return the time at which the last one finishes."""

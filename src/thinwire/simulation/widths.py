@@ -24,6 +24,7 @@ from thinwire.pipeline import OFF
 from thinwire.schemes import scheme
 from thinwire.schemes.delta import FIRST_VISIT
 from thinwire.simulation.costs import Edge, Job, Message
+from thinwire.simulation.depth import with_depth
 from thinwire.simulation.run import simulate
 
 #: Forward schemes, the finest first: for changes, and for values if samples have no references.
@@ -79,12 +80,16 @@ class Widths:
 
     def seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
         """Return the duration of a step under these pairs; ``first``: all samples are new."""
+        return simulate(self.job_of(pairs, first)).seconds
+
+    def job_of(self, pairs: Mapping[int, Pair], first: bool = False) -> Job:
+        """Return a step under these pairs."""
         edges = [Edge(Message(0.0), Message(0.0))] * len(self.raw)
         for number, pair in pairs.items():
             edges[number] = self.edge(number, pair, first)
         compressed = any(pair != LEFT for pair in pairs.values())
         overhead = self.overhead if compressed else 0.0
-        return simulate(dataclasses.replace(self.job, edges=edges, overhead=overhead)).seconds
+        return dataclasses.replace(self.job, edges=edges, overhead=overhead)
 
     def edge(self, number: int, pair: Pair, first: bool = False) -> Edge:
         """Return the messages on an edge under a pair of schemes."""
@@ -109,6 +114,9 @@ class Widths:
         samples are new, else the codec of their first visits stays.
         """
         edges = [edge for edge, pair in pairs.items() if may_leave or pair != LEFT]
+        if self.job.ahead is None:  # until a run has chosen it
+            coarsest = self.job_of({**pairs, **self._within(edges, 0.0)})
+            self.job = dataclasses.replace(self.job, ahead=with_depth(coarsest).ahead)
         deadline = time.monotonic() + _PATIENCE_S
         candidates = ({**pairs, **self._within(edges, seconds)} for seconds in self._loads(edges))
         best = min(candidates, key=self._cost, default=dict(pairs))

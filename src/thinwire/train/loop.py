@@ -17,6 +17,7 @@ from rich.console import Console
 from thinwire.console.screen import say, waiting
 from thinwire.pipeline import StepResult
 from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
+from thinwire.train.auto.depth import Depth
 from thinwire.train.feasibility import storage
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.folder.metrics import SUMMARY, write_json
@@ -159,6 +160,7 @@ def fit(
     pipeline.
     """
     config, upcoming = run.config, run.upcoming(done)
+    depth = Depth(run, journal)
     step, part = done + 1, next(upcoming)
     while step <= run.steps:
         left_out = run.replicas.begin_step(step, run.steps)
@@ -168,10 +170,7 @@ def fit(
         for group in run.optimizer.param_groups:
             group["lr"] = lr
 
-        measure_every = config.train.measure_every
-        measured = measure_every > 0 and (step % measure_every == 0 or is_last)
-        if automatic is not None and measure_every > 0:
-            measured |= is_early(step, run.steps_per_epoch)
+        measured = _is_measured(run, step, automatic)
         journal.begin_step()
         run.optimizer.zero_grad(set_to_none=True)
         result = _pipeline_step(run, step, part, None if is_last else following, measured)
@@ -182,6 +181,8 @@ def fit(
         ends_epoch = is_last or following.epoch != part.epoch
         log = ends_epoch or journal.is_due(step)
         journal.end_step(step, part.epoch + 1, lr, result, log, measured)
+        if not is_last:
+            depth.end_step(step)
         if ends_epoch and not is_last:
             validated = evaluate(run, run.samples.validation, codec=True)
             journal.end_epoch(step, part.epoch + 1, validated)
@@ -198,6 +199,13 @@ def fit(
             if plan is not None:
                 journal.note_plan(step, plan, described(plan))
         step, part = step + 1 + left_out, following
+
+
+def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:
+    """Return whether a step measures what coding loses."""
+    every = run.config.train.measure_every
+    is_asked = automatic is not None and is_early(step, run.steps_per_epoch)
+    return every > 0 and (step % every == 0 or step == run.steps or is_asked)
 
 
 def learning_rate(step: int, steps: int, config: TrainConfig) -> float:

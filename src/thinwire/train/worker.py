@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
 import logging
@@ -49,8 +50,10 @@ from thinwire.train.machines.stop import (
 from thinwire.train.machines.torchrun import Ranks
 from thinwire.train.report import overview as report
 from thinwire.train.run import data_ranks as sharing
+from thinwire.train.run import ranks, threads
 from thinwire.train.run import run_folder as home
 from thinwire.train.run.build import RankPlace, planned
+from thinwire.train.run.widening import widening
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.tasks.registry import task_of
 
@@ -285,7 +288,7 @@ def _run(
     """
     # on any error torch logs the whole schedule, page after page; the error itself says more
     logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
-    torch.set_num_threads(config.threads or default_threads(config, start.local_world_size))
+    torch.set_num_threads(threads.default_threads(config, start.local_world_size))
     device = _device(config.device, start.local_rank)
     place = RankPlace(
         start.rank, start.world_size, device, start.local_world_size, config.parallel.data
@@ -306,7 +309,9 @@ def _run(
     if needs_data:
         config, data = sharing.share(config, data, start.rank, start.world_size)
     sharing.agree(config, data)
-    document = _document(config, data, place, folder, resumed, start, request, screen)
+    # a token at a time is bound by memory, where half precision is the faster one
+    with widening(config) if needs_data else contextlib.nullcontext():
+        document = _document(config, data, place, folder, resumed, start, request, screen)
     if config.json and start.rank == 0:
         print(json.dumps(document, indent=2))
     dist.destroy_process_group()
@@ -336,6 +341,7 @@ def _document(
         run_folder = home.resume(config, folder, start.rank, start.local_rank)
     else:
         run_folder = home.begin(config, folder, start.rank, start.local_rank)
+    _settle_threads(config, run_folder, start, screen)
     try:
         run = comparison.compare if config.compare else train
         return run(config, data, place, run_folder, screen, start.stop)
@@ -344,26 +350,19 @@ def _document(
         raise
 
 
-def default_threads(config: Config, local_world_size: int) -> int:
-    """Return OMP_NUM_THREADS, else an equal share of the cores.
-
-    Stages that share a process get the threads that one of them would have alone. A value of 1 that
-    torchrun has set by default is ignored.
-    """
-    requested_threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
-    is_torchrun_default = (
-        requested_threads == "1" and "TORCHELASTIC_RUN_ID" in os.environ and local_world_size > 1
-    )
-    if requested_threads.isdecimal() and int(requested_threads) > 0 and not is_torchrun_default:
-        return int(requested_threads)
-    stages = config.num_stages if config.link.transport == "memory" else 1
-    return max(1, _cores() // (stages * local_world_size))
-
-
-def _cores() -> int:
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+def _settle_threads(config: Config, folder: home.RunFolder, start: Start, screen: Console) -> None:
+    """Leave the cores to other work that uses them (collective). A resumed run keeps its threads,
+    on which the last digits of its losses depend."""
+    most, count = torch.get_num_threads(), threads.beside_other_work(config, start.local_world_size)
+    count = ranks.gather_json(count)[start.rank - start.local_rank]  # alike on a machine
+    if threads.requested(config, start.local_world_size):
+        return
+    if folder.resumed:
+        count = home.read(folder.folder).get("threads", most)
+    if count < most:
+        torch.set_num_threads(count)
+        folder.note(threads=count)
+        screen.print(f"threads {count} instead of {most}, since the cores have other work")
 
 
 def _device(name: str, local_rank: int) -> torch.device:

@@ -6,33 +6,29 @@ alone. Then all plans and schedules are timed in random order, so that noise aff
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import json
 import random
 import statistics
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from thinwire.bench.hosts import Ranks, Say, limit, two_hosts
+from thinwire.bench.link_command import with_speedups
 from thinwire.bench.pipeline import shaped
-from thinwire.bench.pipeline.shaped import Port
 
 if TYPE_CHECKING:
     from thinwire.bench.pipeline.workload import Workload
 
-STOCK = "stock fp32"
+#: torch alone, and the share of float32's bytes that it sends.
+STOCK = {"stock fp32": 1.0, "stock bf16": 0.5}
+AHEAD = "Ahead1F1B"
 AUTO = "auto"
 #: Plans by their short names.
 NAMED = {"fp32": "raw / raw", "bf16": "bf16 / bf16"}
-_PORT = 29613
-_BURST_S = 4e-4  # token bucket size, in seconds at the full rate; less slows down fast links
-_MIN_BURST = 5000
+_RANK = "thinwire.bench.pipeline.rank"
 _STEPS = 3  # per measurement; the first one, after a pause of the connection, is not counted
 _UNSHAPED_RATE = 100e9  # bit/s of the kernel's link when the ranks emulate a slower one
-
-Say = Callable[[str, bool], None]
 
 
 @dataclass(frozen=True)
@@ -45,6 +41,7 @@ class PipelineBenchmark:
     schedules: Sequence[str]
     rounds: int
     workload: Workload
+    busy: int = 0
 
 
 def links(
@@ -59,11 +56,10 @@ def links(
                 f"{reason}: {1e3 * latency:g} ms is emulated in the ranks, stock torch left out",
                 True,
             )
-        with _hosts(course, latency if reason is None else 0.0) as (ports, ranks):
+        work, delay = dataclasses.asdict(course.workload), 0.0 if reason else latency
+        with two_hosts(_RANK, work, max(course.rates), delay, course.busy) as (ports, ranks):
             for rate in course.rates:
-                shape = _UNSHAPED_RATE if reason else rate
-                for port in ports:
-                    shaped.shape(port, shape, _burst(shape))
+                limit(ports, _UNSHAPED_RATE if reason else rate)
                 if reason:
                     ranks.tell(do="emulate", rate=rate, latency=latency)
                 elif latency == 0:
@@ -81,7 +77,8 @@ def nothing(course: PipelineBenchmark) -> Iterator[dict[str, Any]]:
 
 
 def _cells(course: PipelineBenchmark) -> list[tuple[str, str]]:
-    return [(plan, schedule) for plan in course.plans for schedule in course.schedules]
+    cells = ((plan, schedule) for plan in course.plans for schedule in course.schedules)
+    return [(plan, name) for plan, name in cells if plan not in STOCK or name != AHEAD]
 
 
 def _row(rate: float, latency: float, plan: str, schedule: str, **results: Any) -> dict[str, Any]:
@@ -90,12 +87,14 @@ def _row(rate: float, latency: float, plan: str, schedule: str, **results: Any) 
         "latency_ms": 1e3 * latency,
         "plan": plan,
         "schedule": schedule,
+        "ahead": None,
         "tokens_per_s": None,
         "step_ms": None,
         "step_ms_quartiles": None,
         "bytes_forward": None,
         "bytes_backward": None,
         "predicted_ms": None,
+        "x_stock": None,
         "emulated": False,
         **results,
     }
@@ -118,6 +117,7 @@ def _link(
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Return the rows of one link, and the measurements behind the predictions."""
     from thinwire.bench.pipeline.predicted_time import LADDERS, PartTimes
+    from thinwire.simulation import simulate
     from thinwire.simulation.widths import covering
 
     link = f"{_mbit(rate)}, {1e3 * latency:g} ms"
@@ -125,12 +125,12 @@ def _link(
     parts: dict[str, Any] = {name: ranks.tell(do=name) for name in ("link", "compute")}
     parts |= {"rate_mbit": rate / 1e6, "latency_ms": 1e3 * latency}
     costs = PartTimes(course.workload, parts["link"], parts["compute"])
-    cells = [cell for cell in _cells(course) if not (emulated and cell[0] == STOCK)]
-    for plan in dict.fromkeys(plan for plan, _ in cells if plan not in (STOCK, AUTO)):
-        costs.add(plan, ranks.coding(specs(plan)))
+    cells = [cell for cell in _cells(course) if not (emulated and cell[0] in STOCK)]
+    for plan in dict.fromkeys(plan for plan, _ in cells if plan not in (*STOCK, AUTO)):
+        costs.add(plan, _coding(ranks, specs(plan)))
     plans = {cell: NAMED.get(cell[0], cell[0]) for cell in cells}
     if AUTO in course.plans:
-        codings = {pair: ranks.coding(pair) for pair in covering(LADDERS)}
+        codings = {pair: _coding(ranks, pair) for pair in covering(LADDERS)}
         plans |= {
             (AUTO, schedule_name): costs.choose(schedule_name, codings)
             for schedule_name in course.schedules
@@ -138,8 +138,8 @@ def _link(
         parts[AUTO] = {
             schedule_name: plans[AUTO, schedule_name] for schedule_name in course.schedules
         }
-    predicted = {
-        (plan, schedule): costs.step_s(plans[AUTO, schedule] if plan == AUTO else plan, schedule)
+    jobs = {
+        (plan, schedule): costs.job(plans[AUTO, schedule] if plan == AUTO else plan, schedule)
         for plan, schedule in cells
     }
     say(f"{link}: {len(cells)} rows predicted", True)
@@ -149,19 +149,25 @@ def _link(
         for cell in random.sample(cells, len(cells)):
             plan, schedule = cell
             say(f"{link}: round {number + 1}/{course.rounds}, {plan}, {schedule}", False)
-            timings = ranks.tell(do="steps", plan=plans[cell], schedule=schedule, steps=_STEPS)
+            timings = ranks.tell(
+                do="steps",
+                plan=plans[cell],
+                schedule=schedule,
+                ahead=jobs[cell].ahead,
+                steps=_STEPS,
+            )
             sent[cell] = [host["bytes"] / _STEPS for host in timings]
             steps = zip(*(host["seconds"] for host in timings), strict=True)
             seconds[cell] += [max(step) for step in steps][1:]
     rows = []
     for cell in _cells(course):
         row: dict[str, Any] = {"emulated": emulated}
-        if cell in predicted:
-            row["predicted_ms"] = 1e3 * predicted[cell]
+        if cell in jobs:
+            row |= {"predicted_ms": 1e3 * simulate(jobs[cell]).seconds, "ahead": jobs[cell].ahead}
         if seconds.get(cell):
             row |= _results(course.workload.tokens, seconds[cell], sent[cell])
         rows.append(_row(rate, latency, *cell, **row))
-    return rows, parts
+    return with_speedups(rows), parts
 
 
 def specs(plan: str) -> tuple[str, str]:
@@ -170,69 +176,11 @@ def specs(plan: str) -> tuple[str, str]:
     return forward, backward
 
 
-def _burst(rate: float) -> str:
-    return f"{max(_MIN_BURST, rate * _BURST_S / 8):.0f}"
-
-
 def _mbit(rate: float) -> str:
     return f"{rate / 1e6:.4g} Mbit/s"
 
 
-class Ranks:
-    """The processes of both hosts, which execute the same commands at the same time."""
-
-    def __init__(self, processes: Sequence[Any]) -> None:
-        self._processes = processes
-
-    def tell(self, **order: Any) -> list[Any]:
-        """Send a command to both processes; returns their answers. Raises RuntimeError if one
-        ends."""
-        return self.say_each([order] * len(self._processes))
-
-    def coding(self, pair: tuple[str, str]) -> dict[str, Any]:
-        """Return the coding cost of a pair of schemes, as measured by rank 0."""
-        forward, backward = pair
-        costs: dict[str, Any] = self.tell(do="coding", forward=forward, backward=backward)[0]
-        return costs
-
-    def say_each(self, orders: Sequence[dict[str, Any]]) -> list[Any]:
-        """Send a separate command to each process; returns their answers."""
-        for process, order in zip(self._processes, orders, strict=True):
-            with contextlib.suppress(BrokenPipeError):  # reported below
-                process.stdin.write(json.dumps(order) + "\n")
-                process.stdin.flush()
-        answers = []
-        for number, process in enumerate(self._processes):
-            line = process.stdout.readline()
-            if not line:
-                raise RuntimeError(f"the process of host {number} ended with {process.wait()}")
-            answers.append(json.loads(line))
-        return answers
-
-
-@contextlib.contextmanager
-def _hosts(course: PipelineBenchmark, latency: float) -> Iterator[tuple[list[Port], Ranks]]:
-    """Start two hosts joined by a link, with a rank on each."""
-    with contextlib.ExitStack() as stack:
-        rate = max(course.rates)
-        hosts = shaped.shaped_hosts(2, rate, _burst(rate), latency)
-        ports = stack.enter_context(hosts)
-        module = ["-m", "thinwire.bench.pipeline.rank"]
-        options = {
-            "stdin": subprocess.PIPE,
-            "start_new_session": True,  # an interrupt is for this process
-            "env": {"TORCH_CPP_LOG_LEVEL": "ERROR"},  # hosts here have no names
-        }
-        processes = [stack.enter_context(shaped.python(module, port, **options)) for port in ports]
-        ranks = Ranks(processes)
-        ranks.say_each(
-            [
-                {
-                    "rank": rank,
-                    "address": f"{ports[0].address}:{_PORT}",
-                    "workload": dataclasses.asdict(course.workload),
-                }
-                for rank in range(2)
-            ]
-        )
-        yield ports, ranks
+def _coding(ranks: Ranks, pair: tuple[str, str]) -> dict[str, Any]:
+    """Return the coding cost of a pair of schemes, as measured by rank 0."""
+    costs: dict[str, Any] = ranks.tell(do="coding", forward=pair[0], backward=pair[1])[0]
+    return costs

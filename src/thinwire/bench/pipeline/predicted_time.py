@@ -8,7 +8,7 @@ from typing import Any
 
 from thinwire.bench.pipeline.driver import STOCK
 from thinwire.bench.pipeline.workload import Workload
-from thinwire.simulation import Compute, Edge, Host, Job, Message, Network, simulate
+from thinwire.simulation import Compute, Edge, Host, Job, Message, Network, with_depth
 from thinwire.simulation.widths import CHANGES, GRADIENTS, LEFT, Pair, Widths, covering
 
 LADDERS = CHANGES, GRADIENTS
@@ -24,18 +24,18 @@ class PartTimes:
         self.compute = [Compute(*times) for times in compute]
         hosts = [Host(*end["ways"]) for end in link]
         self.network = Network(hosts, link[0]["latency"], sending=link[0]["sending"])
-        raw = Message(workload.nbytes)
-        self.edges = {STOCK: Edge(raw, raw, own=False)}
-        self.overhead = {STOCK: 0.0}
+        plain = {plan: Message(share * workload.nbytes) for plan, share in STOCK.items()}
+        self.edges = {plan: Edge(message, message, own=False) for plan, message in plain.items()}
+        self.overhead = dict.fromkeys(STOCK, 0.0)
 
     def add(self, plan: str, coding: dict[str, Any]) -> None:
         """Add the measured coding cost of a plan."""
         self.edges[plan] = Edge(Message(**coding["forward"]), Message(**coding["backward"]))
         self.overhead[plan] = coding["overhead"]
 
-    def step_s(self, plan: str, schedule: str) -> float:
-        """Return the predicted seconds of a step."""
-        return simulate(self._job(plan, schedule)).seconds
+    def job(self, plan: str, schedule: str) -> Job:
+        """Return the step to simulate, at the best depth if the schedule has one."""
+        return with_depth(self._job(plan, schedule))
 
     def _job(self, plan: str, schedule: str) -> Job:
         return Job(
@@ -46,7 +46,7 @@ class PartTimes:
             [self.edges[plan]],
             self.network,
             overhead=self.overhead[plan],
-            together=plan != STOCK,
+            together=plan not in STOCK,
         )
 
     def choose(self, schedule: str, codings: Mapping[Pair, Mapping[str, Any]]) -> str:
@@ -57,7 +57,7 @@ class PartTimes:
             for spec, direction in zip(pair, ("forward", "backward"), strict=True):
                 messages[spec] = [Message(**coding[direction])]
         overhead = statistics.median(coding["overhead"] for coding in codings.values())
-        job = self._job(STOCK, schedule)
+        job = self._job("stock fp32", schedule)
         raw = [Message(self.workload.nbytes)]
         widths = Widths(job, LADDERS, messages, raw, overhead)
         chosen = widths.choose({0: covering(LADDERS)[0]}, may_leave=True)

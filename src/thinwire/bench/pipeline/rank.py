@@ -3,18 +3,16 @@ that it reads from stdin as lines of JSON."""
 
 from __future__ import annotations
 
-import datetime
-import json
-import sys
 import time
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed import pipelining
 
 import thinwire as tw
+from thinwire.bench.hosts import serve
 from thinwire.bench.pipeline.driver import STOCK
 from thinwire.bench.pipeline.workload import Computing, Workload, measured
 from thinwire.doctor.coding import coding, product_loss
@@ -23,18 +21,13 @@ from thinwire.pipeline import OFF
 from thinwire.pipeline.engine import SCHEDULES
 
 _BATCHES = 2
-_TIMEOUT = datetime.timedelta(seconds=120)
 
 
 class Host:
     """One of the two hosts, with its pipelines by plan and schedule."""
 
-    def __init__(self, rank: int, address: str, workload: Workload) -> None:
-        torch.set_num_threads(1)
-        dist.init_process_group(
-            "gloo", init_method=f"tcp://{address}", rank=rank, world_size=2, timeout=_TIMEOUT
-        )
-        self.rank, self.workload = rank, workload
+    def __init__(self, rank: int, **workload: Any) -> None:
+        self.rank, self.workload = rank, Workload(**workload)
         self._own_group = [dist.new_group([member]) for member in range(2)][rank]
         self._emulated: tuple[float, float] | None = None
         self._transport = self.transport()
@@ -44,10 +37,6 @@ class Host:
         """Create a new transport over the link; both hosts have to call this."""
         inner = tw.GlooTransport()
         return inner if self._emulated is None else tw.EmulatedTransport(inner, *self._emulated)
-
-    def do(self, order: dict[str, Any]) -> Any:
-        """Execute a command; returns the answer."""
-        return getattr(self, f"do_{order.pop('do')}")(**order)
 
     def do_emulate(self, rate: float, latency: float) -> None:
         """Emulate a link of this rate and latency from now on, on top of the real one."""
@@ -75,18 +64,22 @@ class Host:
             **{direction: vars(message) for direction, message in messages.items() if message},
         }
 
-    def do_steps(self, plan: str, schedule: str, steps: int) -> dict[str, Any]:
+    def do_steps(self, plan: str, schedule: str, ahead: int | None, steps: int) -> dict[str, Any]:
         """Train ``steps`` steps; returns the seconds of each, and the bytes sent by this host."""
         key = plan, schedule
         if key not in self._pipelines:
-            make = _TorchPipeline if plan == STOCK else _ThinwirePipeline
+            make = _TorchPipeline if plan in STOCK else _ThinwirePipeline
             self._pipelines[key] = make(self, plan, schedule)
             self._pipelines[key].warm_up()
+        if ahead is not None:
+            self._pipelines[key].schedule.run_ahead(ahead)
         return self._pipelines[key].steps(steps)
 
 
 class _TimedPipeline:
     """A pipeline to time."""
+
+    schedule: Any
 
     def __init__(self, host: Host, plan: str, schedule: str) -> None:
         work, rank = host.workload, host.rank
@@ -136,9 +129,9 @@ class _ThinwirePipeline(_TimedPipeline):
             input_args=(self.input_meta,),
             output_args=(self.output_meta,),
         )
-        runs = tw.build_schedule(schedule, [stage], self.work.microbatches, product_loss)
+        self.schedule = tw.build_schedule(schedule, [stage], self.work.microbatches, product_loss)
         self.pipeline = tw.Pipeline(
-            runs, [stage], tw.Plan(forward, backward), transport=host.transport()
+            self.schedule, [stage], tw.Plan(forward, backward), transport=host.transport()
         )
 
     def step(self, x: Tensor, target: Tensor, number: int) -> None:
@@ -168,13 +161,14 @@ class _TorchPipeline(_TimedPipeline):
 
     def __init__(self, host: Host, plan: str, schedule: str) -> None:
         super().__init__(host, plan, schedule)
+        module: nn.Module = self.module
+        ends = [self.input_meta, self.output_meta]
+        self.nbytes = int(STOCK[plan] * self.work.nbytes)
+        if plan == "stock bf16":
+            module = _Cast(module, is_first=self.rank == 0)
+            ends[1 - self.rank] = ends[1 - self.rank].bfloat16()
         stage = pipelining.PipelineStage(
-            self.module,
-            self.rank,
-            2,
-            torch.device("cpu"),
-            input_args=(self.input_meta,),
-            output_args=(self.output_meta,),
+            module, self.rank, 2, torch.device("cpu"), input_args=ends[0], output_args=ends[1]
         )
         stages: Any = stage if schedule in ("GPipe", "1F1B") else [stage]
         self.schedule = SCHEDULES[schedule](stages, self.work.microbatches, loss_fn=product_loss)
@@ -186,17 +180,20 @@ class _TorchPipeline(_TimedPipeline):
             self.schedule.step(target=target, return_outputs=False)
 
     def sent(self) -> int:
-        return self.done * self.work.microbatches * self.work.nbytes
+        return self.done * self.work.microbatches * self.nbytes
 
 
-def main() -> None:
-    """Execute commands until stdin closes; the first line configures this host."""
-    request = json.loads(sys.stdin.readline())
-    host = Host(request["rank"], request["address"], Workload(**request["workload"]))
-    print("{}", flush=True)
-    for line in sys.stdin:
-        print(json.dumps(host.do(json.loads(line))), flush=True)
+class _Cast(nn.Module):
+    """A stage with the two casts that halve a link's bytes."""
+
+    def __init__(self, stage: nn.Module, is_first: bool) -> None:
+        super().__init__()
+        self.stage, self.is_first = stage, is_first
+
+    def forward(self, x: Tensor) -> Tensor:
+        y: Tensor = self.stage(x.float())
+        return y.bfloat16() if self.is_first else y
 
 
 if __name__ == "__main__":
-    main()
+    serve(Host)

@@ -16,6 +16,7 @@ from torch import Tensor
 from thinwire import frame
 from thinwire.codecs import Codec
 from thinwire.codecs.cast import Cast
+from thinwire.codecs.finite import all_finite
 from thinwire.codecs.integer import Integer
 from thinwire.codecs.raw import Raw
 from thinwire.data_parallel.exchanges.layout import Block, Layout
@@ -43,7 +44,7 @@ def coded(
 
     ``x`` is one row, or several rows of ``lengths`` values.
     """
-    if codec.name == "raw" and not bool(torch.isfinite(x).all()):
+    if codec.name == "raw" and not all_finite(x):
         return None
     try:
         payload = codec.encode(x, lengths=lengths, seed=seed)
@@ -61,6 +62,7 @@ def decoded(
     rounds: Round,
     source: int,
     lengths: Sequence[int] | None = None,
+    out: Tensor | None = None,
 ) -> Tensor:
     """Decode a section that rank ``source`` sent into a tensor like ``like``."""
     fits = section.kind == Kind.VALUE and section.codec == str(codec)
@@ -72,7 +74,7 @@ def decoded(
         )
     payload = section.payload.to(like.device) if not like.is_cpu else section.payload
     try:
-        return codec.decode(payload, like.shape, like.dtype, lengths=lengths)
+        return codec.decode(payload, like.shape, like.dtype, lengths=lengths, out=out)
     except ValueError as error:
         raise rounds.refuse(source, str(error)) from error
 
@@ -138,7 +140,7 @@ class BlockCoding:
         buffer = torch.empty(self.length, dtype=like.dtype, device=like.device)
         for block, section in zip(self.blocks, sections, strict=True):
             rows = block.of(buffer)
-            rows.copy_(decoded(self.codec, section, rows, rounds, source, block.lengths))
+            decoded(self.codec, section, rows, rounds, source, block.lengths, out=rows)
         return buffer
 
     def take_out(self, x: Tensor, sections: Sequence[Section]) -> Tensor:
@@ -215,6 +217,6 @@ def summed(
                 x = decoded(codec, sections[0], like, rounds, source)
             total.add_(x)
             if senders is not None:
-                senders.add_(x != 0)
+                senders.add_(x.sign().abs_())
     rounds.close()
     return total if finite else None, anywhere

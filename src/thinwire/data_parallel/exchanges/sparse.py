@@ -14,6 +14,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from thinwire.codecs.finite import all_finite
 from thinwire.data_parallel.exchanges.base import (
     RESIDUALS,
     Averaging,
@@ -97,7 +98,7 @@ class SparseAveraging(Averaging):
         senders = torch.zeros_like(values) if self._by_senders else None
         total, present_anywhere = summed(coding, sections, present, values, gathering, senders)
         count = peers.size if senders is None else senders.clamp_(min=1)
-        if total is None or not bool(torch.isfinite(total.div_(count)).all()):
+        if total is None or not all_finite(total.div_(count)):
             return Outcome(None, present_anywhere)
         means = [torch.empty(m.numel, dtype=self.dtype, device=self.device) for m in self.members]
         self.layout.scatter([total], means)

@@ -28,6 +28,8 @@ from thinwire.store.references import PARTS
 
 #: Every posted receive must have room for a frame that says why the sender aborts.
 _MIN_RECEIVE = 4096
+#: Added to the channel of a message for which a standing receive may have no room.
+_OVERSIZED = 1 << 29
 
 
 @dataclasses.dataclass(frozen=True)
@@ -298,6 +300,20 @@ class LinkEnd(ABC):
         if key not in self._most:
             self._most[key] = self._max_bytes(rows)
         return self._most[key]
+
+    @functools.cached_property
+    def capacity(self) -> int:
+        """The size of a receive that is posted before its step is known: that of the largest
+        micro-batch in the widest dtype. Pages that no message reaches take no memory."""
+        tensors = [b for b in self.boundaries if self.travels(b)]
+        rows = max((b.shape[0] for b in tensors if b.batched), default=1)
+        payloads = sum(math.prod(b.shape) * max(8, b.dtype.itemsize) for b in tensors)
+        return max(self.head_bytes(rows) + payloads + frame.CHECKSUM_BYTES, _MIN_RECEIVE)
+
+    def channel_of(self, microbatch: int) -> int:
+        """Return the channel of a micro-batch's message in this step."""
+        is_oversized = self.max_bytes(microbatch) > self.capacity
+        return self.channel + microbatch + _OVERSIZED * is_oversized
 
     def _max_bytes(self, rows: int) -> int:
         total = self.head_bytes(rows) + frame.CHECKSUM_BYTES

@@ -1,7 +1,13 @@
-"""The receiving end of a link: receive, check, decode."""
+"""The receiving end of a link: receive, check, decode.
+
+A sender waits until it has heard of the receive, which takes a latency. So the receives of the
+first ``window`` micro-batches are standing ones: each is posted again as soon as it has been used,
+for whatever step comes next.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from typing import Any
@@ -34,6 +40,7 @@ class LinkReceiver(LinkEnd):
         self.window = 1
         self.deadline = 60.0
         self._handles: dict[int, Handle] = {}
+        self._standing: dict[int, Handle] = {}  # by channel
         self._next = 0
         self._expected: dict[int, tuple[FastMessage, bytes, Tensor]] = {}
 
@@ -55,9 +62,10 @@ class LinkReceiver(LinkEnd):
             if self.silent or self._next in self.resting:
                 self._next += 1
                 continue
-            size = self.max_bytes(self._next)
+            size, channel = self.max_bytes(self._next), self.channel_of(self._next)
             try:
-                handle = self.transport.post_receive(self.peer, self.channel + self._next, size)
+                handle = self._standing.pop(channel, None)
+                handle = handle or self.transport.post_receive(self.peer, channel, size)
             except TransportError as error:
                 raise self.error(self._next, "from", error) from error
             self._handles[self._next] = handle
@@ -91,7 +99,13 @@ class LinkReceiver(LinkEnd):
             raise self.error(microbatch, "from", error) from error
         self.transport.release(handle)  # decoded tensors do not refer to it
         self.timers.decode_s += time.thread_time() - arrived
+        if handle.channel < self.channel + self.window:
+            self._stand(handle.channel)
         return tensors
+
+    def _stand(self, channel: int) -> None:
+        with contextlib.suppress(TransportError):  # the next wait tells why the other rank is gone
+            self._standing[channel] = self.transport.post_receive(self.peer, channel, self.capacity)
 
     def _recall(self, boundary: Boundary, microbatch: int) -> Tensor:
         """Return the stored values of a micro-batch that was not sent."""

@@ -103,7 +103,7 @@ class LinkSender(LinkEnd):
             message, ready = self._message(microbatch, tensors)
         self.timers.encode_s += time.thread_time() - start
         try:
-            self.transport.send(self.peer, self.channel + microbatch, message, ready)
+            self.transport.send(self.peer, self.channel_of(microbatch), message, ready)
         except TransportError as error:
             raise self.error(microbatch, "to", error) from error
         self._unsent.discard(microbatch)
@@ -264,7 +264,7 @@ class LinkSender(LinkEnd):
         section = frame.abort_section(kind, why)
         for microbatch in sorted(self._unsent):
             parts = frame.build(self.place_of(microbatch), [section])
-            self.transport.send(self.peer, self.channel + microbatch, parts)
+            self.transport.send(self.peer, self.channel_of(microbatch), parts)
         self._unsent.clear()
 
 

@@ -33,7 +33,8 @@ from thinwire.train.tasks.base import Task
 from thinwire.train.tasks.registry import task_of
 
 ONE_STAGE_A_RANK = ("GPipe", "1F1B")  # torch drives these two with a single local stage
-ROUNDS = ("Interleaved1F1B", "InterleavedZeroBubble")  # these work through micro-batches in rounds
+#: These work through micro-batches in rounds.
+ROUNDS = ("Interleaved1F1B", "InterleavedZeroBubble", "Ahead1F1B")
 
 
 def resolved(config: Config, world_size: int | None = None) -> Config:
@@ -112,8 +113,11 @@ def _with_schedule(config: Config, requested: PipelineConfig, task: Task) -> Con
     process may still replace it."""
     if requested.schedule != BY_MODEL:
         return config
-    has_explicit_stages = requested.stages or requested.cuts or requested.stages_per_rank
-    pipeline = dataclasses.replace(config.pipeline, schedule="Interleaved1F1B")
+    has_explicit_stages = (
+        requested.stages or requested.cuts or requested.stages_per_rank or requested.ahead
+    )
+    name = "Ahead1F1B" if 1 < config.ranks == config.num_stages else "Interleaved1F1B"
+    pipeline = dataclasses.replace(config.pipeline, schedule=name)
     is_open = config.ranks > 1 and (
         not has_explicit_stages or config.num_stages == 2 * config.ranks
     )
@@ -285,6 +289,11 @@ def _check_pipeline(config: Config, task: Task) -> None:
             f"doesn't come out even; set {fix}"
         )
     task.check_stages(config)
+    if pipeline.ahead is not None and name != "Ahead1F1B":
+        raise ConfigError(
+            f"pipeline.ahead is the depth of Ahead1F1B, but pipeline.schedule is {name}; set "
+            "--pipeline.ahead none"
+        )
     if name in V_SHAPED and stages != 2 * nproc:
         raise ConfigError(
             f"pipeline.schedule {name} needs two stages a process, {2 * nproc} for "

@@ -90,6 +90,7 @@ def job_of(
         network,
         window=config.pipeline.window,
         in_memory=config.link.transport == "memory",
+        ahead=config.pipeline.ahead,
     )
 
 

@@ -137,6 +137,7 @@ class Journal:
         self._logged = (0, 0.0)  # tokens and step seconds at the last log
         self.compute_s = self.exchange_s = 0.0  # of the last step
         self.plan = run.config.plan  # of the steps to come
+        self.depth = run.config.pipeline.ahead
 
     def __enter__(self) -> Journal:
         self._live.__enter__()
@@ -262,6 +263,12 @@ class Journal:
         if text is not None:
             self._screen.print(f"step {step}: {text}", soft_wrap=True, markup=False)
         self._write({"step": step, "plan": dataclasses.asdict(plan)})
+
+    def note_depth(self, step: int, depth: int) -> None:
+        """Note how far stages run ahead in the steps after this one."""
+        if self.depth is None:  # later changes are small, and many
+            self._screen.print(f"from step {step + 1} stages run {depth} micro-batches ahead")
+        self.depth = depth
 
     def end_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
         """Note a checkpoint: its bytes on all ranks, and the seconds that it took."""

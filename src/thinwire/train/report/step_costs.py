@@ -138,7 +138,7 @@ def next_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> 
         return _for_link(links, config)
     if by == "latency":
         ahead = "GPipe" if config.ranks == config.num_stages else "LoopedBFS"
-        pipeline = dataclasses.replace(config.pipeline, schedule=ahead)
+        pipeline = dataclasses.replace(config.pipeline, schedule=ahead, ahead=None)
         fewest = latencies(dataclasses.replace(config, pipeline=pipeline))
         if config.pipeline.schedule != "V1F1B" and fewest < latencies(config):
             return f"--pipeline.schedule {ahead}"

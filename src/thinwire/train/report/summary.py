@@ -23,6 +23,9 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
     links = sent.links
     hops = len({link["edge"] for link in links})
     timed = journal.clock.steps  # a run resumed on other processes is timed from there on
+    config = dataclasses.replace(
+        config, pipeline=dataclasses.replace(config.pipeline, ahead=journal.depth)
+    )
     costs = step_costs(per_rank, timed, hops, config)
     train_s = per_rank[0]["step_s"]
     replicas = _of_replicas(run, journal)
@@ -30,6 +33,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "train_loss": journal.loss,
         **reached,
         **replicas,
+        **({"ahead": journal.depth} if journal.depth else {}),
         f"{unit}_per_s": journal.clock.tokens / train_s,
         "step_ms_median": journal.clock.median_ms,
         "train_s": train_s,
@@ -60,7 +64,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "seed": config.train.seed,
         "threads": torch.get_num_threads(),
         "versions": versions(),
-        "config": dataclasses.asdict(config),
+        "config": dataclasses.asdict(run.config),
     }
 
 

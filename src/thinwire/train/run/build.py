@@ -352,7 +352,11 @@ def build_pipeline(
             )
         )
     schedule = tw.build_schedule(
-        config.pipeline.schedule, wrapped, config.pipeline.microbatches, task.loss(model)
+        config.pipeline.schedule,
+        wrapped,
+        config.pipeline.microbatches,
+        task.loss(model),
+        config.pipeline.ahead,
     )
     return tw.Pipeline(
         schedule,

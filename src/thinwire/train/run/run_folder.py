@@ -122,6 +122,8 @@ def _is_sound(content: Any) -> bool:
         and all(isinstance(path, str) and "\0" not in path for path in content.get("parts", []))
         and type(content.get("committed", 0)) is int
         and type(content.get("steps", 0)) is int
+        and type(content.get("threads", 1)) is int
+        and content.get("threads", 1) > 0
     )
 
 

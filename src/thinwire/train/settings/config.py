@@ -50,6 +50,7 @@ SCHEDULES = (
     "InterleavedZeroBubble",
     "ZBV",
     "V1F1B",
+    "Ahead1F1B",
 )
 
 
@@ -385,7 +386,7 @@ class RefConfig:
 class PipelineConfig:
     schedule: str = setting(
         BY_MODEL,
-        "the order of the micro-batches; default: Interleaved1F1B, or V1F1B where less is sent if "
+        "the order of the micro-batches; default: Ahead1F1B, or V1F1B where less is sent if "
         "the first stage and the last, which share a matrix, are in one process",
         (BY_MODEL, *SCHEDULES),
     )
@@ -406,6 +407,11 @@ class PipelineConfig:
     first_deadline: float = setting(300.0, "the same for the first step")
     skip_frozen: bool = setting(
         True, "frozen stages neither compute nor send what the next link's ends remember"
+    )
+    ahead: int | None = setting(
+        None,
+        "with Ahead1F1B, forward passes that a stage runs ahead for each stage after it; none: as "
+        "links, compute and memory suggest",
     )
     #: Whether the schedule of a resolved configuration may still become V1F1B; no setting.
     is_open: bool = dataclasses.field(default=False, compare=False)
@@ -453,8 +459,8 @@ class Config:
     )
     threads: int | None = setting(
         None,
-        "torch's threads in a process; none: OMP_NUM_THREADS, else cores / nproc, in memory cores "
-        "/ stages",
+        "torch's threads in a process; none: OMP_NUM_THREADS, else an equal share of the cores "
+        "that are idle when the run begins",
     )
     device: str = setting("cpu", "where a stage computes: cpu, cuda or cuda:N")
     out: str | None = setting(None, "the run folder; none: a new one under runs/")

@@ -32,6 +32,8 @@ _SINGLE = (
 
 
 _MEETING = ("machines", "address")
+_OF_REPLICAS = ("parallel.sync_every", "parallel.sync_seconds", "parallel.keep_going")
+_OF_TRAINING = (*_OF_REPLICAS, "pipeline.ahead")
 _OF_DATA = ("train.samples", "train.quick", "data.rules")  # do not hold for others
 
 
@@ -88,7 +90,7 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
         "parallel.data": 1,  # one replica is enough
         "plan.auto": "",
     }
-    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", "parallel.sync_every"):
+    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", *_OF_TRAINING):
         values.pop(name, None)
     return by_name.build(values | given)
 
@@ -111,7 +113,7 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
         "plan.auto": "",
         "parallel.data": 1,
     }
-    for name in ("pipeline.stages_per_rank", "threads", "parallel.sync_every", "pipeline.cuts"):
+    for name in ("pipeline.stages_per_rank", "threads", "pipeline.cuts", *_OF_TRAINING):
         values.pop(name, None)
     for name in _MEETING:
         values.pop(name, None)
@@ -245,7 +247,7 @@ def _outdated(
     if "parallel.data" in given:
         outdated |= {nproc}
     if given.get("parallel.data") == 1:
-        outdated |= {"parallel.sync_every"}
+        outdated |= set(_OF_REPLICAS)
     if given.get("link.transport", values.get("link.transport")) != values.get("link.transport"):
         outdated |= {nproc, per_rank}
     if given.get("parallel.pipeline", before := _ranks(values)) != before:
@@ -260,7 +262,7 @@ def _outdated(
     if given.get(cuts) is not None:
         outdated |= {nproc, stages, per_rank}
     if per_rank in given or schedule in given:
-        outdated |= {stages, per_rank}
+        outdated |= {stages, per_rank, "pipeline.ahead"}
     if "train.epochs" in given:  # else the steps would go on replacing them
         outdated |= {"train.steps"}
     return sorted(outdated - set(given))

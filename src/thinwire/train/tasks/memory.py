@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
+from pathlib import Path
 
 from thinwire.train.settings.config import Config, ConfigError
 
+_CONTAINER = Path("/sys/fs/cgroup")
 _VOCABULARY = 256  # as in ``data``, which needs torch
 _TRAINED_BYTES = 16  # a parameter in fp32, its gradient and AdamW's two moments
 _FROZEN_BYTES = 4
@@ -50,14 +54,26 @@ def physical_memory() -> int | None:
 
 def available_memory() -> int | None:
     """Bytes of RAM that processes can still take; all of it where the system doesn't tell."""
+    available = _sizes("/proc/meminfo").get("MemAvailable", physical_memory())
+    with contextlib.suppress(OSError, ValueError, KeyError):  # no container, or one without a limit
+        limit = int((_CONTAINER / "memory.max").read_text())
+        used = dict(map(str.split, (_CONTAINER / "memory.stat").read_text().splitlines()))
+        return min(available or limit, limit - int(used["anon"]))
+    return available
+
+
+def resident_memory() -> tuple[int, int]:
+    """Bytes of RAM that this process holds, and has held at most; 0 if unknown."""
+    sizes = _sizes("/proc/self/status")
+    return sizes.get("VmRSS", 0), sizes.get("VmHWM", 0)
+
+
+def _sizes(file: str) -> dict[str, int]:
     try:
-        with open("/proc/meminfo", encoding="ascii") as file:  # noqa: PTH123  no file of ours
-            for line in file:
-                if line.startswith("MemAvailable:"):
-                    return 1024 * int(line.split()[1])
-    except (OSError, ValueError):
-        pass
-    return physical_memory()
+        text = Path(file).read_text(errors="replace")
+    except OSError:
+        return {}
+    return {name: 1024 * int(size) for name, size in re.findall(r"(\w+):\s+(\d+) kB", text)}
 
 
 def _parameters(config: Config) -> int:

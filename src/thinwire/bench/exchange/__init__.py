@@ -1,0 +1,1 @@
+"""``thinwire bench exchange``: what replicas take to average over a shaped link."""

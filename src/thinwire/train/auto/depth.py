@@ -1,0 +1,110 @@
+"""Keep ``Ahead1F1B`` at the depth that suits a run's links, compute and memory.
+
+The step that has just run is simulated at other depths. Each replica chooses by itself, since the
+depth changes no result.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from typing import Any
+
+import torch
+
+from thinwire.doctor.link import glance_at_link
+from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
+from thinwire.simulation import Compute, Edge, Message, Network, Route, with_depth
+from thinwire.train.feasibility.step_time import job_of
+from thinwire.train.report.journal import Journal
+from thinwire.train.run import ranks
+from thinwire.train.run.build import Run
+from thinwire.train.settings.quantities import link_latency, link_rate
+from thinwire.train.tasks.memory import available_memory, resident_memory
+
+_PROBE_BYTES = 32 << 10
+_FIRST_LOOK, _LOOK_EVERY = 2, 50  # steps; the very first one is slow for other reasons
+_SPARE = 0.5  # of the free memory may go to more micro-batches; later batches may be longer
+
+
+class Depth:
+    """Call ``end_step`` after each step, on all ranks of the pipeline."""
+
+    def __init__(self, run: Run, journal: Journal) -> None:
+        self._run, self._journal = run, journal
+        config, place = run.config, run.place
+        is_slow = link_rate(config.link) is not None or place.local_world_size < place.world_size
+        is_open = config.pipeline.schedule == AHEAD and config.pipeline.ahead is None
+        self._chooses = is_slow and is_open and 1 < config.ranks == config.num_stages
+        self._steps = 0
+        self._sent: dict[str, int] = {}
+        self._route: list[float] | None = None
+        self._resident, _, _ = self._memory()
+        self._room: float | None = None
+
+    def end_step(self, step: int) -> None:
+        """Choose the depth, if that is due (collective in the pipeline)."""
+        if not self._chooses:
+            return
+        run, before = self._run, self._sent
+        self._steps += 1
+        self._sent = {c.direction: c.training.bytes for c in run.pipeline.link_counters()}
+        first_changes = step == run.steps_per_epoch + 1 and self._steps > _FIRST_LOOK
+        if self._steps % _LOOK_EVERY != _FIRST_LOOK and not first_changes:
+            return
+        if self._room is None:
+            self._room, self._route = self._find_room(), self._measure_route()
+        parts = run.config.pipeline.microbatches
+        stage = {
+            **{way: (self._sent[way] - before[way]) / parts for way in before},
+            "seconds": self._journal.compute_s / parts,
+            "compressed": run.pipeline.stages[0].next is not None,
+            "route": self._route,
+            "room": self._room,
+        }
+        depth = self._best(ranks.gather_json(stage, run.groups.pipeline))
+        if depth != run.pipeline.schedule.depth:
+            run.pipeline.schedule.run_ahead(depth)
+            self._journal.note_depth(step, depth)
+
+    def _best(self, stages: list[dict[str, Any]]) -> int:
+        compute = [Compute(stage["seconds"] / 3, 2 * stage["seconds"] / 3) for stage in stages]
+        edges = [
+            Edge(Message(upper["forward"]), Message(lower["backward"]), upper["compressed"])
+            for upper, lower in itertools.pairwise(stages)
+        ]
+        routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
+        job = job_of(self._run.config, compute, edges, Network.of_links(len(stages), routes))
+        depth = with_depth(job, [stage["room"] for stage in stages]).ahead
+        assert depth is not None
+        return depth
+
+    def _measure_route(self) -> list[float] | None:
+        """Return the latency and both rates of the link to the next stage."""
+        config, pipeline = self._run.config, self._run.pipeline
+        if (rate := link_rate(config.link)) is not None:
+            return [link_latency(config.link), rate, rate]
+        rank, control = pipeline.rank, pipeline.link_counters()[-1].training
+        routes = {  # every other link at a time
+            other: glance_at_link(pipeline.transport, other, _PROBE_BYTES, control)
+            for other in ((rank - 1, rank + 1) if rank % 2 else (rank + 1, rank - 1))
+            if 0 <= other < config.ranks
+        }
+        return routes.get(rank + 1)
+
+    def _find_room(self) -> float:
+        """Return how many micro-batches this stage has memory for, if all that it has taken since
+        training began were theirs."""
+        pipeline, stages = self._run.pipeline, self._run.config.num_stages
+        held = in_flight(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)
+        now, peak, free = self._memory()
+        spare = _SPARE * max(free - (peak - now), 0)
+        return held + math.floor(held * spare / max(peak - self._resident, 1))
+
+    def _memory(self) -> tuple[int, int, int]:
+        """Return the bytes that this rank holds, has held at most, and may still take."""
+        place = self._run.place
+        if place.device.type == "cuda":
+            free, _ = torch.cuda.mem_get_info()
+            return torch.cuda.memory_reserved(), torch.cuda.max_memory_reserved(), free
+        return *resident_memory(), (available_memory() or 0) // place.local_world_size
