@@ -11,16 +11,12 @@ there are not run again.
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
-import subprocess
-import tempfile
 from pathlib import Path
 from typing import Any
 
-from benchmarks.replicas import place
-from benchmarks.runs import document, read_run, train
-from thinwire.bench.pipeline.shaped import heed_signals, python, shaped_hosts
+from benchmarks.runs import document, train, train_shaped
+from thinwire.bench.pipeline.shaped import heed_signals
 
 RESULTS = Path(__file__).parent / "results" / "rare_exchanges.json"
 COMMON = "--parallel.pipeline 1 --pipeline.microbatches 1 --threads 1 --link.rate none"
@@ -63,27 +59,10 @@ def main() -> None:
     done = {(row["options"], row["rate_mbit"]) for row in rows}
     for options, rate in (run for part in args.parts for run in RUNS[part] if run not in done):
         words = [*COMMON.split(), *options.split()]
-        results = figures(*(shaped(words, rate) if rate else train(words)))
+        results = figures(*(train_shaped(words, 2, rate) if rate else train(words)))
         rows.append({"options": options, "rate_mbit": rate, **results})
         args.json.write_text(json.dumps(document("rare_exchanges", rows), indent=1) + "\n")
         print(json.dumps(rows[-1]), flush=True)
-
-
-def shaped(words: list[str], rate: float) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Like ``train``, on two hosts with a link of so many Mbit/s."""
-    with contextlib.ExitStack() as stack:
-        hosts = stack.enter_context(shaped_hosts(2, rate * 1e6, "5kb"))
-        out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
-        command = ["-m", "thinwire", "train", *words, "--out", str(out)]
-        processes = [
-            stack.enter_context(
-                python(command, host, env=place(rank, hosts), stdout=subprocess.DEVNULL)
-            )
-            for rank, host in enumerate(hosts)
-        ]
-        if any(process.wait() for process in processes):
-            raise SystemExit(1)
-        return read_run(out)
 
 
 def figures(summary: dict[str, Any], steps: list[dict[str, Any]]) -> dict[str, float]:

@@ -41,7 +41,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.quota import quota
-from benchmarks.runs import document
+from benchmarks.runs import document, place
 from thinwire.bench.pipeline.shaped import (
     Port,
     heed_signals,
@@ -51,7 +51,7 @@ from thinwire.bench.pipeline.shaped import (
     why_not,
 )
 
-HOSTS, PORT = 4, 29641
+HOSTS = 4
 SECONDS, GRACE_S = 900.0, 10.0  # of a run, and of the others after one has failed
 ALONE = "alone"
 COMMON = "--threads 1 --train.samples 640 --train.batch 32 --link.rate none --out run"
@@ -172,18 +172,6 @@ def trained(hosts: Sequence[Port], words: Sequence[str], scratch: Path) -> list[
         if any(process.returncode != 0 for process in processes):
             raise RuntimeError(f"{shlex.join(words)}: {last_lines(scratch)}")
     return traffic.sent
-
-
-def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
-    """What torchrun tells a process that is the only one on its machine."""
-    return {
-        "RANK": str(rank),
-        "WORLD_SIZE": str(len(hosts)),
-        "LOCAL_RANK": "0",
-        "LOCAL_WORLD_SIZE": "1",
-        "MASTER_ADDR": hosts[0].address,
-        "MASTER_PORT": str(PORT),
-    }
 
 
 def last_lines(scratch: Path) -> str:

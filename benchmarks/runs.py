@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import json
 import os
@@ -10,10 +11,15 @@ import shlex
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.bench.hosts import limit
 from thinwire.bench.machine import cpu
+from thinwire.bench.pipeline.shaped import Port, python, shaped_hosts
+
+PORT = 29641
 
 
 def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
@@ -23,6 +29,38 @@ def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
         command = [sys.executable, "-m", "thinwire", "train", "--json", *words, "--out", str(out)]
         subprocess.run(command, check=True, capture_output=True, text=True)
         return read_run(out)
+
+
+def train_shaped(
+    words: list[str], count: int, mbit: float, latency: float = 0.0
+) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Like ``train``, with a rank on each of ``count`` hosts of a shaped network. Needs root."""
+    with contextlib.ExitStack() as stack:
+        hosts = stack.enter_context(shaped_hosts(count, mbit * 1e6, "5kb", latency))
+        limit(hosts, mbit * 1e6)
+        out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
+        command = ["-m", "thinwire", "train", *words, "--out", str(out)]
+        processes = [
+            stack.enter_context(
+                python(command, host, env=place(rank, hosts), stdout=subprocess.DEVNULL)
+            )
+            for rank, host in enumerate(hosts)
+        ]
+        if any(process.wait() for process in processes):
+            raise SystemExit(1)
+        return read_run(out)
+
+
+def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
+    """What torchrun tells a process that is the only one on its machine."""
+    return {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(len(hosts)),
+        "LOCAL_RANK": "0",
+        "LOCAL_WORLD_SIZE": "1",
+        "MASTER_ADDR": hosts[0].address,
+        "MASTER_PORT": str(PORT),
+    }
 
 
 def read_run(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:

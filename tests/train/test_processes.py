@@ -14,11 +14,11 @@ BEGIN = """
 import os, signal, sys, time
 from pathlib import Path
 from thinwire.train.machines import processes
-processes.stay_single()
+processes.preload(["numpy"])
 import torch
 drawn = torch.rand(1)
 def start(run, stderr=None, others=()):
-    return processes.start(["--version"], run, {"WORD": "seen"}, stderr, others)
+    return processes.start(["--version"], run, stderr, others)
 """
 
 
@@ -33,12 +33,12 @@ def run(tmp_path: Path, code: str) -> str:
 def test_a_copy_begins_as_a_process_does(tmp_path: Path) -> None:
     code = """
 def work():
-    print(os.environ["WORD"], torch.equal(torch.rand(1), drawn), signal.getsignal(signal.SIGTERM))
+    print(torch.equal(torch.rand(1), drawn), signal.getsignal(signal.SIGTERM))
     return 3
 signal.signal(signal.SIGTERM, lambda *_: None)
 print(type(one := start(work)).__name__, one.wait(20), one.stdin.closed)
 """
-    assert run(tmp_path, code) == "seen True 0\nForked 3 False\n"
+    assert run(tmp_path, code) == "True 0\nForked 3 False\n"
 
 
 def test_a_quiet_copy_keeps_its_errors_in_a_file(tmp_path: Path) -> None:
@@ -69,3 +69,18 @@ third.kill()
 print(third.wait(20))
 """
     assert run(tmp_path, code) == "4 None\n-15\n-9\n"
+
+
+def test_a_copy_stands_by_until_it_is_told_or_left(tmp_path: Path) -> None:
+    code = """
+def work():
+    processes.stand_by(["colorsys"])
+    return 3 if "colorsys" in sys.modules else 4
+told = start(work)
+left = start(work, others=[told.stdin])
+left.stdin.close()
+print(left.wait(20), told.poll())
+os.write(told.stdin.fileno(), bytes(1))
+print(told.wait(20))
+"""
+    assert run(tmp_path, code) == "1 None\n3\n"

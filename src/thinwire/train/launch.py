@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -22,6 +21,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from thinwire.console import plugins as extend
+from thinwire.console.screen import console, waiting
 from thinwire.console.streams import lasting
 from thinwire.train.commands.requests import (
     AS_TRAINED,
@@ -44,7 +44,7 @@ from thinwire.train.machines.stop import (
     stopped_by,
 )
 from thinwire.train.machines.team import Team, bare, gathered
-from thinwire.train.machines.workers import Worker, first_reason
+from thinwire.train.machines.workers import Worker, first_reason, stop_all
 from thinwire.train.settings import by_name
 from thinwire.train.settings.config import Config, ConfigError, ParallelConfig
 
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from thinwire.train.tasks.base import Data
 
 _GRACE_S = 8.0  # a dead peer is noticed in under a second, a silent one after its deadline
-_STOP_S = 3.0
 _POLL_S = 0.05
 _SAME_S = 0.25  # as timeout(1) does, which signals a process and then its group
 
@@ -76,39 +75,61 @@ def train(config: Config, resume_from: Path | None = None, words: Sequence[str] 
     config = _resolved(config)
     with gathered(config, words) as team:
         check.check_out(config)
-        config = spec_checks.check_plan(config)
+        with (
+            waiting(console(config.json, quiet=team.count > 1), "loading torch …"),
+            processes.importing(),
+        ):
+            config = spec_checks.check_plan(config)
         from thinwire.train.run import run_folder as home
 
         if resume_from is not None:
             home.read(resume_from)
-        with _scratch() as scratch:
+        with _standing_by(config) as (scratch, workers):
             config = _planned(config, team, scratch, resume_from)
             folder = resume_from
             if folder is None and team.index == 0:
                 folder = home.create(config)
-            code = _launch(config, folder, resume_from is not None, None, team, scratch)
+            code = _launch(config, folder, resume_from is not None, None, team, scratch, workers)
             if code and resume_from is None and folder is not None:
                 home.discard_unbegun(folder)
             return code
 
 
 @contextlib.contextmanager
-def _scratch() -> Iterator[Path]:
-    """Create a temporary folder shared by the processes of this machine."""
+def _standing_by(config: Config) -> Iterator[tuple[Path, list[Worker]]]:
+    """Start this machine's workers, which wait for their job, and a temporary folder for them.
+
+    They start before the data is read: tokenizers and downloads leave threads behind, with which
+    this process could not fork, and workers that are not forked can import meanwhile.
+    """
+    modules = ["thinwire.train.worker"]
+    modules += ["transformers.modeling_utils"] if config.model.path else []
+    modules += ["peft"] if config.lora.rank else []
+    if processes.can_fork():
+        with waiting(console(config.json), "loading libraries …"):
+            processes.preload(modules)
+    workers: list[Worker] = []
     with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
-        yield Path(name)
+        try:
+            with held():
+                for _ in range(config.nproc or 1):  # one by one: a failure stops the earlier ones
+                    workers.append(_start(Path(name), modules, workers))
+            yield Path(name), workers
+        finally:
+            stop_all(workers)
 
 
 def _resolved(config: Config) -> Config:
     """Complete and check the settings, and keep this process able to fork."""
-    processes.stay_single()
-    return bare(check.resolved(config))
+    processes.preload(["numpy"])
+    with waiting(console(config.json), "loading torch …"), processes.importing():
+        config = check.resolved(config)
+    return bare(config)
 
 
 def _planned(config: Config, team: Team, scratch: Path, folder: Path | None = None) -> Config:
     """Choose the plan by the data, on machines whose ranks read them, and wait until all machines
     are ready. ``folder``: of a resumed run."""
-    from thinwire.console.screen import console, waiting
     from thinwire.train.report import overview as report
     from thinwire.train.run import build
     from thinwire.train.run import data_ranks as sharing
@@ -176,8 +197,8 @@ def evaluate(config: Config, folder: Path, request: EvalRequest, words: Sequence
             codec for codec in request.codecs if codec not in (OFF, AS_TRAINED)
         )
         team.take_place(_local_parts(config, folder))
-        with _scratch() as scratch:
-            return _launch(config, folder, True, as_json(request), team, scratch)
+        with _standing_by(config) as (scratch, workers):
+            return _launch(config, folder, True, as_json(request), team, scratch, workers)
 
 
 @lasting()
@@ -190,9 +211,9 @@ def examine(config: Config, words: Sequence[str] = ()) -> int:
     config = _resolved(config)
     with gathered(config, words) as team:
         config = spec_checks.check_plan(config)
-        with _scratch() as scratch:
+        with _standing_by(config) as (scratch, workers):
             config = _planned(config, team, scratch)
-            return _launch(config, Path(), False, as_json(DoctorRequest()), team, scratch)
+            return _launch(config, Path(), False, as_json(DoctorRequest()), team, scratch, workers)
 
 
 @lasting()
@@ -209,8 +230,8 @@ def generate(
         extend.load(config.plugin)
         spec_checks.check_codecs([] if request.codec is None else [request.codec])
         team.take_place(_local_parts(config, folder))
-        with _scratch() as scratch:
-            return _launch(config, folder, True, as_json(request), team, scratch)
+        with _standing_by(config) as (scratch, workers):
+            return _launch(config, folder, True, as_json(request), team, scratch, workers)
 
 
 def _launch(
@@ -220,6 +241,7 @@ def _launch(
     request_json: dict[str, Any] | None,
     team: Team,
     scratch: Path,
+    workers: list[Worker],
 ) -> int:
     """Run this machine's workers; ``folder``: of the run, None if another machine creates it."""
     store = team.share_store()
@@ -232,10 +254,11 @@ def _launch(
             "first_rank": team.first_rank,
             "world_size": team.world_size,
             "store": store,
+            "environment": team.environment(),
         }
         try:
             (scratch / "job.json").write_text(json.dumps(job), encoding="utf-8")
-            return _run_workers(config, scratch, signals, team)
+            return _run_workers(config, scratch, signals, team, workers)
         except _EndedAtOnce as ended:
             phase = phase_in(scratch)
             command = partial(resume_command, address=config.address)
@@ -245,15 +268,16 @@ def _launch(
             return 128 + ended.number
 
 
-def _run_workers(config: Config, scratch: Path, signals: _Signals, team: Team) -> int:
-    workers: list[Worker] = []
+def _run_workers(
+    config: Config, scratch: Path, signals: _Signals, team: Team, workers: list[Worker]
+) -> int:
     try:
-        with held():
-            for rank in team.ranks:  # appended one by one, so that a failure stops the earlier ones
-                workers.append(_start(rank, scratch, team, workers))
+        for worker, rank in zip(workers, team.ranks, strict=True):
+            worker.rank = rank
+            worker.tell(0)
         _wait(workers, signals, config.parallel, scratch, team)
     finally:
-        _stop(workers)
+        stop_all(workers)
         _show_cursor()
     failed = [worker for worker in workers if worker.failed]
     if config.parallel.keep_going and any(not w.failed and not w.stopped for w in workers):
@@ -269,17 +293,17 @@ def _run_workers(config: Config, scratch: Path, signals: _Signals, team: Team) -
     return max(stop_codes, default=0)
 
 
-def _start(rank: int, scratch: Path, team: Team, started: Sequence[Worker]) -> Worker:
+def _start(scratch: Path, modules: Sequence[str], started: Sequence[Worker]) -> Worker:
     """Start a worker. Its stdin is a pipe that closes when this process ends for any reason.
 
     Only the first worker of a machine writes to the terminal; the stderr of the others goes to
     files, which are shown if they fail.
     """
-    arguments = ["_worker", str(scratch), str(rank)]
-    stderr = None if rank == team.first_rank else scratch / f"stderr-{rank}"
+    arguments = ["_worker", str(scratch), str(len(started)), *modules]
+    stderr = scratch / f"stderr-{len(started)}" if started else None
     pipes = [other.process.stdin for other in started if other.process.stdin is not None]
     run = partial(worker_main, arguments[1:])
-    return Worker(rank, processes.start(arguments, run, team.environment(), stderr, pipes))
+    return Worker(processes.start(arguments, run, stderr, pipes), stderr)
 
 
 class _EndedAtOnce(BaseException):
@@ -367,29 +391,7 @@ def _ask_to_stop(worker: Worker, number: int, sync_every: int | None) -> None:
         else f"the replicas' next exchange, every {sync_every} steps"
     )
     say(f"thinwire: stopping after {when}, which will be saved; once more to stop at once")
-    assert worker.process.stdin is not None
-    with contextlib.suppress(BrokenPipeError):  # it has just ended
-        worker.process.stdin.write(bytes([number]))
-        worker.process.stdin.flush()
-
-
-def _stop(workers: list[Worker]) -> None:
-    """Stop the workers that still run: by SIGTERM and by closing their stdin, then by SIGKILL."""
-    running = [worker for worker in workers if worker.process.poll() is None]
-    for worker in running:
-        worker.stopped = True
-        worker.process.terminate()
-        if worker.process.stdin is not None:
-            worker.process.stdin.close()
-    for worker in running:
-        try:
-            worker.process.wait(_STOP_S)
-        except subprocess.TimeoutExpired:
-            worker.process.kill()
-            worker.process.wait()
-    for worker in workers:
-        if worker.process.stdin is not None:
-            worker.process.stdin.close()
+    worker.tell(number)
 
 
 def _explain(failed: list[Worker], scratch: Path, config: Config, team: Team) -> int:
@@ -419,11 +421,14 @@ def _resume_hint(config: Config, phase: tuple[str, Path] | None) -> str:
 
 
 def worker_main(arguments: list[str]) -> int:
-    """Run ``thinwire _worker SCRATCH RANK``, as started by ``_start``."""
+    """Run ``thinwire _worker SCRATCH LOCAL_RANK MODULE…``, as started by ``_start``."""
+    processes.stand_by(arguments[2:])
     from thinwire.train.worker import run_launched
 
-    scratch, rank = Path(arguments[0]), int(arguments[1])
+    scratch = Path(arguments[0])
     job = json.loads((scratch / "job.json").read_text(encoding="utf-8"))
+    os.environ.update(job["environment"])
+    rank = job["first_rank"] + int(arguments[1])
     config = by_name.build(job["settings"])
     return run_launched(
         config,

@@ -10,9 +10,10 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
@@ -21,12 +22,33 @@ _BLAS = "OPENBLAS_NUM_THREADS"
 _THREADS = Path("/proc/self/task")
 
 
-def stay_single() -> None:
-    """Import numpy without the threads of its BLAS, with which this process could not fork."""
-    if "numpy" not in sys.modules and _BLAS not in os.environ:
-        os.environ[_BLAS] = "1"
-        importlib.import_module("numpy")
-        del os.environ[_BLAS]
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Import without the threads of numpy's and scipy's BLAS, with which this process could not
+    fork, and without searching new modules for garbage, which takes a fifth of the time."""
+    with contextlib.ExitStack() as afterwards:
+        if _BLAS not in os.environ:
+            os.environ[_BLAS] = "1"
+            afterwards.callback(os.environ.pop, _BLAS)
+        if gc.isenabled():
+            gc.disable()
+            afterwards.callback(gc.enable)
+        yield
+
+
+def preload(modules: Iterable[str]) -> None:
+    """Import ``modules``; why one can't be is told where it is needed."""
+    with importing(), contextlib.suppress(ImportError):
+        for module in modules:
+            importlib.import_module(module)
+
+
+def stand_by(modules: Iterable[str]) -> None:
+    """Import ``modules``, and wait for a byte on stdin; exits as soon as that closes."""
+    reader = threading.Thread(target=lambda: os.read(0, 1) or os._exit(1), daemon=True)
+    reader.start()
+    preload(modules)
+    reader.join()
 
 
 def can_fork() -> bool:
@@ -45,14 +67,13 @@ class Forked:
     """A copy of this process that does ``run`` and ends with its exit code; used like a
     ``subprocess.Popen`` whose stdin is a pipe.
 
-    ``environment`` is added to its own. ``stderr``: the file for it; None: ours, and stdout too.
+    ``stderr``: the file for it; None: ours, and stdout too.
     ``others``: files of ours that the copy must not hold open.
     """
 
     def __init__(
         self,
         run: Callable[[], int],
-        environment: Mapping[str, str],
         stderr: Path | None = None,
         others: Iterable[IO[bytes]] = (),
     ) -> None:
@@ -67,7 +88,6 @@ class Forked:
             os.close(write)
             for other in others:
                 os.close(other.fileno())
-            os.environ.update(environment)
             _run_alone(run, read, stderr, blocked)
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         os.close(read)
@@ -138,23 +158,20 @@ Process = subprocess.Popen[bytes] | Forked
 def start(
     words: Sequence[str],
     run: Callable[[], int],
-    environment: Mapping[str, str],
     stderr: Path | None,
     others: Iterable[IO[bytes]],
 ) -> Process:
     """Start ``run`` in a process that shares nothing; ``words`` are the arguments of ``thinwire``
     that do the same. The rest is as ``Forked`` has it."""
     if can_fork():
-        return Forked(run, environment, stderr, others)
+        return Forked(run, stderr, others)
     command = [sys.executable, "-m", "thinwire", *words]
-    environment = {**os.environ, **environment}
     if stderr is None:
-        return subprocess.Popen(command, stdin=subprocess.PIPE, env=environment)
+        return subprocess.Popen(command, stdin=subprocess.PIPE)
     with stderr.open("wb") as stderr_file:
         return subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=stderr_file,
-            env=environment,
         )

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import signal
+import subprocess
 import sys
 import time
 from dataclasses import dataclass
@@ -14,16 +17,24 @@ from thinwire.train.machines.processes import Process
 from thinwire.train.machines.stop import SIGNALS
 
 _TAIL_LINES = 40
+_STOP_S = 3.0
 
 
 @dataclass
 class Worker:
     """A worker process and how it ended."""
 
-    rank: int
     process: Process
+    stderr: Path | None
+    rank: int = -1  # known once the machines have met
     ended_at: float | None = None
     stopped: bool = False  # by us, because another had failed
+
+    def tell(self, number: int) -> None:
+        """Write a byte to its stdin: the first one starts its job, later ones are signals."""
+        assert self.process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # it has just ended
+            os.write(self.process.stdin.fileno(), bytes([number]))
 
     @property
     def failed(self) -> bool:
@@ -46,13 +57,9 @@ def first_reason(failed: list[Worker], scratch: Path) -> tuple[str, int, bool]:
         failed, key=lambda w: (reasons[w.rank]["consequence"], reasons[w.rank]["time"], w.rank)
     )
     reason = reasons[first.rank]
-    if not reason["expected"]:
-        stderr_file = scratch / f"stderr-{first.rank}"
-        if stderr_file.exists():
-            tail = stderr_file.read_text(encoding="utf-8", errors="replace").splitlines()[
-                -_TAIL_LINES:
-            ]
-            print("\n".join(tail), file=sys.stderr)
+    if not reason["expected"] and first.stderr is not None and first.stderr.exists():
+        tail = first.stderr.read_text("utf-8", "replace").splitlines()[-_TAIL_LINES:]
+        print("\n".join(tail), file=sys.stderr)
     return reason["message"], int(reason["code"]), reason["consequence"]
 
 
@@ -73,3 +80,22 @@ def _reason(worker: Worker, scratch: Path) -> dict[str, Any]:
         "consequence": False,
         "time": time.time(),
     }
+
+
+def stop_all(workers: list[Worker]) -> None:
+    """Stop the workers that still run: by SIGTERM and by closing their stdin, then by SIGKILL."""
+    running = [worker for worker in workers if worker.process.poll() is None]
+    for worker in running:
+        worker.stopped = True
+        worker.process.terminate()
+        if worker.process.stdin is not None:
+            worker.process.stdin.close()
+    for worker in running:
+        try:
+            worker.process.wait(_STOP_S)
+        except subprocess.TimeoutExpired:
+            worker.process.kill()
+            worker.process.wait()
+    for worker in workers:
+        if worker.process.stdin is not None:
+            worker.process.stdin.close()

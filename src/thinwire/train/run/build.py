@@ -184,7 +184,8 @@ def planned(config: Config, data: Data, say: Callable[[str], None] = lambda line
     if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
         visits /= config.parallel.data
     model, tokens = task.model(config, data), task.predicts and "token" in task.context
-    forward = tw.default_forward(visits, resting=may_rest(config, model), tokens=tokens)
+    forward, at_rest = (tw.default_forward(visits, resting=r, tokens=tokens) for r in (False, True))
+    rests = at_rest != forward and may_rest(config, model)  # which traces the model
     why = "1 epoch is planned" if epochs == 1 else f"{epochs:.3g} epochs are planned"
     if training.variants > 1:
         why += f", each with one of {training.variants} variants of a sample"
@@ -192,7 +193,8 @@ def planned(config: Config, data: Data, say: Callable[[str], None] = lambda line
         why = "no sample ever comes again: each epoch has new variants of all"
     if config.parallel.data > 1 and config.parallel.shards == "shuffled":
         why += f", and samples come to any of {config.parallel.data} replicas"
-    if forward != tw.default_forward(visits, tokens=tokens):
+    if rests:
+        forward = at_rest
         why += " and frozen stages can rest"
     remembered = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
     if (most := _most_remembered(remembered, model, training)) > _MOST_REMEMBERED:
