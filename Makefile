@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-fast test-torch test-zoo test-gpu test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-fast test-torch test-zoo test-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -67,6 +67,18 @@ test-zoo: $(VENV)/installed-dev
 
 test-gpu: $(VENV)/installed-dev
 	$(RUN) pytest -m gpu $(ARGS)
+
+# The programs for GPUs without one: run by Triton's interpreter, and compiled. Triton is kept out of
+# .venv, where torch would import it in every process. Without it the tests skip, hence the import.
+test-triton: $(VENV)/installed-dev build/triton/installed
+	PYTHONPATH=src:build/triton $(VENV)/bin/python -c 'import triton'
+	PYTHONPATH=src:build/triton $(RUN) pytest -k triton -m 'not gpu' tests/native/test_triton.py \
+		tests/native/test_dispatch.py tests/test_selftest.py $(ARGS)
+
+build/triton/installed: requirements/triton.txt | $(VENV)/installed-dev
+	rm -rf $(@D)
+	$(INSTALL) --no-deps --target $(@D) --requirement $<
+	touch $@
 
 test-wheel: $(VENV)/installed-dev
 	$(RUN) pytest tests/native/wheel.py $(ARGS)

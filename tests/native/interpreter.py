@@ -18,7 +18,7 @@ def run_under_the_interpreter(script: str) -> None:
         | {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=230,  # of a minute or so, on a busy machine
         check=False,
     )
     assert (done.stdout, done.stderr, done.returncode) == ("", "", 0)
