@@ -170,7 +170,7 @@ class Codec(Named):
         _check_tensor(self, x)
         self.check_dtype(x.dtype)
         count, n = layout(x.shape, rows)
-        x2 = x.detach().resolve_neg().reshape(count, n)
+        x2 = _as_rows(x, count, n)
         sizes = row_sizes(lengths, count, n)
         out = self._output(x2, sizes, out)
         if out.numel() == 0:  # no values, in any number of rows
@@ -182,7 +182,7 @@ class Codec(Named):
             raise unfit_value(x, self, lengths, count, written)
         if contiguous is not out:
             out[:written] = contiguous[:written]
-        return out[:written]
+        return _first(out, written)
 
     def decode(
         self,
@@ -221,7 +221,7 @@ class Codec(Named):
             if out.is_contiguous() and not out.is_neg()
             else torch.empty_like(out, memory_format=torch.contiguous_format)
         )
-        y2 = y.view(count, n)
+        y2 = y if y.shape == (count, n) else y.view(count, n)
         if not self._decode_all(payload, y2, sizes):
             raise ValueError(f"codec {self}: the payload holds {self._invalid}")
         if y is not out:
@@ -321,7 +321,7 @@ class Codec(Named):
                 f"out must be 1-D uint8 with at least {total} bytes on {x2.device}, not "
                 f"{out.dtype} of shape {tuple(out.shape)} on {out.device}"
             )
-        return out[:total]
+        return _first(out, total)
 
     def _check_payload(self, payload: Tensor, shape: Sequence[int], least: int, total: int) -> None:
         """Raise ValueError unless ``payload`` has ``least`` to ``total`` bytes.
@@ -436,6 +436,17 @@ def within(sizes: Sequence[int], width: int, device: torch.device) -> Tensor:
     width]."""
     ends = torch.tensor(sizes, dtype=torch.int64, device=device)
     return torch.arange(width, device=device) < ends[:, None]
+
+
+def _as_rows(x: Tensor, count: int, n: int) -> Tensor:
+    # only the views that change something: with cold caches each takes tens of microseconds
+    if x.requires_grad or x.is_neg():
+        x = x.detach().resolve_neg()
+    return x if x.shape == (count, n) else x.reshape(count, n)
+
+
+def _first(buffer: Tensor, nbytes: int) -> Tensor:
+    return buffer if buffer.numel() == nbytes else buffer[:nbytes]
 
 
 def _check_tensor(coder: Codec, x: object) -> None:
