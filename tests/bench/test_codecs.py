@@ -93,11 +93,12 @@ def test_a_named_integer_codec_has_its_change_measured() -> None:
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_row_says_which_kernels_ran(level: str) -> None:
     with library.forced(level):
-        found = measured(("int4", "bf16"), ("encode",))
+        found = measured(("int4", "bf16", "fp16"), ("encode",))
     assert found["machine"]["level"] == level
     assert {row["codec"]: row["level"] for row in found["rows"]} == {
         "int4": level,
-        "bf16": library.EAGER,
+        "bf16": level,
+        "fp16": library.EAGER,
     }
     assert ("slower torch twin" in report.heading(found["machine"])) == (level == library.EAGER)
 

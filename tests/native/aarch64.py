@@ -38,6 +38,7 @@ from tests.native.kernel_cases import (
     some_sizes,
     tensors,
 )
+from tests.native.test_cast_kernels import roundings
 from tests.native.test_delta_kernels import REFERENCES, Step, steps
 from thinwire.native import library, tile
 from thinwire.native.reference import IntegerFormat
@@ -211,7 +212,20 @@ def topk_calls(calls: Calls) -> None:
             calls.topk(bad, rows)
 
 
-CASES = {"integer": integer_calls, "delta": delta_calls, "tile": tile_calls, "topk": topk_calls}
+def cast_calls(calls: Calls) -> None:
+    for x in (roundings(), normal(1, 13), torch.tensor([1, 3.4e38]), torch.full((9,), torch.nan)):
+        calls.cast(x, torch.bfloat16)
+        calls.cast(x.bfloat16(), torch.float32)
+        calls.cast(x.bfloat16(), torch.bfloat16)
+
+
+CASES = {
+    "integer": integer_calls,
+    "delta": delta_calls,
+    "tile": tile_calls,
+    "topk": topk_calls,
+    "cast": cast_calls,
+}
 
 
 @pytest.fixture(scope="module")

@@ -36,7 +36,7 @@ from thinwire.native.topk import Rows
 #: In the order of `functions` in replay.cpp.
 FUNCTIONS = [
     *("tw_encode", "tw_decode", "tw_delta_encode", "tw_delta_decode"),
-    *("tw_tile_encode", "tw_tile_decode", "tw_topk_encode", "tw_topk_decode"),
+    *("tw_tile_encode", "tw_tile_decode", "tw_topk_encode", "tw_topk_decode", "tw_cast"),
 ]
 FILL = 0xAB
 
@@ -182,6 +182,14 @@ class Calls:
                 *(f"{fmt}, sizes {sizes}", "tw_tile_decode", -good, fmt.bits, data(payload)),
                 *(NUMBERS[dtype], out, rows, n, n, numbers(sizes), 1),
             )
+
+    def cast(self, x: Tensor, to: torch.dtype) -> None:
+        good = bool(x.bfloat16().isfinite().all())
+        out = Out(x.numel() * to.itemsize, data(x.to(to)) if good else b"")
+        self.add(
+            *(f"{x.numel()} of {x.dtype} to {to}", "tw_cast", -good, NUMBERS[x.dtype], data(x)),
+            *(NUMBERS[to], out, x.numel(), 2),
+        )
 
     def topk(self, x: Tensor, rows: Rows) -> None:
         label, n = f"{rows}, {describe(x)}", x.shape[1]

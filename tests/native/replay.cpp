@@ -29,6 +29,7 @@ int64_t tw_delta_encode(const void*, int, const void*, int64_t, int64_t, int64_t
                         const void*, const void*, const void*, void*, void*, int);
 int64_t tw_delta_decode(const void*, const void*, int64_t, int64_t, const void*, int, const void*, const void*,
                         const void*, int, void*, int64_t, int);
+int64_t tw_cast(int, const void*, int, void*, int64_t, int);
 int64_t tw_tile_encode(int, int, const void*, int64_t, int64_t, int64_t, const void*, void*, int);
 int64_t tw_tile_decode(int, const void*, int, void*, int64_t, int64_t, int64_t, const void*, int);
 int64_t tw_topk_encode(int64_t, const void*, const void*, const void*, int64_t, int32_t, const void*, int64_t, void*,
@@ -70,6 +71,7 @@ constexpr struct {
     {"tw_delta_encode", Called<tw_delta_encode>::with}, {"tw_delta_decode", Called<tw_delta_decode>::with},
     {"tw_tile_encode", Called<tw_tile_encode>::with}, {"tw_tile_decode", Called<tw_tile_decode>::with},
     {"tw_topk_encode", Called<tw_topk_encode>::with}, {"tw_topk_decode", Called<tw_topk_decode>::with},
+    {"tw_cast", Called<tw_cast>::with},
 };
 
 class File {

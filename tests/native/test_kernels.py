@@ -57,6 +57,28 @@ def two_threads() -> Iterator[None]:
 # Encoding and decoding.
 
 
+@pytest.mark.parametrize("group", [128, 96, 100, 3000, 0])
+@pytest.mark.parametrize("symmetric", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_noise_is_the_twins_where_positions_pass_16_bits(group, symmetric, dtype):
+    x, seeds = normal(3, 140_000).to(dtype), seeds_of(3)
+    fmt = reference.IntegerFormat(4, group, symmetric, True, False)
+    payload, _ = twin_encode(x, None, fmt, seeds)
+    for level in LEVELS:
+        assert torch.equal(encoded(x, None, fmt, seeds, level)[0], payload)
+
+
+@pytest.mark.parametrize(
+    ("number", "group", "n"), [(4, 128, 1024), (3, 48, 1040), (4, 128, 1032), (8, 128, 2**22 + 7)]
+)
+def test_bf16_that_is_written_past_the_caches_is_the_twins(number, group, n):
+    x, fmt = normal(-(-(2**22) // n), n).bfloat16(), format_of("affine", number, group)
+    payload, _ = encoded(x, None, fmt, seeds_of(len(x)), LEVELS[0])
+    y = twin_decode(payload, x, None, fmt)
+    for level in LEVELS:
+        assert same(decoded(payload, torch.zeros_like(x), None, fmt, level), y)
+
+
 @pytest.mark.parametrize("group", GROUPS)
 @pytest.mark.parametrize("mode", MODES)
 def test_every_format_gives_the_bytes_and_values_of_the_twin(mode, group):

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from thinwire.bench import ROW
 from thinwire.codecs import Codec, codec
+from thinwire.codecs.cast import Cast
 from thinwire.codecs.integer import Integer
 from thinwire.codecs.randk import RandK
 from thinwire.codecs.sidco import Sidco
@@ -30,6 +31,7 @@ CODECS = (
     "int4:group=1024",
     "int4:round=stochastic",
     "int4:symmetric",
+    "int4:symmetric,round=stochastic",
     "tile",
     "topk:0.01",
     "topk:0.1",
@@ -71,6 +73,8 @@ class BenchCase:
     def level(self) -> str:
         """The instruction set of the kernel that runs; "eager" for plain torch operations."""
         by_rows = type(self.codec)._encode_all is Codec._encode_all
+        if isinstance(self.codec, Cast):
+            by_rows = not self.codec.compiled
         plain = by_rows or isinstance(self.codec, OfTensors)
         return library.EAGER if plain else library.level()
 

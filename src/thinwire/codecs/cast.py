@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs.base import Codec
+from thinwire.native import cast_kernels
 from thinwire.spec import register
 
 _DTYPES = {
@@ -32,6 +33,23 @@ class Cast(Codec):
 
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return n * _DTYPES[self.to].itemsize
+
+    @property
+    def compiled(self) -> bool:
+        """Whether there is a kernel, which takes tensors of whole rows."""
+        return self.to == "bf16"
+
+    def _encode_all(
+        self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
+    ) -> int | None:
+        if self.compiled and sizes is None and cast_kernels.usable(x2):
+            return out.numel() if cast_kernels.encode(x2, out) else None
+        return super()._encode_all(x2, sizes, seeds, out)
+
+    def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
+        if self.compiled and sizes is None and cast_kernels.usable(y2):
+            return cast_kernels.decode(payload.contiguous(), y2)
+        return super()._decode_all(payload, y2, sizes)
 
     def _encode_rows(self, x: Tensor, seeds: Tensor, out: Tensor) -> bool:
         if x.numel() == 0:

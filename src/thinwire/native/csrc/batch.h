@@ -46,7 +46,7 @@ bool find_mixed_ranges(const V& from, int64_t start, int count, int64_t group, R
   if constexpr (size != 0) group = size;
   vf low[W], high[W];
   for (int g = 0; g < count; ++g) {
-    const Extremes seen = from.extremes(start + g * group, start + (g + 1) * group);
+    const Extremes seen = from.extremes(start + g * group, group);
     low[g] = float_of(reinterpret_cast<vi>(seen.low));
     high[g] = float_of(seen.high);
   }

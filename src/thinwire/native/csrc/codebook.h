@@ -31,7 +31,7 @@ struct Codebook {
       : mode(mode_of(f)), bits(f.bits), symmetric(f.flags & TW_SYMMETRIC), middle(static_cast<float>(1 << (bits - 1))) {
     if (mode == kSymmetric) middle -= 1.0f;
     if (mode == kStdMany) middle -= 0.5f, unit = kUniformStep[bits];
-    if (lookup() == kTable || lookup() == kSigns)
+    if (bits <= 4)
       for (int k = 0; k < 16; ++k) levels[k] = level(k & ((1 << bits) - 1));
   }
 
@@ -119,8 +119,42 @@ void put_codes(const Codebook& book, const Row& layout, const uint8_t* row, cons
   out = sink;
 }
 
+#if defined(__AVX2__) && !defined(__AVX512F__)
+// The same for bfloat16 from at most 4 bits: a group's 16 values are rounded once, and their low and their high
+// bytes looked up 32 at a time. Codes are read up to a multiple of that.
+template <bool streaming>
+void put_codes_by_bytes(const Codebook& book, const Row& layout_, const uint8_t* row, const uint8_t* codes, int64_t a,
+                        int64_t b, Write<B16, streaming>& out) {
+  const Row layout = layout_;  // a local one, whose parts can stay in registers
+  const Two levels = F32::load2<false>(book.levels);
+  const __m256i apart = _mm256_broadcastsi128_si256(_mm_setr_epi8(0, 2, 4, 6, 8, 10, 12, 14, 1, 3, 5, 7, 9, 11, 13, 15));
+  uint16_t* const y = out.y;
+  codes -= a;
+  int64_t g = layout.whole_groups(a);
+  for (int64_t end = (g + 1) * layout.group; a < b; a = end, end += layout.group, ++g) {
+    float scale, offset;
+    layout.get(row, g, &scale, &offset);
+    if (layout.symmetric) offset = -0.0f;  // which changes nothing
+    const vi values = B16::halves2<false>({levels.a * scale + offset, levels.b * scale + offset});
+    const __m256i bytes = _mm256_shuffle_epi8(reinterpret_cast<__m256i>(values), apart);
+    const __m256i lows = _mm256_permute4x64_epi64(bytes, 0x88), highs = _mm256_permute4x64_epi64(bytes, 0xDD);
+    const int64_t until = std::min(end, b);
+    for (int64_t i = a; i < until; i += 4 * W) {
+      const __m256i code = _mm256_permute4x64_epi64(reinterpret_cast<__m256i>(load<vi>(codes + i)), 0xD8);
+      const __m256i low = _mm256_shuffle_epi8(lows, code), high = _mm256_shuffle_epi8(highs, code);
+      put<streaming>(y + i, reinterpret_cast<vi>(_mm256_unpacklo_epi8(low, high)));
+      if (i + 2 * W < until) put<streaming>(y + i + 2 * W, reinterpret_cast<vi>(_mm256_unpackhi_epi8(low, high)));
+    }
+  }
+}
+#endif
+
 template <class Sink>
 Valuing<Sink> valuing_of(const Codebook& book) {
+#if defined(__AVX2__) && !defined(__AVX512F__)
+  if constexpr (std::is_same<Sink, Write<B16, false>>::value || std::is_same<Sink, Write<B16, true>>::value)
+    if (book.bits <= 4) return put_codes_by_bytes;
+#endif
   switch (book.lookup()) {
     case kWhole: return put_codes<kWhole, Sink>;
     case kCentred: return put_codes<kCentred, Sink>;

@@ -85,13 +85,15 @@ class Decoder {
     alignas(64) uint8_t codes[kPiece + 2 * W];
     for (int64_t stop; a < b; a = stop) {
       stop = std::min(a + kPiece, b);
-      unpack_(row + layout_.code_at(a), stop - a, codes);
+      const uint8_t* const packed = row + layout_.code_at(a);
+      for (int k = 0; k <= (stop - a) / 8 * layout_.bits; k += 64) __builtin_prefetch(packed + kAhead + k);
+      unpack_(packed, stop - a, codes);
       valuer_.put(row, codes, a, stop, sink);
     }
   }
 
  private:
-  static constexpr int64_t kPiece = 1024;
+  static constexpr int64_t kPiece = 1024, kAhead = 2048;  // values; bytes of the payload that are fetched early
   const Row layout_;
   const Codebook book_;
   const Unpack unpack_;

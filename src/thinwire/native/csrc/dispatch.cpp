@@ -167,7 +167,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 5; }
+TW_EXPORT int tw_abi_version() { return 6; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -269,6 +269,20 @@ TW_EXPORT int64_t tw_delta_decode(const tw_format* f, const uint8_t* payload, in
   });
   if (y && lengths) clear_rest(y, rows, n, stride, lengths, dtype);
   return bad.get() < 0 ? -1 : 0;
+}
+
+// n values from x to y, at any addresses; one type is TW_BF16, the other that or TW_F32. Returns -1, or 0
+// with y undefined if a value is not finite as bfloat16.
+TW_EXPORT int64_t tw_cast(int from, const void* x, int to, void* y, int64_t n, int threads) {
+  First bad;
+  const auto cast = levels().active->cast;
+  const bool streaming = n * dtype_size(to) >= kStreamingBytes;
+  const int64_t pieces = std::max<int64_t>(n / kValuesPerPiece, n > 0);
+  tw::Pool::instance().run(pieces, threads, [&](int64_t k) {
+    const int64_t first = k * kValuesPerPiece, count = k + 1 < pieces ? kValuesPerPiece : n - first;
+    if (!cast({from, at_row(x, first, 1, from), 0}, {to, at_row(y, first, 1, to), 0}, count, streaming)) bad.report(0);
+  });
+  return bad.get();
 }
 
 static const tw::TopKKernels& topk_kernels() { return levels().active->topk(); }

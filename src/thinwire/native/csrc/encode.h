@@ -43,15 +43,17 @@ class Encoder {
   // `cached`: the values are in the cache, and what follows them may be no memory at all; to ask for that
   // takes longer than anything else here.
   Encoder(const tw_format& f, int64_t n, bool cached = false)
-      : layout(f, n), book(f), batches_ahead(cached ? 0 : S::kBatchesAhead), scaler(book, Sink::wants),
+      : layout(f, n), book(f), stochastic(f.flags & TW_STOCHASTIC),
+        batches_ahead(cached ? 0 : S::kBatchesAhead), scaler(book, Sink::wants),
         most(!suits_batches(layout.group) ? 0 : std::min<int64_t>(W, layout.whole_groups(kAtOnce))), pending(f.bits),
-        code(coding_of<true, S, Sink>(book, f.flags & TW_STOCHASTIC)),
-        code_plain(coding_of<true, Direct, Nowhere>(book, f.flags & TW_STOCHASTIC)),
-        code_lifted(coding_of<false, Direct, Nowhere>(book, f.flags & TW_STOCHASTIC)) {}
+        code(coding_of<true, S, Sink>(book, stochastic)),
+        code_plain(coding_of<true, Direct, Nowhere>(book, stochastic)),
+        code_lifted(coding_of<false, Direct, Nowhere>(book, stochastic)) {}
 
   // Values [a, b) of a row: -1, or the place of one that cannot be coded.
   int64_t run(const S& source, Sink& sink, int64_t seed, uint8_t* row_, int64_t a, int64_t b) {
-    row = row_, noise = Noise(seed);
+    row = row_;
+    if (stochastic) noise = Noise(seed);
     pending.begin(row + layout.code_at(a));
     const Floats values = floats_of(source);
     const int64_t size = layout.group;
@@ -59,7 +61,9 @@ class Encoder {
     for (int64_t start = a; start < b;) {
       groups.size = size, groups.count = static_cast<int>(std::min(whole, most));
       groups.ahead = batches_ahead * groups.count * size;
-      if (groups.count > 0 && measure_batch(source, values, start, g)) {
+      if (batches_ahead)
+        for (int64_t i = 0; i < groups.count * size; i += kPage) source.prefetch(start + i + kPagesAhead * kPage);
+      if (groups.count > 0 && suits_noise(start, groups.count * size) && measure_batch(source, values, start, g)) {
         code(groups, book, source, kept - start, start, noise, pending.end(), sink);
         pending.add(groups.count * size);
         start += groups.count * size;
@@ -80,9 +84,12 @@ class Encoder {
  private:
   typedef Values<F32, false> Direct;
   static constexpr bool keeps = S::alternating && Sink::wants;
+  // One line of each page of floats is asked for long before the others, so that its address is translated by then.
+  static constexpr int64_t kPage = 1024, kPagesAhead = 8;
 
   const Row layout;
   const Codebook book;
+  const bool stochastic;
   const int64_t batches_ahead;
   const Scaler scaler;
   const int64_t most;  // groups in a batch, if there are batches
@@ -99,6 +106,8 @@ class Encoder {
   bool suits_batches(int64_t group) const {
     return group % (2 * W) == 0 && (is_range(book.mode) || (group & (group - 1)) == 0);
   }
+
+  bool suits_noise(int64_t start, int64_t count) const { return !stochastic || is_regular(start, start + count); }
 
   // False, with nothing done, if one of the groups needs care.
   bool measure_batch(const S& source, const Floats& values, int64_t start, int64_t g) {
@@ -142,7 +151,8 @@ class Encoder {
       const int64_t count = std::min(b - i, kAtOnce);
       const Direct x{here.read(i, count, kept) - i};
       groups.size = whole_pairs(count);
-      (one.plain ? code_plain : code_lifted)(groups, book, x, nullptr, i, noise, pending.end(), nowhere);
+      const bool plain = one.plain && suits_noise(i, count);
+      (plain ? code_plain : code_lifted)(groups, book, x, nullptr, i, noise, pending.end(), nowhere);
       if constexpr (Sink::wants) Valuer<Sink>(book, layout).put(row, pending.end(), i, i + count, sink);
       pending.add(count);
       i += count;

@@ -18,6 +18,7 @@ namespace TW_NS {
 const ExpectKernels& expect_table();  // in others.cpp, like those that follow
 const TileKernels& tile_table();
 const TopKKernels& topk_table();
+bool cast(Source x, Target y, int64_t n, bool streaming);
 
 namespace {
 
@@ -82,8 +83,9 @@ int64_t encode(const tw_format& f, Rows rows, Source x, const int64_t* seeds, ui
 }
 
 bool can_stream(const tw_format& f, Rows rows, Target y) {
-  const bool aligned = reinterpret_cast<uintptr_t>(y.p) % (4 * W) == 0 && (rows.count == 1 || y.stride % W == 0);
-  return aligned && Row(f, rows.n).group % W == 0;
+  const int lanes = y.dtype == TW_F32 ? W : 2 * W;
+  const bool aligned = reinterpret_cast<uintptr_t>(y.p) % (4 * W) == 0 && (rows.count == 1 || y.stride % lanes == 0);
+  return aligned && Row(f, rows.n).group % lanes == 0;
 }
 
 // Decodes rows into the sinks that sink_of gives; `finish` is called with each one after its row.
@@ -106,7 +108,8 @@ int64_t decode_as(const tw_format& f, Rows rows, const uint8_t* payload, Target 
 }
 
 int64_t decode(const tw_format& f, Rows rows, const uint8_t* payload, Target y, bool streaming) {
-  if (!is_rotated(f) && y.dtype == TW_BF16) return decode_as<B16, false>(f, rows, payload, y);
+  if (!is_rotated(f) && y.dtype == TW_BF16)
+    return (streaming && can_stream(f, rows, y) ? decode_as<B16, true> : decode_as<B16, false>)(f, rows, payload, y);
   if (!is_rotated(f) && y.dtype == TW_F32)
     return (streaming && can_stream(f, rows, y) ? decode_as<F32, true> : decode_as<F32, false>)(f, rows, payload, y);
   const SpanDecoder decoder(f, rows.n);
@@ -316,6 +319,6 @@ extern "C" const tw::Kernels* TW_JOIN(tw_kernels_, TW_LEVEL)() {
   using namespace tw::TW_NS;
   static const tw::Kernels table = {TW_STRING(TW_LEVEL), row_nbytes, encode,     decode,    delta_encode,
                                     delta_decode,        energies,   total,      topk_table, tile_table,
-                                    expect_table};
+                                    expect_table,        cast};
   return &table;
 }

@@ -68,6 +68,8 @@ struct Kernels {
   const TopKKernels& (*topk)();
   const TileKernels& (*tile)();
   const ExpectKernels& (*expect)();
+  // n values to or from bfloat16, as tw_cast says; whether all are finite.
+  bool (*cast)(Source x, Target y, int64_t n, bool streaming);
 };
 
 }  // namespace tw

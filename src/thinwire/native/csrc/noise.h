@@ -26,28 +26,45 @@ struct Noise {
     low = mix(static_cast<uint32_t>(seed) ^ mix(upper));
     high = mix(low ^ upper);
   }
+};
 
-  TW_INLINE vf at(int64_t i) const { return of(lanes(1) + static_cast<uint32_t>(i)); }
-  template <bool alternating>
-  TW_INLINE Two at2(int64_t i) const {
-    const vu first = lanes(alternating ? 2 : 1) + static_cast<uint32_t>(i);
-    return {of(first), of(first + (alternating ? 1 : W))};
+// Whether positions [a, b) begin at a whole pair of vectors and have the same upper 16 bits.
+TW_INLINE bool is_regular(int64_t a, int64_t b) { return a % (2 * W) == 0 && a >> 16 == (b - 1) >> 16; }
+
+// The noise from a position on, pair by pair of vectors. Of `regular` positions the hash's first shift is the
+// same throughout, and the first products of a pair, whose positions differ in one bit, lie a constant apart.
+template <bool alternating, bool regular>
+class Draws {
+ public:
+  TW_INLINE Draws(const Noise& noise, int64_t start) : high_(vu{} + noise.high) {
+    const uint32_t first = static_cast<uint32_t>(start);
+    const uint32_t key = regular ? noise.low ^ ((first ^ noise.low) >> 16) : noise.low;
+    vu lanes;
+    for (int k = 0; k < W; ++k) lanes[k] = alternating ? 2 * k : k;
+    positions_ = lanes + first;
+    key_ = vu{} + key;
+    apart_ = vu{} + ((key ^ kSecond) - key) * kFactor;
+  }
+
+  TW_INLINE Two next() {
+    const vu a = begun(positions_), b = regular ? a + apart_ : begun(positions_ + kSecond);
+    positions_ += 2 * W;
+    return {finished(a), finished(b)};
   }
 
  private:
-  static TW_INLINE vu lanes(uint32_t step) {
-    vu position;
-    for (int k = 0; k < W; ++k) position[k] = step * k;
-    return position;
+  static constexpr uint32_t kFactor = 0x7FEB352Du, kSecond = alternating ? 1 : W;
+  vu positions_, key_, apart_, high_;
+
+  TW_INLINE vu begun(vu x) const {
+    x ^= key_;
+    if constexpr (!regular) x ^= x >> 16;
+    return x * kFactor;
   }
-  TW_INLINE vf of(vu x) const {
-    x ^= low;
-    x ^= x >> 16;
-    x *= 0x7FEB352Du;
-    x ^= (x >> 15) ^ high;
+  TW_INLINE vf finished(vu x) const {
+    x ^= (x >> 15) ^ high_;
     x *= 0x846CA68Bu;
-    x ^= x >> 16;
-    return to_float(reinterpret_cast<vi>(x >> 8));
+    return to_float(reinterpret_cast<vi>((x >> 8) ^ (x >> 24)));
   }
 };
 

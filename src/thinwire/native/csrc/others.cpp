@@ -1,7 +1,8 @@
 // The kernels of what is no integer format, compiled once for each level of the instruction set: tile, top-k,
-// and what both ends expect.
+// bf16, and what both ends expect.
 #include "names.h"
 
+#include "cast.h"
 #include "expect.h"
 #include "tile.h"
 #include "topk_entry.h"

@@ -31,9 +31,9 @@ TW_INLINE void pack_plane_by(const uint8_t* codes, int length, int shift, bool m
   typedef Bytes<step> B;
   typedef typename B::V V;
   const V mask = B::all((1 << width) - 1);
-  for (int j = 0; j < length; j += step) {
+  TW_UNROLLED for (int j = 0; j < length; j += step) {
     V bytes{};
-    for (int k = 0; k < 8 / width; ++k) {
+    TW_UNROLLED for (int k = 0; k < 8 / width; ++k) {
       V field = load<V>(codes + j + k * length) >> shift;
       if (masked || shift) field &= mask;
       bytes |= field << (k * width);
@@ -47,9 +47,9 @@ TW_INLINE void unpack_plane_by(const uint8_t* in, int length, int shift, uint8_t
   typedef Bytes<step> B;
   typedef typename B::V V;
   const V mask = B::all(((1 << width) - 1) << shift);
-  for (int j = 0; j < length; j += step) {
+  TW_UNROLLED for (int j = 0; j < length; j += step) {
     const V bytes = load<V>(in + j);
-    for (int k = 0; k < 8 / width; ++k) {
+    TW_UNROLLED for (int k = 0; k < 8 / width; ++k) {
       const int right = k * width - shift;
       V field = (right >= 0 ? bytes >> right : bytes << -right) & mask;
       uint8_t* const p = codes + j + k * length;

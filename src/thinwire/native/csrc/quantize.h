@@ -18,7 +18,7 @@ struct Groups {
   alignas(64) float scales[W], offsets[W], inverses[W];
 };
 
-// Values to codes. `plain`: no lift, and no code can exceed the greatest one.
+// Values to codes. `plain`: no lift, no code can exceed the greatest one, and noise is of regular positions.
 template <Mode mode, bool stochastic, bool plain>
 struct Quantizer {
   vf minus_offset, lift, inverse, bottom, top, threshold, one = hidden_one(), unit = splat(kNoiseUnit);
@@ -42,9 +42,7 @@ struct Quantizer {
         // a little more than the top level, and noise near 1, would pass it
         t = least(plus_scaled(noise, unit, t), top);
         if constexpr (mode == kSymmetric || !plain) t = greatest(t, bottom);
-        vi floor = truncate(t);
-        if constexpr (mode == kSymmetric) floor += (to_float(floor) > t) + bias;  // true is -1
-        return floor;
+        return mode == kSymmetric ? rounded_down(t) + bias : truncate(t);
       } else {
         if constexpr (!plain) t = clamp(t);
         return mode == kSymmetric ? nearest(t) + bias : nearest(t);
@@ -75,6 +73,18 @@ struct Quantizer {
       store_codes_of_signs(codes, packed_signs(sign), packed_signs(far));
   }
 
+  // Four vectors at once with noise, whose codes are clamped when they are bytes: a quarter of the work.
+  static constexpr bool by_bytes = kClampsBytes && stochastic && plain;
+  TW_INLINE void store4(uint8_t* codes, const vf* x, Two r, Two s) const {
+    const vf noise[4] = {r.a, r.b, s.a, s.b};
+    vi code[4];
+    TW_UNROLLED for (int k = 0; k < 4; ++k) {
+      const vf t = plus_scaled(noise[k], unit, (mode == kAffine ? centred(x[k]) : x[k]) * inverse);
+      code[k] = mode == kAffine ? truncate(t) : rounded_down(t);
+    }
+    store_clamped_codes4(codes, code, bias, 2 * half + (mode == kAffine));
+  }
+
  private:
   TW_INLINE vf centred(vf x) const { return plus(x, minus_offset, one); }
   TW_INLINE vf clamp(vf t) const { return least(greatest(t, bottom), top); }
@@ -82,29 +92,34 @@ struct Quantizer {
 
 // The codes of values [a, b), whole pairs of vectors, and their values into the sink, if it wants them;
 // none may be so large that a reference overflows.
-template <bool stochastic, class Q, class D, class S, class Sink>
+template <bool stochastic, class Q, class D, class S, class N, class Sink>
 TW_INLINE void quantize(const Q& quantizer, const D& dequantizer, const S& source, int64_t a, int64_t b,
-                        const Noise& noise, uint8_t* codes, Sink& sink, int64_t ahead) {
+                        N& draws, uint8_t* codes, Sink& sink, int64_t ahead) {
   constexpr bool alternating = S::alternating;
   const auto pair = [&](int64_t i, vi* code) __attribute__((always_inline)) {
     source.prefetch(i + ahead);
     Two m{};
     const Two x = source.at2(i, &m);
     Two r{};
-    if constexpr (stochastic) r = noise.template at2<alternating>(i);
+    if constexpr (stochastic) r = draws.next();
     code[0] = quantizer(x.a, r.a);
     code[1] = quantizer(x.b, r.b);
     if constexpr (Sink::wants)
       sink.template move2<alternating, false>(i, m, {dequantizer(code[0]), dequantizer(code[1])});
   };
   int64_t i = a;
-  if constexpr (Q::by_signs && !Sink::wants && !alternating) {
+  if constexpr ((Q::by_signs || Q::by_bytes) && !Sink::wants && !alternating) {
     for (; i + 4 * W <= b; i += 4 * W) {
       source.prefetch(i + ahead);
       source.prefetch(i + 2 * W + ahead);
       const Two p = source.at2(i), q = source.at2(i + 2 * W);
       const vf x[4] = {p.a, p.b, q.a, q.b};
-      quantizer.store4(codes + (i - a), x);
+      if constexpr (stochastic) {
+        const Two r = draws.next(), s = draws.next();
+        quantizer.store4(codes + (i - a), x, r, s);
+      } else {
+        quantizer.store4(codes + (i - a), x);
+      }
     }
   } else {
     for (; i + 4 * W <= b; i += 4 * W) {
@@ -128,19 +143,20 @@ using Coding = void (*)(const Groups& groups, const Codebook& book, const S& sou
 
 template <Mode mode, bool stochastic, bool plain, Lookup lookup, class S, class Sink>
 void code_groups(const Groups& groups, const Codebook& book, const S& source_, const float* kept, int64_t start,
-                 const Noise& noise_, uint8_t* codes, Sink& out) {
+                 const Noise& noise, uint8_t* codes, Sink& out) {
   const S source = source_;
-  const Noise noise = noise_;
+  Draws<S::alternating, plain> draws(noise, start);
   Sink sink = out;  // local ones, whose parts can stay in registers
   const int64_t size = groups.size;
-  for (int g = 0; g < groups.count; ++g, codes += size, start += size) {
-    const Quantizer<mode, stochastic, plain> quantizer(groups, g, book.bits);
+  const int count = groups.count, bits = book.bits;
+  for (int g = 0; g < count; ++g, codes += size, start += size) {
+    const Quantizer<mode, stochastic, plain> quantizer(groups, g, bits);
     const Dequantizer<lookup> dequantizer(book, groups.scales[g], groups.offsets[g]);
     if constexpr (S::alternating && Sink::wants && is_range(mode))
-      quantize<stochastic>(quantizer, dequantizer, Kept<S>{source, kept}, start, start + size, noise, codes, sink,
+      quantize<stochastic>(quantizer, dequantizer, Kept<S>{source, kept}, start, start + size, draws, codes, sink,
                            groups.ahead);
     else
-      quantize<stochastic>(quantizer, dequantizer, source, start, start + size, noise, codes, sink, groups.ahead);
+      quantize<stochastic>(quantizer, dequantizer, source, start, start + size, draws, codes, sink, groups.ahead);
   }
   out = sink;
 }

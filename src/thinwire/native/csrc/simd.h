@@ -13,6 +13,8 @@
 #endif
 
 #define TW_INLINE inline __attribute__((always_inline))
+// Before a short loop over vectors: -O2 would leave it a loop, and the vectors in memory.
+#define TW_UNROLLED _Pragma("GCC unroll 8")
 
 namespace tw {
 namespace TW_NS {
@@ -62,6 +64,16 @@ TW_INLINE vi nearest(vf x) {  // to even; within int32
   return reinterpret_cast<vi>(vcvtnq_s32_f32(reinterpret_cast<float32x4_t>(x)));
 #else
   return bits_of(x + splat(12582912.0f)) - 0x4B400000;  // 1.5 * 2**23: |x| < 2**22
+#endif
+}
+TW_INLINE vi rounded_down(vf x) {  // within int32
+#if defined(__AVX2__) && !defined(__AVX512F__)
+  return truncate(_mm256_floor_ps(x));
+#elif defined(__aarch64__)
+  return reinterpret_cast<vi>(vcvtmq_s32_f32(reinterpret_cast<float32x4_t>(x)));
+#else
+  const vi whole = truncate(x);
+  return whole + (to_float(whole) > x);  // true is -1
 #endif
 }
 TW_INLINE vi shift_right(vi x, int by) {                                // logical
@@ -229,6 +241,7 @@ TW_INLINE void store_first(void* p, vf x, int count) {
 #if defined(__AVX512F__)
   _mm512_mask_storeu_ps(p, static_cast<__mmask16>((1u << count) - 1), reinterpret_cast<__m512>(x));
 #else
+  if (count == W) return store(p, x);
   for (int k = 0; k < count; ++k) std::memcpy(static_cast<char*>(p) + 4 * k, reinterpret_cast<char*>(&x) + 4 * k, 4);
 #endif
 }
@@ -266,6 +279,10 @@ TW_INLINE vf sum(vf a, vf b) { return a + b; }
 TW_INLINE void store_codes(uint8_t* p, vi x) {
 #if defined(__AVX512F__)
   _mm_storeu_si128(reinterpret_cast<__m128i*>(p), _mm512_cvtepi32_epi8(reinterpret_cast<__m512i>(x)));
+#elif defined(__AVX2__)
+  const __m256i v = reinterpret_cast<__m256i>(x);
+  const __m128i halves = _mm_packs_epi32(_mm256_castsi256_si128(v), _mm256_extracti128_si256(v, 1));
+  store(p, _mm_cvtsi128_si64(_mm_packus_epi16(halves, halves)));
 #else
   store(p, __builtin_convertvector(x, vb));
 #endif
@@ -346,6 +363,22 @@ TW_INLINE void store_codes4(uint8_t* p, const vi* c) {
 #endif
 }
 
+#if defined(__AVX2__) && !defined(__AVX512F__)
+constexpr bool kClampsBytes = true;
+// The codes c + bias of four vectors in line, which may lie a little outside of 0 … top.
+TW_INLINE void store_clamped_codes4(uint8_t* p, const vi* c, int bias, int top) {
+  const auto biased = [&](int k) __attribute__((always_inline)) {
+    const __m256i halves = _mm256_packs_epi32(reinterpret_cast<__m256i>(c[k]), reinterpret_cast<__m256i>(c[k + 1]));
+    return _mm256_add_epi16(halves, _mm256_set1_epi16(static_cast<int16_t>(bias)));
+  };
+  const __m256i bytes = _mm256_min_epu8(_mm256_packus_epi16(biased(0), biased(2)), _mm256_set1_epi8(static_cast<char>(top)));
+  store(p, _mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7)));
+}
+#else
+constexpr bool kClampsBytes = false;
+TW_INLINE void store_clamped_codes4(uint8_t*, const vi*, int, int) {}
+#endif
+
 #if defined(__AVX512F__)
 constexpr bool kPacksSigns = true;
 // Bytes with the signs of four vectors in line, in an order of their own, which the functions below mend.
@@ -399,7 +432,16 @@ struct F32 {
   }
 };
 
-TW_INLINE vi load_halves(const uint16_t* p) {
+// A vector to p; `streaming`: past the caches, for which p has to be aligned.
+template <bool streaming>
+TW_INLINE void put(void* p, vi x) {
+  if constexpr (streaming)
+    F32::stream(static_cast<float*>(p), float_of(x));
+  else
+    store(p, x);
+}
+
+TW_INLINE vi load_halves(const void* p) {
 #if defined(__AVX512F__)
   return reinterpret_cast<vi>(_mm512_cvtepu16_epi32(_mm256_loadu_si256(reinterpret_cast<const __m256i*>(p))));
 #elif defined(__AVX2__)
@@ -412,7 +454,7 @@ TW_INLINE vi load_halves(const uint16_t* p) {
 #endif
 }
 
-TW_INLINE void store_halves(uint16_t* p, vi x) {
+TW_INLINE void store_halves(void* p, vi x) {
 #if defined(__AVX512F__)
   _mm256_storeu_si256(reinterpret_cast<__m256i*>(p), _mm512_cvtepi32_epi16(reinterpret_cast<__m512i>(x)));
 #else
@@ -420,12 +462,21 @@ TW_INLINE void store_halves(uint16_t* p, vi x) {
 #endif
 }
 
-// The low halves of a, then those of b.
-TW_INLINE vi both_halves(vi a, vi b) {
+// The high halves of a, then those of b.
+TW_INLINE vi high_halves(vi a, vi b) {
+#if defined(__AVX2__) && !defined(__AVX512F__)
+  const __m256i packed = _mm256_packs_epi32(reinterpret_cast<__m256i>(a >> 16), reinterpret_cast<__m256i>(b >> 16));
+  return reinterpret_cast<vi>(_mm256_permute4x64_epi64(packed, 0xD8));
+#elif defined(__x86_64__) && !defined(__AVX2__)
+  return reinterpret_cast<vi>(_mm_packs_epi32(reinterpret_cast<__m128i>(a >> 16), reinterpret_cast<__m128i>(b >> 16)));
+#elif defined(__aarch64__)
+  return reinterpret_cast<vi>(vuzp2q_u16(reinterpret_cast<uint16x8_t>(a), reinterpret_cast<uint16x8_t>(b)));
+#else
   uint16_t halves[2 * W];
-  store_halves(halves, a);
-  store_halves(halves + W, b);
+  store_halves(halves, a >> 16);
+  store_halves(halves + W, b >> 16);
   return load<vi>(halves);
+#endif
 }
 
 TW_INLINE void store_first_halves(void* p, vi x, int count) {
@@ -433,6 +484,7 @@ TW_INLINE void store_first_halves(void* p, vi x, int count) {
   _mm256_mask_storeu_epi16(p, static_cast<__mmask16>((1u << count) - 1),
                            _mm512_cvtepi32_epi16(reinterpret_cast<__m512i>(x)));
 #else
+  if (count == W) return store_halves(p, x);
   for (int k = 0; k < count; ++k) std::memcpy(static_cast<char*>(p) + 2 * k, reinterpret_cast<char*>(&x) + 4 * k, 2);
 #endif
 }
@@ -490,16 +542,16 @@ struct B16 : Half<B16> {
     const __m512i mean = _mm512_avg_epu16(rest, odd);
     return reinterpret_cast<vi>(_mm512_sub_epi16(half, _mm512_srai_epi16(mean, 15)));
 #else
-    const vi a = shift_right(rounded(x.a), 16), b = rounded(x.b);
-    if constexpr (alternating) return a | (b & ~0xFFFF);
-    return both_halves(a, shift_right(b, 16));
+    const vi a = rounded(x.a), b = rounded(x.b);
+    if constexpr (alternating) return shift_right(a, 16) | (b & ~0xFFFF);
+    return high_halves(a, b);
 #endif
   }
   static TW_INLINE vi halves(vf x) { return shift_right(rounded(clamped(x, kMax)), 16); }
   template <bool alternating>
-  static TW_INLINE void store2(T* p, Two x) {
-    TW_NS::store(p, rounded2<alternating>({clamped(x.a, kMax), clamped(x.b, kMax)}));
-  }
+  static TW_INLINE vi halves2(Two x) { return rounded2<alternating>({clamped(x.a, kMax), clamped(x.b, kMax)}); }
+  template <bool alternating>
+  static TW_INLINE void store2(T* p, Two x) { TW_NS::store(p, halves2<alternating>(x)); }
 };
 
 struct H16 : Half<H16> {
@@ -573,19 +625,37 @@ TW_INLINE void fold_level(vf* v, const Fold& fold) {
   }
 }
 
-// Folds the lanes of each of `count` vectors (at most W) to one, by halves: lane k of the result is
-// vector k's, and those beyond hold some of the same.
+// Folds the lanes of each of W vectors to one, by halves: lane k of the result is vector k's.
+template <class Fold>
+TW_INLINE vf fold_all(vf* v, const Fold& fold) {
+#if defined(__AVX2__) && !defined(__AVX512F__)
+  // AVX2 has no `pick`: in this order only the first step crosses the middle of a register
+  const auto fours = [&](int k) __attribute__((always_inline)) {
+    return fold(_mm256_blend_ps(v[k], v[k + 4], 0xF0), _mm256_permute2f128_ps(v[k], v[k + 4], 0x21));
+  };
+  const auto twos = [&](int k) __attribute__((always_inline)) {
+    const vf a = fours(k), b = fours(k + 1);
+    return fold(_mm256_blend_ps(a, b, 0xCC), _mm256_shuffle_ps(a, b, 0x4E));
+  };
+  const vf a = twos(0), b = twos(2);
+  return fold(_mm256_shuffle_ps(a, b, 0x88), _mm256_shuffle_ps(a, b, 0xDD));
+#else
+  fold_level<W, W>(v, fold);
+  return v[0];
+#endif
+}
+
+// The same of `count` vectors, at most W; the lanes beyond hold some of the same.
 template <class Fold>
 TW_INLINE vf fold_lanes(vf* v, int count, const Fold& fold) {
-  if (count == 1) {
-    fold_level<W, 1>(v, fold);
-  } else if (count == W / 4) {
+  if (count == 1) return splat(reduce(v[0], fold));
+  if (W != 8 && count == W / 4) {
     fold_level<W, W / 4>(v, fold);
-  } else if (count == W / 2) {
+  } else if (W != 8 && count == W / 2) {
     fold_level<W, W / 2>(v, fold);
   } else {
     for (int k = count; k < W; ++k) v[k] = v[0];
-    fold_level<W, W>(v, fold);
+    return fold_all(v, fold);
   }
   return v[0];
 }

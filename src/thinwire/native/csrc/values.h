@@ -32,10 +32,10 @@ struct Extremes {
 };
 
 template <class S>
-TW_INLINE Extremes extremes2(const S& source, int64_t a, int64_t b) {
+TW_INLINE Extremes extremes2(const S& source, int64_t a, int64_t n) {
   Extremes p, q;
-  for (int64_t i = a; i < b; i += 2 * W) {
-    const Two x = source.at2(i);
+  TW_UNROLLED for (int64_t i = 0; i < n; i += 2 * W) {
+    const Two x = source.at2(a + i);
     p.see(bits_of(pinned(x.a)));
     q.see(bits_of(pinned(x.b)));
   }
@@ -44,7 +44,7 @@ TW_INLINE Extremes extremes2(const S& source, int64_t a, int64_t b) {
 }
 
 // Sources of values: two vectors at i, the vector at i, its first k lanes with the first repeated;
-// the extremes of a multiple of 2 W values.
+// the extremes of n values from a on, a multiple of 2 W.
 
 template <class E, bool alternating_>
 struct Values {
@@ -55,12 +55,12 @@ struct Values {
   TW_INLINE Two at2(int64_t i, Two*) const { return at2(i); }
   TW_INLINE vf at(int64_t i) const { return E::load(x + i); }
   TW_INLINE vf part(int64_t i, int k) const { return load_part<E>(x + i, k); }
-  TW_INLINE Extremes extremes(int64_t a, int64_t b) const {
+  TW_INLINE Extremes extremes(int64_t a, int64_t n) const {
     if constexpr (alternating) {  // as they lie, twice as many a vector
       vs high = reinterpret_cast<vs>(splat(INT32_MIN | 0x8000));
       vw low = vw{};
-      for (int64_t i = a; i < b; i += 2 * W) {
-        const vf pairs = pinned(load<vf>(x + i));
+      TW_UNROLLED for (int64_t i = 0; i < n; i += 2 * W) {
+        const vf pairs = pinned(load<vf>(x + a + i));
         high = maximum(high, reinterpret_cast<vs>(pairs));
         low = maximum(low, reinterpret_cast<vw>(pairs));
       }
@@ -69,7 +69,7 @@ struct Values {
       both.low = maximum(reinterpret_cast<vu>(low) << 16, reinterpret_cast<vu>(low) & ~0xFFFFu);
       return both;
     } else {
-      return extremes2(*this, a, b);
+      return extremes2(*this, a, n);
     }
   }
   // 2 W values from i on will be wanted soon.
@@ -96,7 +96,7 @@ struct Change {
   TW_INLINE vf at(int64_t i) const { return E::load(x + i) - M::load(m + i); }
   TW_INLINE vf part(int64_t i, int k) const { return load_part<E>(x + i, k) - load_part<M>(m + i, k); }
   TW_INLINE Two reference2(int64_t i) const { return M::template load2<alternating>(m + i); }
-  TW_INLINE Extremes extremes(int64_t a, int64_t b) const { return extremes2(*this, a, b); }
+  TW_INLINE Extremes extremes(int64_t a, int64_t n) const { return extremes2(*this, a, n); }
   TW_INLINE void prefetch(int64_t i) const {
     prefetch2<E>(x, i);
     prefetch2<M>(m, i);
@@ -115,7 +115,7 @@ struct Keeping {
     store(kept + i + W, x.b);
     return x;
   }
-  TW_INLINE Extremes extremes(int64_t a, int64_t b) const { return extremes2(*this, a, b); }
+  TW_INLINE Extremes extremes(int64_t a, int64_t n) const { return extremes2(*this, a, n); }
 };
 
 template <class S>
@@ -157,7 +157,9 @@ struct Write {
   typename E::T* y;
   template <bool alternating>
   TW_INLINE void put2(int64_t i, Two value) {
-    if constexpr (streaming) {
+    if constexpr (streaming && sizeof *y == 2) {
+      put<true>(y + i, E::template halves2<alternating>(value));
+    } else if constexpr (streaming) {
       E::stream(y + i, value.a);
       E::stream(y + i + W, value.b);
     } else {
