@@ -14,16 +14,19 @@ constexpr uint32_t kSignSeed = 0x3C6EF372;
 // The signs of positions 32 i … 32 i + 31: bit k is set where that of position 32 i + k is -1.
 TW_INLINE uint32_t sign_word(int64_t i) { return mix(static_cast<uint32_t>(i) ^ kSignSeed); }
 
-// x with the signs of lanes turned where the lowest bits of `word` are set.
-TW_INLINE vf turned_by(vf x, uint32_t word) {
+// x with the signs of lanes turned where the bits of `word` from the `first` on are set.
+TW_INLINE vf turned_by(vf x, uint32_t word, int first = 0) {
 #if defined(__AVX512F__)
   const __m512i bits = reinterpret_cast<__m512i>(x);
   return reinterpret_cast<vf>(
-      _mm512_mask_xor_epi32(bits, static_cast<__mmask16>(word), bits, _mm512_set1_epi32(INT32_MIN)));
+      _mm512_mask_xor_epi32(bits, static_cast<__mmask16>(word >> first), bits, _mm512_set1_epi32(INT32_MIN)));
+#elif defined(__AVX2__)
+  const vu up = vu{31, 30, 29, 28, 27, 26, 25, 24} - static_cast<uint32_t>(first);
+  return float_of(bits_of(x) ^ (reinterpret_cast<vi>((vu{} + word) << up) & INT32_MIN));
 #else
   vi bit;
   for (int k = 0; k < W; ++k) bit[k] = 1 << k;
-  return float_of(bits_of(x) ^ (((splat(static_cast<int32_t>(word)) & bit) == bit) & INT32_MIN));
+  return float_of(bits_of(x) ^ (((splat(static_cast<int32_t>(word >> first)) & bit) == bit) & INT32_MIN));
 #endif
 }
 

@@ -51,25 +51,29 @@ struct Tile {
   vf v[kVectors];
 
   TW_INLINE void load(const float* x) {
-    for (int k = 0; k < kVectors; ++k) v[k] = TW_NS::load<vf>(x + k * W);
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k) v[k] = TW_NS::load<vf>(x + k * W);
+  }
+  TW_INLINE void multiply(float by) {
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k) v[k] *= splat(by);
   }
   TW_INLINE void turn_signs(uint32_t word) {
-    for (int k = 0; k < kVectors; ++k) v[k] = turned_by(v[k], word >> (k * W));
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k) v[k] = turned_by(v[k], word, k * W);
   }
   // The butterflies alone; kTileScale is left to the caller.
   TW_INLINE void cross() {
     cross_vectors<kVectors>(v);
-    for (int k = 0; k < kVectors; ++k) v[k] = crossed_below<W>(v[k]);
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k) v[k] = crossed_below<W>(v[k]);
   }
+  template <bool streaming = false>
   TW_INLINE void keep(float* to) const {
-    for (int k = 0; k < kVectors; ++k) store(to + k * W, v[k]);
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k) put<streaming>(to + k * W, bits_of(v[k]));
   }
   template <class Fold>
   TW_INLINE vf folded(Fold fold) const {
     vf x[kVectors];
-    for (int k = 0; k < kVectors; ++k) x[k] = v[k];
-    for (int h = kVectors / 2; h; h /= 2)
-      for (int k = 0; k < h; ++k) x[k] = fold(x[k], x[k + h]);
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k) x[k] = v[k];
+    TW_UNROLLED for (int h = kVectors / 2; h; h /= 2)
+      TW_UNROLLED for (int k = 0; k < h; ++k) x[k] = fold(x[k], x[k + h]);
     return x[0];
   }
 };
@@ -183,8 +187,8 @@ bool measure(const Source& x, const Layout& layout, const Tiles& tiles) {
       low[t] = low[0], high[t] = high[0], turned_low[t] = turned_low[0], turned_high[t] = turned_high[0];
     // rounding is monotone: the extremes of products are the products of extremes
     const vf scale = splat(kTileScale);
-    const vf lowest = folded_lanes<Least>(turned_low, W) * scale, highest = folded_lanes<Greatest>(turned_high, W) * scale;
-    const Measured m = measured(folded_lanes<Least>(low, W), folded_lanes<Greatest>(high, W), lowest, highest, rounding);
+    const vf lowest = fold_all(turned_low, Least{}) * scale, highest = fold_all(turned_high, Greatest{}) * scale;
+    const Measured m = measured(fold_all(low, Least{}), fold_all(high, Greatest{}), lowest, highest, rounding);
     total += highest - lowest;
     store(tiles.heights + first, m.log);
     store_codes(tiles.heads + first, m.flags);
@@ -299,7 +303,7 @@ TW_INLINE uint64_t word_at(const void* p) {
   return x;
 }
 
-// One tile's planes and its codes, as vectors. `pack_tile` writes 4 * width bytes, and whatever else up
+// One tile's planes and its codes, as bytes. `pack_tile` writes 4 * width bytes, and whatever else up
 // to 32; `unpack_tile` reads up to 32 bytes.
 #if defined(__AVX2__)
 
@@ -322,20 +326,8 @@ TW_INLINE __m128i halves_joined(__m256i x) {
   return _mm_or_si128(_mm256_castsi256_si128(x), _mm256_extracti128_si256(x, 1));
 }
 
-TW_INLINE __m256i bytes_of(const vi* codes) {
-#if defined(__AVX512F__)
-  return _mm256_inserti128_si256(_mm256_castsi128_si256(_mm512_cvtepi32_epi8(reinterpret_cast<__m512i>(codes[0]))),
-                                 _mm512_cvtepi32_epi8(reinterpret_cast<__m512i>(codes[1])), 1);
-#else
-  const __m256i packed = _mm256_packus_epi16(
-      _mm256_packus_epi32(reinterpret_cast<__m256i>(codes[0]), reinterpret_cast<__m256i>(codes[1])),
-      _mm256_packus_epi32(reinterpret_cast<__m256i>(codes[2]), reinterpret_cast<__m256i>(codes[3])));
-  return _mm256_permutevar8x32_epi32(packed, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
-#endif
-}
-
-TW_INLINE void pack_tile(const vi* codes, int width, uint8_t* out) {
-  const __m256i bytes = bytes_of(codes);
+TW_INLINE void pack_tile(const uint8_t* codes, int width, uint8_t* out) {
+  const __m256i bytes = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(codes));
   if (width == 8) return _mm256_storeu_si256(reinterpret_cast<__m256i*>(out), bytes);
   const Planes& planes = kPlanes[width];
   const __m256i each = _mm256_setr_epi64x(0, 2, 4, 6);
@@ -370,25 +362,11 @@ TW_INLINE __m256i unpacked(const uint8_t* in, int width) {
                                             _mm256_sll_epi64(c, _mm_cvtsi64_si128(planes.shift_one))));
 }
 
-TW_INLINE void unpack_tile(const uint8_t* in, int width, vi* codes) {
-  const __m256i bytes = unpacked(in, width);
-#if defined(__AVX512F__)
-  codes[0] = reinterpret_cast<vi>(_mm512_cvtepu8_epi32(_mm256_castsi256_si128(bytes)));
-  codes[1] = reinterpret_cast<vi>(_mm512_cvtepu8_epi32(_mm256_extracti128_si256(bytes, 1)));
-#else
-  const __m128i low = _mm256_castsi256_si128(bytes), high = _mm256_extracti128_si256(bytes, 1);
-  codes[0] = reinterpret_cast<vi>(_mm256_cvtepu8_epi32(low));
-  codes[1] = reinterpret_cast<vi>(_mm256_cvtepu8_epi32(_mm_unpackhi_epi64(low, low)));
-  codes[2] = reinterpret_cast<vi>(_mm256_cvtepu8_epi32(high));
-  codes[3] = reinterpret_cast<vi>(_mm256_cvtepu8_epi32(_mm_unpackhi_epi64(high, high)));
-#endif
-}
+TW_INLINE void unpack_tile(const uint8_t* in, int width, uint8_t* codes) { store(codes, unpacked(in, width)); }
 
 #else
 
-TW_INLINE void pack_tile(const vi* all, int width, uint8_t* out) {
-  alignas(16) uint8_t codes[kTile];
-  for (int k = 0; k < kVectors; k += 4) store_codes4<false>(codes + k * W, all + k);
+TW_INLINE void pack_tile(const uint8_t* codes, int width, uint8_t* out) {
   if (width == 8) {
     std::memcpy(out, codes, kTile);
     return;
@@ -410,7 +388,7 @@ TW_INLINE void pack_tile(const vi* all, int width, uint8_t* out) {
   std::memcpy(out, &one, 4);
 }
 
-TW_INLINE void unpack_tile(const uint8_t* in, int width, vi* codes) {
+TW_INLINE void unpack_tile(const uint8_t* in, int width, uint8_t* codes) {
   constexpr uint64_t k4 = 0x0F0F0F0F0F0F0F0F, k2 = 0x0303030303030303, k1 = 0x0101010101010101;
   uint64_t all[4] = {};
   if (width == 8) std::memcpy(all, in, kTile);
@@ -432,7 +410,7 @@ TW_INLINE void unpack_tile(const uint8_t* in, int width, vi* codes) {
     const int shift = width & 6;
     for (int k = 0; k < 4; ++k) all[k] |= (p >> (2 * k) & k1) << shift;
   }
-  for (int k = 0; k < kVectors; ++k) codes[k] = load_codes(reinterpret_cast<uint8_t*>(all) + k * W);
+  std::memcpy(codes, all, kTile);
 }
 
 #endif
@@ -460,19 +438,22 @@ struct Steps {
     store(half, truncate(halves));
   }
 
-  TW_INLINE void codes(const Tile& tile, int t, float scale, vi* out) const {
-    for (int k = 0; k < kVectors; ++k) {
-      vf x = tile.v[k] * splat(scale);
-      if (lifted) x *= splat(lift[t]);
-      x *= splat(inverse[t]);
-      out[k] = nearest(least(greatest(x, splat(bottom[t])), splat(top[t]))) + half[t];
-    }
+  TW_INLINE void codes(Tile tile, int t, float scale, uint8_t* out) const {
+    tile.multiply(scale);
+    if (lifted) tile.multiply(lift[t]);
+    tile.multiply(inverse[t]);
+    vi code[kVectors];
+    TW_UNROLLED for (int k = 0; k < kVectors; ++k)
+      code[k] = nearest(least(greatest(tile.v[k], splat(bottom[t])), splat(top[t]))) + half[t];
+    if constexpr (kVectors == 2) store_codes2<false>(out, code[0], code[1]);
+    TW_UNROLLED for (int k = 0; k + 4 <= kVectors; k += 4) store_codes4<false>(out + k * W, code + k);
   }
 };
 
 template <bool once>
 void write_tiles(const Source& x, const Layout& layout, const Tiles& tiles, int32_t top, uint8_t* row) {
   alignas(64) float room[W * kTile];
+  alignas(64) uint8_t codes[W][kTile];
   Widths widths(layout, tiles.heights);
   uint8_t *out = row + layout.body, *const end = row + layout.rest;
   for (int64_t first = 0; first < layout.tiles; first += W) {
@@ -494,13 +475,15 @@ void write_tiles(const Source& x, const Layout& layout, const Tiles& tiles, int3
         tile.turn_signs(words[t]);
         tile.cross();
       }
-      vi codes[kVectors];
-      steps.codes(tile, t, kScales[rotated], codes);
+      steps.codes(tile, t, kScales[rotated], codes[t]);
+    }
+    // a loop of its own: of shorter chains of instructions, more run at once
+    for (int t = 0; t < count; ++t) {
       if (end - out >= kTile) {
-        pack_tile(codes, each[t], out);
+        pack_tile(codes[t], each[t], out);
       } else {
         uint8_t packed[kTile];
-        pack_tile(codes, each[t], packed);
+        pack_tile(codes[t], each[t], packed);
         std::memcpy(out, packed, 4 * each[t]);
       }
       out += 4 * each[t];
@@ -515,10 +498,8 @@ inline void write_short_tile(const Source& x, const Layout& layout, int32_t heig
   const Steps steps(scale_of(splat(height), top), splat(layout.bits), splat(static_cast<int32_t>(head)));
   Tile tile;
   tile.load(values[head >= kRotated]);
-  vi each[kVectors];
-  steps.codes(tile, 0, 1.0f, each);
   uint8_t codes[kTile];
-  for (int k = 0; k < kVectors; ++k) store_codes(codes + k * W, each[k]);
+  steps.codes(tile, 0, 1.0f, codes);
   pack_of(layout.bits)(codes, layout.left, row + layout.rest);
 }
 
@@ -579,13 +560,14 @@ template <bool streaming>
 void read_tiles(const uint8_t* row, const Layout& layout, const Tiles& tiles, const Destination& y) {
   alignas(64) float room[W * kTile];
   const int32_t top = top_of(row);
+  alignas(64) uint8_t codes[W][kTile];
   Widths widths(layout, tiles.heights);
   const uint8_t *in = row + layout.body, *const end = row + layout.rest;
   for (int64_t first = 0; first < layout.tiles; first += W) {
     const int count = static_cast<int>(std::min<int64_t>(W, layout.tiles - first));
     const vi width = widths.next(first);
     const vf half = half_of(width), size = scale_of(load<vi>(tiles.heights + first), top) / half;
-    const vi sign = (load_codes(tiles.heads + first) & kNegative) << 25;
+    const vi heads = load_codes(tiles.heads + first), sign = (heads & kNegative) << 25;
     float steps[W], halves[W];
     int32_t each[W];
     uint32_t words[W];
@@ -595,30 +577,35 @@ void read_tiles(const uint8_t* row, const Layout& layout, const Tiles& tiles, co
     sign_words(first, words);
     float* const values = y.floats ? y.floats + first * kTile : room;
     for (int t = 0; t < count; ++t) {
-      vi codes[kVectors];
+      __builtin_prefetch(in + kAhead / 8);
       if (end - in >= kTile) {
-        unpack_tile(in, each[t], codes);
+        unpack_tile(in, each[t], codes[t]);
       } else {
         uint8_t packed[kTile] = {};
         std::memcpy(packed, in, 4 * each[t]);
-        unpack_tile(packed, each[t], codes);
+        unpack_tile(packed, each[t], codes[t]);
       }
       in += 4 * each[t];
+    }
+    const auto values_of = [&](int t) __attribute__((always_inline)) {
       Tile tile;
-      const vf middle = splat(halves[t]), step = splat(steps[t]);
-      for (int k = 0; k < kVectors; ++k) tile.v[k] = (to_float(codes[k]) - middle) * step;
-      if (tiles.heads[first + t] & kRotated) {
-        tile.cross();
-        for (int k = 0; k < kVectors; ++k) tile.v[k] *= splat(kTileScale);
-        tile.turn_signs(words[t]);
-      }
-      for (int k = 0; k < kVectors; ++k) {
-        float* const to = values + t * kTile + k * W;
-        if constexpr (streaming)
-          F32::stream(to, tile.v[k]);
-        else
-          F32::store(to, tile.v[k]);
-      }
+      TW_UNROLLED for (int k = 0; k < kVectors; ++k) tile.v[k] = to_float(load_codes(codes[t] + k * W)) - halves[t];
+      tile.multiply(steps[t]);
+      return tile;
+    };
+    // kind by kind: which tiles are rotated, no processor can predict
+    const uint32_t all = (1u << count) - 1, rotated = signs_of(heads << 24) & all;
+    for (uint32_t left = all ^ rotated; left; left &= left - 1) {
+      const int t = __builtin_ctz(left);
+      values_of(t).template keep<streaming>(values + t * kTile);
+    }
+    for (uint32_t left = rotated; left; left &= left - 1) {
+      const int t = __builtin_ctz(left);
+      Tile tile = values_of(t);
+      tile.cross();
+      tile.multiply(kTileScale);
+      tile.turn_signs(words[t]);
+      tile.keep<streaming>(values + t * kTile);
     }
     if (!y.floats) y.put(room - first * kTile, first * kTile, (first + count) * kTile, y.p);
   }
