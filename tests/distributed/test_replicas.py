@@ -142,6 +142,20 @@ def test_a_slow_replica_leaves_out_steps(more, world_size, steps, pool, tmp_path
     found = pool.run(unequal, *longer, resumed=True, ending=Ending(2), world_size=world_size)
     assert len({(one.how, one.step) for one in found}) == 1
     assert found[0].how == "stopped"
+    found = pool.run(
+        unequal, [], str(folder), resumed=True, ending=Ending(2), world_size=world_size
+    )
+    assert {one.how for one in found} == {"stopped"}
+
+
+def test_fragments_go_on_after_a_stop_to_the_bit(pool: Pool, tmp_path: Path) -> None:
+    options = [*TINY, "--data.path", text_in(tmp_path), *TWO, "--gradients=sparseloco"]
+    options += ["--parallel.sync-every=4", "--parallel.fragments=2"]
+    whole, cut = tmp_path / "whole", tmp_path / "cut"
+    pool.run(run, options, str(whole), world_size=2)
+    pool.run(run, options, str(cut), ending=Ending(stop_at=4), world_size=2)
+    pool.run(run, [], str(cut), resumed=True, world_size=2)
+    assert digests(cut, ("model", "exchange")) == digests(whole, ("model", "exchange"))
 
 
 def test_exchanges_beside_the_steps_go_on_after_a_stop(pool: Pool, tmp_path: Path) -> None:

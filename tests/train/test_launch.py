@@ -306,8 +306,9 @@ def wait_until_gone(pids: list[int], seconds: float) -> None:
         time.sleep(0.1)
 
 
-def test_a_killed_worker_ends_the_run_and_is_named(tmp_path: Path) -> None:
-    with long_run(tmp_path) as process:
+@pytest.mark.parametrize("plan", [(), ("--forward=off", "--backward=off")])
+def test_a_killed_worker_ends_the_run_and_is_named(plan, tmp_path: Path) -> None:
+    with long_run(tmp_path, *LONG, *plan) as process:
         workers = workers_of(process.pid)
         os.kill(workers[1], signal.SIGKILL)
         _, errors = process.communicate(timeout=30)

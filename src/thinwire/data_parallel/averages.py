@@ -16,7 +16,7 @@ class Replicating(Protocol):
     """What a run needs of its replicas' exchange, whichever kind it is."""
 
     skipped: bool
-    #: Whether exchanges go on beside the next steps, so that replicas are never the same.
+    #: Whether exchanges go on beside steps, or by fragments, so that replicas are never the same.
     overlaps: bool
 
     @property

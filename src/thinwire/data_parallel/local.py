@@ -85,14 +85,14 @@ class LocalSteps(Averages):
                 "least 0 and below 1"
             )
         check_rounds(every, overlap, fragments)
-        if seconds is not None and not seconds > 0:
+        if seconds is not None and not (isinstance(seconds, int | float) and seconds > 0):
             raise ValueError(f"seconds={seconds} is no time that a round can take")
         self._model = model_of(params)
         self._names = [name for name, _ in self._model.trained]
         self._parameters = [parameter for _, parameter in self._model.trained]
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._interval, self._overlap = every // fragments, overlap
-        self.overlaps = overlap > 0
+        self.overlaps = overlap > 0 or fragments > 1
         self._seconds = None if seconds is None else seconds / fragments
         self._weighted, self._weight, self._rounds = weighted, 1.0, 0
         check_seed(seed)

@@ -40,5 +40,5 @@ def _averages(
         if optimizer is None:
             raise ValueError(f"{parsed} averages what the optimizer keeps, too: give optimizer=")
         return LiecReducer(params, None, parsed, optimizer=optimizer, **options)
-    kind = {"gradients": GradientReducer, "parameters": ParameterExchange}[parsed.averages]
+    kind = GradientReducer if parsed.averages == "gradients" else ParameterExchange
     return kind(params, None, parsed, **options)

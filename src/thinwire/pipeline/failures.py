@@ -66,6 +66,10 @@ def origin_of(error: BaseException, rank: int) -> BaseException:
             return cause
         if isinstance(cause, TransportError):
             return LinkError(f"rank {rank}: {cause}")
+        if isinstance(cause, RuntimeError) and "gloo/transport" in str(cause):
+            return LinkError(
+                f"rank {rank}: a neighbour behind an uncompressed edge is gone or silent"
+            )
         cause = cause.__cause__
     return error
 

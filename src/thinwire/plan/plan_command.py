@@ -88,6 +88,7 @@ def _plan(
     from thinwire.plan.work import work_of
     from thinwire.train.report.overview import console
     from thinwire.train.run.build import planned
+    from thinwire.train.run.threads import idle_threads
     from thinwire.train.tasks.registry import task_of
 
     screen, aside = console(to_stderr=config.json), console(to_stderr=True)
@@ -96,7 +97,7 @@ def _plan(
         aside.print(line, soft_wrap=True, markup=False)
 
     machines, measured = _machines(config, links, measured)
-    torch.set_num_threads(config.threads or torch.get_num_threads())
+    torch.set_num_threads(config.threads or min(torch.get_num_threads(), idle_threads(config)))
     busy_note = _busy_note(config) if measured is None else None
     task = task_of(config)
     data = task.load(config)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
 import sys
 import tempfile
@@ -109,7 +110,7 @@ def _standing_by(config: Config) -> Iterator[tuple[Path, list[Worker]]]:
         with waiting(console(config.json), "loading libraries …"):
             processes.preload(modules)
     workers: list[Worker] = []
-    with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
+    with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as name:
         try:
             with held():
                 for _ in range(config.nproc or 1):  # one by one: a failure stops the earlier ones
@@ -422,10 +423,11 @@ def _resume_hint(config: Config, phase: tuple[str, Path] | None) -> str:
 
 def worker_main(arguments: list[str]) -> int:
     """Run ``thinwire _worker SCRATCH LOCAL_RANK MODULE…``, as started by ``_start``."""
-    processes.stand_by(arguments[2:])
+    scratch = Path(arguments[0])
+    # a signal ends the starter where it stands, until there is a job
+    processes.stand_by(arguments[2:], partial(shutil.rmtree, scratch, ignore_errors=True))
     from thinwire.train.worker import run_launched
 
-    scratch = Path(arguments[0])
     job = json.loads((scratch / "job.json").read_text(encoding="utf-8"))
     os.environ.update(job["environment"])
     rank = job["first_rank"] + int(arguments[1])

@@ -27,8 +27,8 @@ def check_replicas(config: Config) -> None:
     if sync_every is None and (config.parallel.overlap or config.parallel.fragments != 1):
         if config.plan.gradients.startswith("local("):
             raise ConfigError(
-                "--gradients local(…) takes overlap and fragments itself; leave --parallel.overlap "
-                "and --parallel.fragments out"
+                "--gradients local(…) takes overlap and fragments itself, as overlap=2; leave "
+                "--parallel.overlap and --parallel.fragments out"
             )
         raise ConfigError(
             "parallel.overlap and parallel.fragments are of replicas that train by themselves; set "

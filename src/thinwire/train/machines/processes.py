@@ -43,9 +43,15 @@ def preload(modules: Iterable[str]) -> None:
             importlib.import_module(module)
 
 
-def stand_by(modules: Iterable[str]) -> None:
-    """Import ``modules``, and wait for a byte on stdin; exits as soon as that closes."""
-    reader = threading.Thread(target=lambda: os.read(0, 1) or os._exit(1), daemon=True)
+def stand_by(modules: Iterable[str], clean_up: Callable[[], None] = lambda: None) -> None:
+    """Import ``modules``, and wait for a byte on stdin; cleans up and exits if that closes."""
+
+    def read() -> None:
+        if not os.read(0, 1):
+            clean_up()
+            os._exit(1)
+
+    reader = threading.Thread(target=read, daemon=True)
     reader.start()
     preload(modules)
     reader.join()

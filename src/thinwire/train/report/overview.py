@@ -105,6 +105,8 @@ def replicas_text(config: Config) -> str:
         if every is not None:
             what = f"what they have learned after every {counted(every, 'step')}"
         what += f", in {config.plan.gradients}"
+        what += f", during the next {counted(parallel.overlap, 'step')}" if parallel.overlap else ""
+        what += "; a slow one leaves out steps" if parallel.sync_seconds else ""
     kept = "the same ones" if parallel.shards == "fixed" else "any of them"
     return (
         f"replicas: {counted(config.replica_batch, 'sample')} of a step each, {kept} in all "
@@ -171,6 +173,11 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
         found.append(f"note: the run went on without replica {', '.join(map(str, lost))}")
     if steps := summary.get("replica_steps"):
         found.append(f"steps that the replicas took: {', '.join(map(str, steps))}")
+        if 2 * max(steps) < summary["steps"]:
+            found.append("note: even the fastest left out most; raise --parallel.sync-seconds")
+    if hidden := summary.get("bound", {}).get("hidden_ms"):
+        share = hidden / (hidden + summary["bound"]["exchange_ms"])
+        found.append(f"--parallel.overlap hid {100 * share:.0f} % of the exchanges' time")
     return [line for line in found if line]
 
 

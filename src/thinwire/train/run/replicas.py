@@ -141,6 +141,8 @@ class Replicas:
     def begin_step(self, step: int, last: int) -> int:
         """Return how many steps this replica leaves out after ``step``, of those up to ``last``."""
         if self._rounds is not None:
+            assert isinstance(self._averages, tw.LocalSteps)
+            self._averages.leave_out(self._left_out)  # only now: the step before may be saved
             self._left_out = self._rounds.begin_step(step, last) - step - 1
         return self._left_out
 
@@ -178,7 +180,6 @@ class Replicas:
             rounds.end_step(targets)
         local.message = [result.stop, *(() if rounds is None else rounds.effort)]
         exchanged = local.step(now=last, samples=result.tokens)
-        local.leave_out(self._left_out)
         _check_finite(local, exchanged)
         if not exchanged:
             return dataclasses.replace(result, tokens=targets, stop=False)

@@ -29,7 +29,9 @@ def requested(config: Config, local_world_size: int) -> int | None:
 
 def default_threads(config: Config, local_world_size: int) -> int:
     """Return what was requested, else an equal share of the cores."""
-    return requested(config, local_world_size) or _share(config, len(_cores()), local_world_size)
+    return requested(config, local_world_size) or _share(
+        len(_cores()), local_world_size * _stages(config)
+    )
 
 
 def beside_other_work(config: Config, local_world_size: int) -> int:
@@ -40,18 +42,27 @@ def beside_other_work(config: Config, local_world_size: int) -> int:
         kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
     everyone = ranks.gather_json([kernel, sorted(cores)])
     sharing = sum(other == kernel and not cores.isdisjoint(theirs) for other, theirs in everyone)
-    if _share(config, len(cores), sharing) == 1:
+    sharing *= _stages(config)
+    if _share(len(cores), sharing) == 1:
         return requested(config, local_world_size) or 1
-    return requested(config, local_world_size) or _share(config, _idle_cores(cores), sharing)
+    return requested(config, local_world_size) or _share(_idle_cores(cores), sharing)
 
 
-def _share(config: Config, cores: int, processes: int) -> int:
+def idle_threads(config: Config) -> int:
+    """Return the threads of a process that has the idle cores to itself."""
+    return requested(config, 1) or _share(_idle_cores(_cores()), 1)
+
+
+def _stages(config: Config) -> int:
     """Stages that share a process get the threads that one of them would have alone."""
+    return config.num_stages if config.link.transport == "memory" else 1
+
+
+def _share(cores: int, processes: int) -> int:
     with contextlib.suppress(OSError, ValueError):  # no container, or one without a limit
         quota, period = map(int, _QUOTA.read_text().split())
         cores = min(cores, quota // period)
-    stages = config.num_stages if config.link.transport == "memory" else 1
-    return max(1, cores // (stages * processes))
+    return max(1, cores // processes)
 
 
 def _cores() -> set[int]:

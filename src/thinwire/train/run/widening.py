@@ -39,7 +39,7 @@ def widening(config: Config) -> contextlib.AbstractContextManager[Any]:
     is_fast = torch.backends.mkldnn.is_available() and (
         mkldnn._is_mkldnn_bf16_supported() if has_bf16 else mkldnn._is_mkldnn_fp16_supported()
     )
-    return contextlib.nullcontext() if is_fast else Widened()
+    return contextlib.nullcontext() if is_fast else Widened()  # type: ignore[no-untyped-call]
 
 
 class Widened(TorchDispatchMode):
