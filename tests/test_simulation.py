@@ -92,10 +92,10 @@ def test_steps_take_what_was_measured(
 
 
 def test_a_latency_is_waited_for_where_a_schedule_waits_for_gradients() -> None:
-    # word of the step, word of the receive, an activation, a gradient: four ways
-    once_full = 8 * 0.06 + 0.04
-    assert step_s("GPipe", 1e6, latency=0.1) == pytest.approx(4 * 0.1 + once_full, abs=0.001)
-    assert step_s("1F1B", 1e6, latency=0.1) > 1.5
+    # an activation and a gradient: their receives were posted in the step before
+    once_full = 9 * 0.06
+    assert step_s("GPipe", 1e6, latency=0.1) == pytest.approx(2 * 0.1 + once_full, abs=0.001)
+    assert step_s("1F1B", 1e6, latency=0.1) == pytest.approx(8 * 0.1 + once_full, abs=0.001)
 
 
 def test_a_straggler_and_a_slow_host_hold_all_others_up() -> None:

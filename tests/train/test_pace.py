@@ -49,9 +49,9 @@ def test_a_step_takes_as_long_as_its_messages(words, room, nbytes):
 @pytest.mark.parametrize(
     ("words", "count"),
     [
-        ((), 4),
-        (("--pipeline.schedule=Interleaved1F1B",), 8),
-        (("--pipeline.schedule=Interleaved1F1B", "--pipeline.stages=4"), 18),
+        ((), 2),
+        (("--pipeline.schedule=Interleaved1F1B",), 6),
+        (("--pipeline.schedule=Interleaved1F1B", "--pipeline.stages=4"), 16),
         (("--link.transport=memory", "--pipeline.stages=1"), 0),
     ],
 )

@@ -41,9 +41,9 @@ def test_both_ends_of_a_tied_model_are_in_one_process_where_less_is_sent() -> No
 )
 def test_they_are_in_two_where_that_sends_less(words: tuple[str, ...]) -> None:
     schedule, stages, line = scheduled(*SHORT, *words)
-    assert (schedule, stages) == ("Interleaved1F1B", 2)
+    assert (schedule, stages) == ("Ahead1F1B", 2)
     assert line is not None
-    assert line.startswith("schedule Interleaved1F1B, since")
+    assert line.startswith("schedule Ahead1F1B, since")
 
 
 @pytest.mark.parametrize(
@@ -51,11 +51,11 @@ def test_they_are_in_two_where_that_sends_less(words: tuple[str, ...]) -> None:
     [
         (("--pipeline.schedule=GPipe",), "GPipe", 2),
         (("--pipeline.schedule=Interleaved1F1B",), "Interleaved1F1B", 2),
-        (("--pipeline.stages=2",), "Interleaved1F1B", 2),
-        (("--pipeline.cuts=1",), "Interleaved1F1B", 2),
-        (("--train.frozen=1",), "Interleaved1F1B", 2),
-        (("--model.tied=false",), "Interleaved1F1B", 2),
-        (("--nproc=3",), "Interleaved1F1B", 3),  # four blocks are no six stages
+        (("--pipeline.stages=2",), "Ahead1F1B", 2),
+        (("--pipeline.cuts=1",), "Ahead1F1B", 2),
+        (("--train.frozen=1",), "Ahead1F1B", 2),
+        (("--model.tied=false",), "Ahead1F1B", 2),
+        (("--nproc=3",), "Ahead1F1B", 3),  # four blocks are no six stages
         (("--parallel.inprocess",), "Interleaved1F1B", 2),
     ],
 )

@@ -131,22 +131,22 @@ def test_a_run_bound_by_latency_should_send_all_micro_batches_ahead(
 
 @pytest.mark.parametrize(
     ("config", "hops", "measured"),
-    [  # latencies a step, compute left out: on one machine, at 50 or 100 ms and 1 Gbit/s
-        (scheduled("GPipe"), 1, 4.1),
-        (scheduled("1F1B"), 1, 10.4),
-        (scheduled("Interleaved1F1B"), 1, 8.1),
-        (scheduled("LoopedBFS"), 1, 4.2),
-        (scheduled("InterleavedZeroBubble"), 1, 10.1),
-        (scheduled("ZBV"), 2, 12.9),
-        (scheduled("LoopedBFS", stages=4), 3, 8.2),
-        (scheduled("Interleaved1F1B", stages=4), 3, 18.4),
-        (scheduled("InterleavedZeroBubble", stages=4), 3, 21.4),
-        (scheduled("GPipe", nproc=4), 3, 8.3),
-        (scheduled("1F1B", nproc=4), 3, 18.6),
-        (scheduled("Interleaved1F1B", nproc=4), 3, 14.3),
-        (scheduled("LoopedBFS", transport="memory"), 1, 2.9),
-        (scheduled("Interleaved1F1B", transport="memory"), 1, 10.2),
-        (scheduled("Interleaved1F1B", stages=4, transport="memory"), 3, 28.9),
+    [  # latencies a step, compute left out: on one machine, at 200 ms and 1 Gbit/s
+        (scheduled("GPipe"), 1, 2.1),
+        (scheduled("1F1B"), 1, 8.3),
+        (scheduled("Interleaved1F1B"), 1, 6.1),
+        (scheduled("LoopedBFS"), 1, 2.1),
+        (scheduled("InterleavedZeroBubble"), 1, 8.4),
+        (scheduled("ZBV"), 2, 10.2),
+        (scheduled("LoopedBFS", stages=4), 3, 6.2),
+        (scheduled("Interleaved1F1B", stages=4), 3, 16.5),
+        (scheduled("InterleavedZeroBubble", stages=4), 3, 18.7),
+        (scheduled("GPipe", nproc=4), 3, 6.2),
+        (scheduled("1F1B", nproc=4), 3, 16.4),
+        (scheduled("Interleaved1F1B", nproc=4), 3, 12.3),
+        (scheduled("LoopedBFS", transport="memory"), 1, 2.0),
+        (scheduled("Interleaved1F1B", transport="memory"), 1, 9.1),
+        (scheduled("Interleaved1F1B", stages=4, transport="memory"), 3, 27.2),
     ],
 )
 def test_the_latency_of_a_step_is_near_what_was_measured(
@@ -181,7 +181,7 @@ def test_costs_are_those_of_the_busiest_rank() -> None:
     assert found.compute_ms == pytest.approx(70)
     assert found.codec_ms == pytest.approx(20)
     assert found.link_ms == pytest.approx(30)
-    assert found.latency_ms == pytest.approx(40)  # 3 round trips, header and agreement, 5 ms each
+    assert found.latency_ms == pytest.approx(30)  # 3 round trips, 5 ms each way
 
 
 def test_what_compression_costs_is_told_of_the_rank_that_it_costs_most() -> None:
