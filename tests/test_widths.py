@@ -50,8 +50,8 @@ def test_what_coding_loses_sets_the_fewest_bits() -> None:
     widths = measured(5e6)
     assert widths.choose(usual(widths))[0] == (FEWEST, "int4")
     widths.errors = {(0, 0): ("delta(int4)", 0.02), (0, 1): ("int4", 0.1)}
-    assert widths.choose(usual(widths))[0] == ("delta(int2,first=int4,second=int4)", "int4")
-    widths.errors = {(0, 0): ("delta(int4)", 0.2), (0, 1): ("int4", 0.4)}
+    assert widths.choose(usual(widths))[0] == ("delta(int2,first=int4,second=int4)", "int3")
+    widths.errors = {(0, 0): ("delta(int4)", 0.3), (0, 1): ("int4", 0.4)}
     assert widths.choose(usual(widths))[0] == ("delta(int6,first=int4)", "int6")
     widths.first_errors = {0: ("int4", 0.3)}
     assert widths.choose(usual(widths))[0] == ("delta(int6,first=int6)", "int6")

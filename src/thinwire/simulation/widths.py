@@ -35,14 +35,15 @@ CHANGES = (
     "delta(int3,second=int4)",
     "delta(int2,second=int4)",
 )
-VALUES = ("bf16", "int8", "int6", "tile")
+VALUES = ("bf16", "int8", "int6", "tile", "tile:bits=3")
 GRADIENTS = ("bf16", "int8", "int6", "int4", "int3")
 #: For several links in sequence, where biased errors would add up: stochastic rounding has no bias.
 GRADIENTS_FAR = (*GRADIENTS[:3], "int4:round=stochastic", "int3:round=stochastic")
 _FIRST = (str(FIRST_VISIT), "int6", "int4")
 #: Relative errors: the limit, the estimate for four bits in groups, and the estimated size of
-#: changes relative to values. The estimates are used until errors have been measured.
-_MOST_ERROR, _OF_FOUR_BITS, _OF_CHANGES = 0.15, 0.1, 0.3
+#: changes relative to values. The estimates are used until errors have been measured. The limit
+#: admits three bits, which reach a loss sooner than four where the link bounds, but not two.
+_MOST_ERROR, _OF_FOUR_BITS, _OF_CHANGES = 0.25, 0.1, 0.3
 _UNTRIED_BITS = 4  # the minimum until then
 #: How much longer a step may take to avoid a squared error. Larger than what small models need to
 #: reach the same loss (benchmarks/quality), since others gain less from longer training.
@@ -52,7 +53,7 @@ _AS_GOOD = 1.002
 _NEXT_TO_NOTHING = 0.01  # of a plan's squared errors
 #: The speed-up that compression must give on a link, and on all of them, to be used: more than the
 #: error of the simulation.
-_WORTH, _WORTH_AT_ALL = 1.01, 1.05
+_WORTH, _WORTH_AT_ALL = 1.01, 1.1
 
 Pair = tuple[str, str]
 Pairs = dict[int, Pair]
@@ -306,10 +307,8 @@ def _split_first(spec: str) -> tuple[str, str | None]:
 
 def bits_of(spec: str) -> float:
     """Return the approximate bits for each value under a scheme of the ladders."""
-    if "tile" in spec:
-        return 4.0
-    match = re.search(r"int(\d)", spec)
-    return float(match[1]) if match else 16.0
+    match = re.search(r"(?:int|bits=)(\d)", spec)
+    return float(match[1]) if match else 4.0 if "tile" in spec else 16.0
 
 
 def _exact_bits(spec: str) -> float:
