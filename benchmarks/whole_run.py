@@ -1,7 +1,7 @@
 """What a whole run gains: epochs of first visits and of changes, timed apart on emulated links.
 
-python benchmarks/whole_run.py run --out benchmarks/results/whole_run.json
-python benchmarks/whole_run.py report benchmarks/results/whole_run.json
+python benchmarks/whole_run.py run --out whole_run.json
+python benchmarks/whole_run.py report whole_run.json
 
 Each case is `thinwire train --quick` (256 samples, two stages, two processes) for some epochs, all
 plans of a rate one after the other, then again; the median step of the first epoch and that of the

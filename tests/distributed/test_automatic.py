@@ -156,8 +156,8 @@ def slowed(rank: int, world_size: int, options: list[str], folder: str, by: floa
 
 
 def slowed_from(rank: int, world_size: int, *others: Any) -> Outcome:
-    """``slowed``, whose links have 200 Mbit/s at first, however busy the cores are."""
-    with measured_as(2e8):
+    """``slowed``, whose links have 80 Mbit/s at first, however busy the cores are."""
+    with measured_as(8e7):
         return slowed(rank, world_size, *others)
 
 
@@ -165,8 +165,8 @@ def test_a_link_that_becomes_slower_in_a_run_gets_fewer_bits(pool: Pool, tmp_pat
     (tmp_path / "text.txt").write_text(8 * TEXT)
     shape = ["--model.dim=64", "--model.context=64", "--train.samples=32", "--train.epochs=6"]
     path = ["--data.path", str(tmp_path / "text.txt")]
-    options = [*TINY, *AUTO, *shape, "--link.rate=200mbit", *path]
-    found = pool.run(slowed_from, options, str(tmp_path / "run"), 50, world_size=2, timeout=100)
+    options = [*TINY, *AUTO, *shape, "--link.rate=80mbit", *path]
+    found = pool.run(slowed_from, options, str(tmp_path / "run"), 80, world_size=2, timeout=100)
     assert found[0].how == "complete", found[0].how
     first, *_, last = [record for record in records(tmp_path / "run") if "plan" in record]
     assert last["step"] >= 8

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -29,7 +30,8 @@ def adapted(model: Any, config: LoraConfig) -> Any:
     if targets is None and model.config.model_type not in usual:
         targets = [_ALL]
     try:
-        with parameters_on_meta():
+        with parameters_on_meta(), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT sets it right by itself
             found = peft.get_peft_model(model, _lora(model, config, targets))
     except ValueError as error:
         raise ConfigError(f"--lora.targets: {one_line(error)}") from None
