@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -65,3 +66,10 @@ def test_a_pretrained_model_is_tuned_by_a_short_loop(tmp_path: Path) -> None:
     losses = [float(line.split()[-1]) for line in shown]
     assert len(losses) == 30
     assert losses[-1] < losses[0]
+
+
+def test_the_recommender_learns_from_a_fifth_of_the_bytes(tmp_path: Path) -> None:
+    words = ["--epochs=1", "--steps=40", "--adapt", "--json"]
+    figures = json.loads(example(tmp_path, 2, "recommender.py", *words)[-1])
+    assert figures["auc"] > 0.62
+    assert figures["sent_bytes"]["forward"] < 40 * 1024 * 4 * 32 * 4 / 5

@@ -28,6 +28,11 @@ if TYPE_CHECKING:
         SpecError,
     )
     from thinwire.frame import Kind, Section, pack, unpack
+    from thinwire.model_parallel.collective import Collective
+    from thinwire.model_parallel.embedding import ShardedEmbedding
+    from thinwire.model_parallel.routing import all_to_all
+    from thinwire.model_parallel.styles import ColwiseParallel, RowwiseParallel
+    from thinwire.model_parallel.torchrec import compress_torchrec
     from thinwire.models import (
         Adapter,
         Chain,
@@ -89,6 +94,11 @@ _HOMES = {
         "SpecError",
     ),
     "thinwire.frame": ("Kind", "Section", "pack", "unpack"),
+    "thinwire.model_parallel.collective": ("Collective",),
+    "thinwire.model_parallel.embedding": ("ShardedEmbedding",),
+    "thinwire.model_parallel.routing": ("all_to_all",),
+    "thinwire.model_parallel.styles": ("ColwiseParallel", "RowwiseParallel"),
+    "thinwire.model_parallel.torchrec": ("compress_torchrec",),
     "thinwire.models": (
         "Adapter",
         "Chain",
@@ -156,6 +166,8 @@ __all__ = [
     "Chain",
     "ClassLoss",
     "Codec",
+    "Collective",
+    "ColwiseParallel",
     "CompressedDDP",
     "CompressedFSDP",
     "EmulatedTransport",
@@ -178,9 +190,11 @@ __all__ = [
     "QuantizedAdam",
     "Ragged",
     "Receiver",
+    "RowwiseParallel",
     "Scheme",
     "Section",
     "Sender",
+    "ShardedEmbedding",
     "Source",
     "SpecError",
     "Step",
@@ -193,10 +207,12 @@ __all__ = [
     "Transport",
     "Value",
     "Visit",
+    "all_to_all",
     "build_schedule",
     "codec",
     "compress_ddp",
     "compress_fsdp",
+    "compress_torchrec",
     "default_forward",
     "load",
     "pack",

@@ -151,7 +151,9 @@ def _given(options: list[str], folder: Path, world_size: int, resumed: bool) -> 
 
 
 def place_of(config: Config, rank: int, world_size: int) -> RankPlace:
-    return RankPlace(rank, world_size, torch.device("cpu"), replicas=config.parallel.data)
+    return RankPlace(
+        rank, world_size, torch.device("cpu"), 1, config.parallel.data, config.parallel.tensor
+    )
 
 
 def loaded(
@@ -165,8 +167,7 @@ def loaded(
     shown = io.StringIO()
     made = build(config, data, place, checkpoint_part.rank_folder(where.parts, rank))
     resume(made, where, Console(file=shown, width=200))
-    tensors = made.model.named_tensors(made.stages)
-    entries = weights.collect(tensors, made.optimizer)
+    entries = made.entries()
     made.pipeline.close()
     return {name: entry_digest(entry) for name, entry in entries.items()}, shown.getvalue()
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from thinwire.codecs import (  # noqa: F401  each registers its names
+    bound,
     cast,
     integer,
     ops,
@@ -17,6 +18,7 @@ from thinwire.codecs import (  # noqa: F401  each registers its names
     threshold,
     tile,
     topk,
+    zfp,
 )
 from thinwire.codecs.base import Codec
 from thinwire.codecs.tensors import Bits, Ragged, TensorCodec

@@ -75,6 +75,11 @@ class Codec(Named):
         """Whether a row's size in bytes depends only on its length and dtype."""
         return True
 
+    @property
+    def keeps_non_finite(self) -> bool:
+        """Whether NaN and infinities are coded, where other codecs raise NonFiniteError."""
+        return False
+
     @abstractmethod
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         """Return the bytes of an encoded row of ``n`` values of ``dtype``; the maximum if not

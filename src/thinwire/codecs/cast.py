@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs.base import Codec
+from thinwire.codecs.byte_planes import BytePlanes
 from thinwire.native import cast_kernels
 from thinwire.spec import register
 
@@ -30,6 +31,10 @@ class Cast(Codec):
     """Casts to ``to``; values beyond its range are an error, never infinity."""
 
     to: str
+    zstd: bool = dataclasses.field(default=False, kw_only=True)
+
+    def of_spec(self) -> Codec:
+        return BytePlanes(Cast(self.to), _DTYPES[self.to]) if self.zstd else self
 
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return n * _DTYPES[self.to].itemsize

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs.base import Codec
+from thinwire.codecs.byte_planes import BytePlanes
 from thinwire.spec import register
 
 
@@ -15,6 +16,13 @@ from thinwire.spec import register
 @dataclasses.dataclass(frozen=True)
 class Raw(Codec):
     """Copies a tensor's memory (little-endian); decoding needs the original dtype."""
+
+    zstd: bool = dataclasses.field(default=False, kw_only=True)
+
+    keeps_non_finite = True
+
+    def of_spec(self) -> Codec:
+        return BytePlanes(Raw()) if self.zstd else self
 
     def check_dtype(self, dtype: torch.dtype) -> None:
         """Accept every dtype."""

@@ -157,7 +157,10 @@ def check_seed(seed: int) -> None:
 
 
 def peers_of(
-    group: dist.ProcessGroup | None, transport: Transport | None, deadline: float
+    group: dist.ProcessGroup | None,
+    transport: Transport | None,
+    deadline: float,
+    what: str = "gradients",
 ) -> Peers:
     """Return this rank among those of ``group``, over a new transport unless one is given."""
     if not 0 < deadline < 1e9:
@@ -175,7 +178,7 @@ def peers_of(
             transport = GlooTransport(ranks=ranks, deadline=deadline)
         except TransportError as error:
             raise LinkError(f"rank {dist.get_rank()}: {error}") from error
-    return Peers(transport, deadline=deadline)
+    return Peers(transport, deadline=deadline, what=what)
 
 
 def flat(grad: Tensor | None, scale: float = 1.0) -> Tensor | None:

@@ -42,6 +42,19 @@ class Replicas(Protocol):
         """Tell the other replicas that this one aborts, with the name and text of its error."""
 
 
+class Slices(Protocol):
+    """The ranks that hold other slices of this rank's matrices, each in a pipeline of its own."""
+
+    def holds(self, parameter: nn.Parameter) -> bool:
+        """Return whether a parameter is a slice; all these ranks have the others alike."""
+
+    def agree(self, stop: bool) -> tuple[float, bool]:
+        """Return the sum of squares of all slices' gradients, and whether any rank is to stop."""
+
+    def abort(self, kind: str, why: str) -> None:
+        """Tell these ranks that this one aborts, with the name and text of its error."""
+
+
 class Gradients:
     """The gradients of the local ``stages``; parameters in ``tied`` also belong to other ranks."""
 
@@ -51,7 +64,9 @@ class Gradients:
         tied: TiedGradients,
         rank: int,
         replicas: Replicas | None = None,
+        slices: Slices | None = None,
     ) -> None:
+        self.slices = slices
         self._stages, self.tied, self._rank, self._replicas = stages, tied, rank, replicas
 
     def parameters(self) -> Iterator[nn.Parameter]:
@@ -101,12 +116,13 @@ class Gradients:
         """Tell ranks that share gradients with this one that it aborts, with the name and text of
         its error."""
         self.tied.abort(kind, why)
-        if self._replicas is not None:
-            self._replicas.abort(kind, why)
+        for others in (self._replicas, self.slices):
+            if others is not None:
+                others.abort(kind, why)
 
     def square_norm(self) -> float:
         """Return the sum of squares of this rank's gradients in float64; a tied one counts only at
-        one owner.
+        one owner, a slice not at all.
 
         Replicas whose gradients differ say what it is for all, so that they clip alike.
         """
@@ -114,6 +130,8 @@ class Gradients:
         if shared is not None:
             return shared
         elsewhere = {id(t.parameter) for t in self.tied.ties if t.owners[0] != self._rank}
+        if self.slices is not None:
+            elsewhere |= set(map(id, filter(self.slices.holds, self.parameters())))
         total = 0.0
         for parameter in self.parameters():
             if parameter.grad is not None and id(parameter) not in elsewhere:

@@ -23,7 +23,7 @@ from thinwire.pipeline.expectations import LearnedExpectations
 from thinwire.pipeline.expectations import lines as learned_lines
 from thinwire.pipeline.failures import Failures, reason_of
 from thinwire.pipeline.frozen import Frozen
-from thinwire.pipeline.gradients import Gradients, Replicas
+from thinwire.pipeline.gradients import Gradients, Replicas, Slices
 from thinwire.pipeline.plan import Plan, Schemes
 from thinwire.pipeline.references import LinkReferences, Storage
 from thinwire.pipeline.stage import PipelineStage
@@ -52,6 +52,7 @@ class JoinedStages:
         references: Storage | None = None,
         skip_frozen: bool = True,
         reducer: Replicas | None = None,
+        slices: Slices | None = None,
     ) -> None:
         self.schedule, self.stages, self.plan = schedule, list(stages), plan or Plan()
         self.max_grad_norm, self.seed = max_grad_norm, seed
@@ -76,7 +77,7 @@ class JoinedStages:
         rows = self._setup.max_rows * self.n_microbatches
         self._control.allow_rows(rows, 2 * sum(self._setup.outputs))
         sums = TiedGradients(self._setup.ties, self._control, self.plan.tied_exchange, seed)
-        self._gradients = Gradients(self.stages, sums, self.rank, reducer)
+        self._gradients = Gradients(self.stages, sums, self.rank, reducer, slices)
         self._schemes = Schemes(self.plan, first.num_stages - 1)
         self._frozen = self._find_frozen(rank_of, skip_frozen)
         connector = Connector(self.transport, self.plan, rank_of, self._control.run, window)

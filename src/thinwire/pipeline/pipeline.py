@@ -61,7 +61,8 @@ class Pipeline(JoinedStages):
     stages, from the first on, for samples whose output the next link's ends still have, if they
     provably compute the same again. reducer: a ``tw.GradientReducer`` of this rank's parameters,
     over the ranks that hold the same stages in other replicas of the pipeline; norms and the step's
-    ``overflow`` then refer to the averaged gradient, the same in all replicas.
+    ``overflow`` then refer to the averaged gradient, the same in all replicas. slices: with tensor
+    parallelism, the ranks whose gradients also count in the norm.
 
     Creating one is collective: ranks check that the stages fit together, and raise ValueError if
     not.
@@ -255,10 +256,12 @@ class Pipeline(JoinedStages):
         self, plan: StepPlan, loss: float, tokens: int, stop: bool
     ) -> list[_RankReport]:
         flagged = [(end.outgoing.place.edge, end.outgoing.flagged) for end in self._ends]
+        slices = self._gradients.slices
+        sliced, stop = (0.0, stop) if slices is None else slices.agree(stop)
         report = _RankReport(
             loss,
             tokens,
-            self._gradients.square_norm(),
+            self._gradients.square_norm() + sliced,
             max((f for f in flagged if f[1]), default=(-1, "")),
             stop,
             self._references.report(plan) if self._schemes.remembers else None,

@@ -22,6 +22,12 @@ _DELTA_FROM = 3
 _RESTING_FROM = 2  # with frozen stages, later visits cost nothing
 
 
+def exact_or(link: str, otherwise: str) -> str:
+    """Return the codec of a link that is exact or a cast, for other traffic to follow it."""
+    link = "raw" if link == OFF else link
+    return link if link.removesuffix(":zstd") in _EXACT else otherwise
+
+
 def default_forward(epochs: float, *, resting: bool = False, tokens: bool = False) -> str:
     """Return the scheme for the activations of a run with this number of epochs.
 
@@ -73,8 +79,8 @@ class Plan:
         """The exchange that sums the gradients of tied parameters."""
         if self.tied is not None:
             return exchange(self.tied)
-        backward = "raw" if self.backward == OFF else str(scheme(self.backward))
-        return exchange(backward if backward in _EXACT else TIED)
+        backward = OFF if self.backward == OFF else str(scheme(self.backward))
+        return exchange(exact_or(backward, TIED))
 
     def schemes(self, edge: int) -> tuple[Scheme, Scheme] | None:
         """Return the (forward, backward) schemes of an edge; None if it is off."""

@@ -35,6 +35,7 @@ _OPTIONS = {
 _MEASURED = "measured"
 _DEFAULTS = {
     "parallel.data": 1,
+    "parallel.tensor": 1,
     "parallel.pipeline": None,
     "parallel.sync_every": None,
     "pipeline.stages": None,

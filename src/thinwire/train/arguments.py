@@ -21,6 +21,7 @@ from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings import config as configuration
 from thinwire.train.settings.by_name import Setting
 from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.traffic import spelled_out
 
 _EXAMPLES = """examples:
   thinwire train                                    the embedded text, two processes, 100 Mbit/s
@@ -178,7 +179,7 @@ def read_settings(
         else spelling.from_text(setting_of[name], value)
         for name, value in given.items()
     }
-    return path, values, own
+    return path, spelled_out(values), own
 
 
 def read_data(arguments: Sequence[str]) -> Config:

@@ -131,6 +131,8 @@ def _pipeline_step(
     """Run the forward and backward pass of this replica's part of a step."""
     training, device = run.samples.training, run.place.device
     samples = run.sized(training.batch(part.numbers, part.epoch), training)
+    if run.slices is not None:
+        run.slices.begin(step, codec=step > run.dense_steps)
     return run.pipeline.step(
         *samples.entering(device),
         target=samples.target.to(device),

@@ -291,7 +291,12 @@ def _run(
     torch.set_num_threads(threads.default_threads(config, start.local_world_size))
     device = _device(config.device, start.local_rank)
     place = RankPlace(
-        start.rank, start.world_size, device, start.local_world_size, config.parallel.data
+        start.rank,
+        start.world_size,
+        device,
+        start.local_world_size,
+        config.parallel.data,
+        config.parallel.tensor,
     )
     needs_data = not isinstance(request, GenerateRequest)
     reads = needs_data and sharing.reads(config, start.rank, start.world_size)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from thinwire import frame
 from thinwire.codecs import Codec
+from thinwire.codecs.byte_planes import BytePlanes
 from thinwire.codecs.cast import Cast
 from thinwire.codecs.finite import all_finite
 from thinwire.codecs.integer import Integer
@@ -29,7 +30,7 @@ def grouping(coder: Codec) -> tuple[int, bool]:
     """Return the arguments ``group`` and ``apart`` of ``Layout`` for a codec."""
     if isinstance(coder, Integer):
         return (coder.group if isinstance(coder.group, int) else 0), False
-    return int(isinstance(coder, Raw | Cast)), coder.together
+    return int(isinstance(coder, Raw | Cast | BytePlanes)), coder.together
 
 
 def laid_out(coder: Codec, sizes: Sequence[int], numbers: Sequence[int], ranks: int) -> Layout:
@@ -44,7 +45,7 @@ def coded(
 
     ``x`` is one row, or several rows of ``lengths`` values.
     """
-    if codec.name == "raw" and not all_finite(x):
+    if codec.keeps_non_finite and not all_finite(x):
         return None
     try:
         payload = codec.encode(x, lengths=lengths, seed=seed)

@@ -35,6 +35,7 @@ class Depth:
         config, place = run.config, run.place
         is_slow = link_rate(config.link) is not None or place.local_world_size < place.world_size
         is_open = config.pipeline.schedule == AHEAD and config.pipeline.ahead is None
+        is_open &= run.slices is None  # their pipelines wait for each other within a pass
         self._chooses = is_slow and is_open and 1 < config.ranks == config.num_stages
         self._steps = 0
         self._sent: dict[str, int] = {}

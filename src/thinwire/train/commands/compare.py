@@ -44,6 +44,7 @@ def compare(
         run_config = dataclasses.replace(
             config,
             plan=plan,
+            traffic=Config.traffic if name in OTHERS else config.traffic,
             compare=False,
             checkpoint=CheckpointConfig(
                 config.checkpoint.every, None if parts is None else str(Path(parts) / name)

@@ -59,7 +59,8 @@ def describe(folder: Path) -> dict[str, Any]:
     parts = list(dict.fromkeys([folder, *map(Path, identity.get("parts", []))]))
     states, intact = _parts(parts, identity["run"])
     newest = _newest_complete(intact)
-    links, exchanges = _links(newest, config.ranks), _exchanges(newest)
+    of_replica = config.ranks * config.parallel.tensor
+    links, exchanges = _links(newest, of_replica), _exchanges(newest)
     records = [record for record in metrics.read_metrics(folder) if "loss" in record]
     saved = [part.manifest["step"] for part in intact]
     return {
@@ -76,7 +77,7 @@ def describe(folder: Path) -> dict[str, Any]:
         **_shape(config),
         "resumable_step": newest[0].manifest["step"] if newest else None,
         "checkpoints": states,
-        "references": _references(newest, links, config.ranks),
+        "references": _references(newest, links, of_replica),
         "reference_files": _reference_files(parts),
         "links": links,
         "exchanges": exchanges,

@@ -28,7 +28,7 @@ from thinwire.train.settings.config import (
     kinds_of,
     shortened,
 )
-from thinwire.train.settings.quantities import link_latency, link_rate, parse_size
+from thinwire.train.settings.quantities import link_latency, link_rate, min_bytes, parse_size
 from thinwire.train.tasks.base import Task
 from thinwire.train.tasks.registry import task_of
 
@@ -64,6 +64,7 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
     for name, size in (("--ref.budget", config.ref.budget), ("--ref.disk", config.ref.disk)):
         if size is not None:
             parse_size(size, name)
+    min_bytes(config)
     if not re.fullmatch(r"cpu|cuda(:\d+)?", config.device):
         close = nearest(config.device, ("cpu", "cuda"))
         raise ConfigError(f"--device: unknown device '{config.device}'{close}")
@@ -80,11 +81,11 @@ def _with_stages(config: Config, world_size: int | None, task: Task) -> Config:
     pipeline, in_memory = config.pipeline, config.link.transport == "memory"
     per_rank = pipeline.stages_per_rank or (2 if pipeline.schedule in V_SHAPED else 1)
     cut_into = _stages_by_cuts(config, task)
-    default_ranks = max(1, machines // config.parallel.data) if machines > 1 else 2
+    default_ranks = max(1, machines // config.pipelines) if machines > 1 else 2
     if cut_into is not None:
         default_ranks = max(1, cut_into // per_rank)
     ranks = _ranks(config, world_size, 1 if in_memory else default_ranks)
-    processes = ranks * config.parallel.data
+    processes = ranks * config.pipelines
     if processes % machines:
         raise ConfigError(
             f"{counted(processes, 'process')} can't be shared by {machines} machines alike; set "
@@ -148,12 +149,17 @@ def _with_machines(config: Config, world_size: int | None) -> Config:
 
 def _ranks(config: Config, world_size: int | None, default: int) -> int:
     """Return the number of processes per replica: as set, by the total number, or ``default``."""
-    ranks, replicas = config.parallel.pipeline, config.parallel.data
+    ranks, replicas = config.parallel.pipeline, config.pipelines
     process_count = world_size or (config.nproc and config.processes)
     if process_count is None:
         return ranks or default
     if process_count == replicas * (ranks or process_count // replicas):
         return process_count // replicas
+    if config.parallel.tensor > 1:
+        raise ConfigError(
+            f"{counted(process_count, 'process')} are not parallel.data × parallel.tensor × "
+            f"parallel.pipeline; start {replicas * (ranks or 1)}{'' if ranks else ' or a multiple'}"
+        )
     counts = f"{counted(process_count, 'process')} for {counted(replicas, 'replica')}"
     if ranks is None:
         raise ConfigError(f"{counts}: set --parallel.data to a divisor of {process_count}")
@@ -170,6 +176,7 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
     "threads": (1, 1024),
     "parallel.pipeline": (1, 1024),
     "parallel.data": (1, 1024),
+    "parallel.tensor": (1, 1024),
     "train.seed": (0, _INT64),
     "data.seed": (0, _INT64),
     "train.frozen": (0, _INT64),

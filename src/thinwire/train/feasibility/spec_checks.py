@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from thinwire.console import plugins
 from thinwire.console.words import counted, one_line
 from thinwire.spec import nearest
-from thinwire.train.feasibility import replication
+from thinwire.train.feasibility import replication, traffic
 from thinwire.train.settings.config import BY_EPOCHS, LAYERS, Config, ConfigError
 from thinwire.train.settings.plans import plan_of
 from thinwire.train.tasks.registry import task_of
@@ -53,6 +53,7 @@ def check_plan(config: Config, quiet: bool = False) -> Config:
     replication.check_optimizer(config)
     replication.check_unequal(config)
     _check_links(config)
+    traffic.check_tensor(config)
     if config.train.compile is not None:  # the list takes long to import
         backends = torch.compiler.list_backends(exclude_tags=())
         if config.train.compile not in backends:

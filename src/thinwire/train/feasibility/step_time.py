@@ -74,7 +74,9 @@ def latencies(config: Config) -> float:
     job = job_of(config, nothing, edges, _network(config, math.inf, 1.0))
     if config.parallel.data > 1 and config.parallel.sync_every is None:
         job = dataclasses.replace(job, replicas=2, exchange=ReplicaExchange(0.0))
-    return simulate(job).seconds
+    # a block sums twice in each pass, in one round between two ranks and in two between more
+    sums = 4 * config.model.layers / config.ranks * config.pipeline.microbatches
+    return simulate(job).seconds + sums * min(config.parallel.tensor - 1, 2)
 
 
 def job_of(

@@ -72,6 +72,7 @@ _MANIFEST: dict[str, Any] = {
         | {"hidden_s": Sometimes(number)},
     },
     "exchange": Sometimes(counters),  # of several replicas
+    "slices": Sometimes(list_of(counters)),  # of tensor parallelism
     "lost": Sometimes(list_of(whole)),
     "files": _files,
 }

@@ -242,6 +242,10 @@ class Journal:
         }
         if "hidden_s" in exchange:
             timers["hidden_s"] = exchange["hidden_s"]
+        if self._run.slices is not None:  # to the pipeline, their sums are a part of computing
+            for name, seconds in self._run.slices.collective.timers.take().items():
+                timers[name] += seconds
+                timers["compute_s"] -= seconds
         return timers
 
     def end_epoch(self, step: int, epoch: int, validated: Evaluation) -> None:
@@ -310,7 +314,7 @@ class Journal:
             loss=result.loss,
             per_s=(self.tokens - tokens) / (self.clock.step_s - seconds),
             unit=self._unit,
-            sent=self._traffic.total["sent_bytes"],
+            sent=self._traffic.total["sent_bytes"] * self._run.place.slices,
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
             replicas=self._run.place.replicas,
         )

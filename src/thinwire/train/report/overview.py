@@ -17,6 +17,7 @@ from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted, listed
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.train.feasibility.storage import no_room, remembers, slow_disk
+from thinwire.train.feasibility.traffic import tensor_codecs
 from thinwire.train.report.details import shares_text
 from thinwire.train.run.build import course_of, may_rest
 from thinwire.train.run.evaluation import reached
@@ -28,6 +29,7 @@ from thinwire.train.tasks.registry import task_of
 
 _TELLING = 1000  # tokens to validate on, below which a difference may be chance
 _RELIES = 0.03  # nats that a model may lose with its codecs off before that is worth a word
+_LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
 _NOTES = 5  # on how files were read; thinwire data has all
 
 
@@ -59,6 +61,12 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     )
     if config.parallel.data > 1:
         shown += f"\n{replicas_text(config)}"
+    if config.parallel.tensor > 1:
+        forward, backward = tensor_codecs(config)
+        shown += (
+            f"\ntensor: {config.parallel.tensor} processes share the matrices of a stage; sums "
+            f"forward {forward}, backward {backward}"
+        )
     if config.train.frozen:
         shown += f"; {model.frozen} frozen"
         variants = samples.training.variants
@@ -88,7 +96,8 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
 def shape_text(config: Config) -> str:
     """The stages of a resolved configuration, their processes, and how these work."""
     pipeline, replicas = config.pipeline, config.parallel.data
-    each = f"{counted(config.num_stages, 'stage')} on {counted(config.ranks, 'process')}"
+    processes = counted(config.ranks * config.parallel.tensor, "process")
+    each = f"{counted(config.num_stages, 'stage')} on {processes}"
     return (
         f"{each if replicas == 1 else f'{replicas} replicas, each of {each}'}; "
         f"{pipeline.schedule}, {counted(pipeline.microbatches, 'micro-batch')}"
@@ -163,7 +172,7 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
     """What a user should know of the model, and of what the run lacked."""
     adapted = part_of_the_model(summary["config"]["plan"]["forward"]) or relies_on(summary)
     found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
-    found += [first_visits_only(summary), adapted and f"note: {adapted}"]
+    found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
     apart = summary.get("replicas_apart")
     if apart is not None:
         found.append(
@@ -226,4 +235,22 @@ def first_visits_only(summary: Mapping[str, Any]) -> str | None:
     return (
         "note: no sample was visited twice since the links have begun to remember, so only first "
         "visits were sent; traffic and speed of later epochs are not shown here"
+    )
+
+
+def unpaid_zstd(summary: Mapping[str, Any]) -> str | None:
+    """A note where lossless coding took longer than the bytes that it saved would have."""
+    sent = saved = 0
+    for link in (*summary["links"], *summary["exchanges"], *summary.get("tensor", ())):
+        sent += link["payload_bytes"]
+        if width := _LOSSLESS.get(link.get("exchange", link["codec"])):
+            saved += width * link["values"] - link["payload_bytes"]
+    if not saved:
+        return None
+    saved_ms, codec_ms = summary["bound"]["link_ms"] * saved / sent, summary["bound"]["codec_ms"]
+    if saved_ms >= codec_ms:
+        return None
+    return (
+        f"note: zstd does not pay on this link: coding takes {codec_ms:.1f} ms a step, and saves "
+        f"{saved_ms:.1f} ms of sending; leave :zstd out"
     )

@@ -61,7 +61,7 @@ def step_costs(
     def milliseconds(name: str) -> list[float]:
         return [1e3 * rank[name] / steps for rank in per_rank]
 
-    several = config.parallel.data > 1
+    several = config.pipelines > 1
     latency_ms = 0.0
     if hops or several:
         latency_ms = 1e3 * latencies(config) * link_latency(config.link)
@@ -134,6 +134,8 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
 def next_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
     """The setting whose change would tell or gain most, as it is typed."""
     by = costs.largest
+    if config.parallel.tensor > 1 and by != "compute":
+        return "--parallel.tensor 1"  # its sums are most of the bytes and of the waits
     if by == "link":
         return _for_link(links, config)
     if by == "latency":

@@ -28,6 +28,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
     )
     costs = step_costs(per_rank, timed, hops, config)
     train_s = per_rank[0]["step_s"]
+    coded = links + sent.exchanges + sent.sums
     replicas = _of_replicas(run, journal)
     return {
         "train_loss": journal.loss,
@@ -42,6 +43,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         unit: journal.tokens,
         "links": links,
         "exchanges": sent.exchanges,
+        **({"tensor": sent.sums} if sent.sums else {}),
         "bits_per_value": {d: mean_bits(links, d) for d in ("forward", "backward")},
         "references": remembered,
         "control": sent.control,
@@ -49,9 +51,9 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "bound": {
             **dataclasses.asdict(costs),
             "by": costs.largest,
-            "next": next_flag(costs, links + sent.exchanges, config),
-            "sentence": bound_sentence(costs, links + sent.exchanges, config),
-            "brief": brief(costs, links + sent.exchanges, run.steps, config),
+            "next": next_flag(costs, coded, config),
+            "sentence": bound_sentence(costs, coded, config),
+            "brief": brief(costs, coded, run.steps, config),
         },
         "cpu": cpu_costs(per_rank, timed),
         "checkpoints": dataclasses.asdict(journal.checkpoints),

@@ -34,6 +34,11 @@ class Traffic:
     others: Reports
 
     @property
+    def sums(self) -> Reports:
+        """What each rank has sent for tensor parallelism."""
+        return [report for report in self.others if report["direction"].startswith("tensor")]
+
+    @property
     def total(self) -> dict[str, Any]:
         """All bytes of all counters, and what they were for."""
         return total_of([*self.links, *self.others, *self.exchanges, *self.control])
@@ -82,20 +87,22 @@ def _parts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, int, int
 
 
 def traffic(run: Run, everywhere: bool = False) -> Traffic:
-    """That of this replica, or of all (collective in it, or everywhere)."""
+    """That of this pipeline, or of all (collective in it, or everywhere)."""
     place, reports = run.place, run.pipeline.link_reports()
     for report in reports:
         report["replica"] = place.replica
     exchange = run.replicas.report()
-    if exchange is None:
+    if exchange is None and run.slices is None:
         return _split(reports, [])
-    exchange |= {"rank": place.rank, "replica": place.replica}
-    exchange |= {"stages": [stage.stage_index for stage in run.stages]}
-    local_reports = [exchange, reports if place.position == 0 else []]
+    whose = {"rank": place.rank, "replica": place.replica}
+    if exchange is not None:
+        exchange |= whose | {"stages": [stage.stage_index for stage in run.stages]}
+    sums = [] if run.slices is None else run.slices.collective.report().values()
+    local_reports = [exchange, (reports if place.position == 0 else []) + [r | whose for r in sums]]
     reports_of_ranks = ranks.gather_json(local_reports, None if everywhere else run.groups.pipeline)
     return _split(
         [report for _, links in reports_of_ranks for report in links],
-        [report for report, _ in reports_of_ranks],
+        [report for report, _ in reports_of_ranks if report],
     )
 
 
@@ -104,9 +111,10 @@ def references(run: Run) -> Reports:
     stores = run.pipeline.reference_reports()
     for store in stores:
         store["rank"] = run.place.own[store["rank"]]
-    if not run.replicas.several:
+    if run.config.pipelines == 1:
         return stores
-    return [store for replica in ranks.gather_json(stores, run.groups.data) for store in replica]
+    of_ranks = ranks.gather_json(stores if run.place.position == 0 else [])
+    return [store for of_rank in of_ranks for store in of_rank]
 
 
 def _split(reports: Reports, exchanges: Reports) -> Traffic:

@@ -20,12 +20,14 @@ from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.train.feasibility import step_time, storage
 from thinwire.train.feasibility.placement import TILE_ON_A_V, V, placed
 from thinwire.train.feasibility.replication import unused_settings
-from thinwire.train.folder import checkpoint_part
+from thinwire.train.feasibility.traffic import small_ones_raw
+from thinwire.train.folder import checkpoint_part, weights
 from thinwire.train.run import precision, ranks
 from thinwire.train.run.replicas import Groups, Replicas, groups_of
+from thinwire.train.run.slices import Slices
 from thinwire.train.settings.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError, TrainConfig
 from thinwire.train.settings.plans import OFF, plan_of
-from thinwire.train.settings.quantities import link_latency, link_rate
+from thinwire.train.settings.quantities import link_latency, link_rate, min_bytes
 from thinwire.train.tasks.base import Data, Model, Task
 from thinwire.train.tasks.batches import Batch, Course, Samples, Split
 from thinwire.train.tasks.registry import task_of
@@ -38,13 +40,15 @@ _LOOKED_AT = 256  # samples at a time
 @dataclass(frozen=True)
 class RankPlace:
     """Where this process stands: its rank, the number of processes, its device, how many of the
-    processes are on this machine, and over how many replicas of the model all are spread."""
+    processes are on this machine, and over how many replicas of the model and slices of its
+    matrices all are spread. The slices of a stage, which send most, have neighbouring ranks."""
 
     rank: int
     world_size: int
     device: torch.device
     local_world_size: int = 1
     replicas: int = 1
+    slices: int = 1
 
     @property
     def replica(self) -> int:
@@ -53,19 +57,27 @@ class RankPlace:
 
     @property
     def position(self) -> int:
-        """Its rank among the processes of its replica."""
-        return self.rank % (self.world_size // self.replicas)
+        """Its rank among the processes of its pipeline."""
+        return self.own.index(self.rank)
 
     @property
     def own(self) -> list[int]:
-        """The ranks of its replica."""
+        """The ranks of its pipeline."""
         size = self.world_size // self.replicas
-        return list(range(self.replica * size, (self.replica + 1) * size))
+        first = self.replica * size + self.rank % self.slices
+        return list(range(first, (self.replica + 1) * size, self.slices))
 
     @property
     def alike(self) -> list[int]:
-        """The ranks that hold the same stages."""
-        return list(range(self.position, self.world_size, self.world_size // self.replicas))
+        """The ranks that hold the same parameters."""
+        size = self.world_size // self.replicas
+        return list(range(self.rank % size, self.world_size, size))
+
+    @property
+    def of_stage(self) -> list[int]:
+        """The ranks that share the matrices of its stages."""
+        first = self.rank - self.rank % self.slices
+        return list(range(first, first + self.slices))
 
 
 class ReplicaBatch(NamedTuple):
@@ -109,6 +121,19 @@ class Run:
     busy_s: Callable[[], float] | None  # how long the emulated link was busy sending
     remembered: str | None  # what this rank will remember, and where
     scale: precision.Scale
+    slices: Slices | None = None
+
+    def entries(self) -> dict[str, weights.Entry]:
+        """The weights and optimizer state of this rank's stages (collective among their slices)."""
+        tensors = self.model.named_tensors(self.stages)
+        entries = weights.collect(tensors, self.optimizer)
+        return entries if self.slices is None else self.slices.whole(entries, tensors)
+
+    def adopt(self, entries: dict[str, weights.Entry]) -> None:
+        """Go on from saved weights and optimizer state; raises ValueError if they don't fit."""
+        tensors = self.model.named_tensors(self.stages)
+        own = entries if self.slices is None else self.slices.own(entries, tensors)
+        weights.apply(own, tensors, self.optimizer)
 
     @functools.cached_property
     def course(self) -> Course:
@@ -158,6 +183,8 @@ class Run:
         ranks.count_anew()
         self.pipeline.close()
         self.replicas.close()
+        if self.slices is not None:
+            self.slices.collective.close()
 
 
 def planned(config: Config, data: Data, say: Callable[[str], None] = lambda line: None) -> Config:
@@ -174,6 +201,12 @@ def planned(config: Config, data: Data, say: Callable[[str], None] = lambda line
         spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
     config = placed(config, data, say)
+    if min_bytes(config):
+        config = small_ones_raw(config, task_of(config).model(config, data), say)
+    return _with_forward(config, data, say)
+
+
+def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Config:
     if config.plan.forward != BY_EPOCHS:
         return config
     task = task_of(config)
@@ -210,7 +243,7 @@ def planned(config: Config, data: Data, say: Callable[[str], None] = lambda line
 
 def _most_remembered(config: Config, model: Model, training: Samples) -> int:
     """The bytes that the rank with the most to remember would need."""
-    ranks_of_replica = range(config.processes // config.parallel.data)
+    ranks_of_replica = range(config.ranks)
     needs = (
         storage.need_of(config, model, rank, len(training), training.variants)
         for rank in ranks_of_replica
@@ -266,6 +299,9 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
     groups = groups_of(config)
     transport, among, busy_s = build_transports(config, place)
     stages = build_stages(config, model, place)
+    slices = None
+    if place.slices > 1:
+        slices = Slices(config, model.sliced(stages), _beside(transport, config, place.of_stage))
     optimizer = build_optimizer(
         config.train,
         stages,
@@ -273,7 +309,9 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         deadline=config.pipeline.first_deadline,
     )
     others = Replicas(config, model.named_tensors(stages), among, optimizer, groups.pipeline)
-    pipeline = build_pipeline(config, place, task, model, stages, transport, kept, others, groups)
+    pipeline = build_pipeline(
+        config, place, task, model, stages, transport, kept, others, groups, slices
+    )
     ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
     return Run(
         config,
@@ -290,6 +328,7 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         busy_s,
         storage.sentence(config, model, need, kept, stages, place.device),
         precision.Scale(config.train.precision == "fp16"),
+        slices,
     )
 
 
@@ -303,19 +342,23 @@ def build_transports(
     inner: tw.Transport = (
         tw.MemoryTransport() if memory else tw.GlooTransport(None, place.own, deadline)
     )
-    among: tw.Transport | None = None
-    if place.replicas > 1:
-        among = tw.GlooTransport(None, place.alike, deadline)
     rate, latency = link_rate(config.link), link_latency(config.link)
-    if rate is None:
+    emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
+    among = _beside(emulated or inner, config, place.alike) if place.replicas > 1 else None
+    if emulated is None:
         return inner, among, None
-    emulated = tw.EmulatedTransport(inner, rate, latency)
     hosts = [emulated]
     if memory:  # each stage is a host of its own
         hosts = [emulated.endpoint(stage) for stage in range(config.num_stages)]
-    if among is not None:
-        among = tw.EmulatedTransport(among, rate, latency, beside=emulated)
     return emulated, among, lambda: max(host.busy_seconds for host in hosts)
+
+
+def _beside(first: tw.Transport, config: Config, members: list[int]) -> tw.Transport:
+    """Another transport of this process, over the emulated link of ``first`` if that has one."""
+    transport = tw.GlooTransport(None, members, config.pipeline.first_deadline)
+    if not isinstance(first, tw.EmulatedTransport):
+        return transport
+    return tw.EmulatedTransport(transport, first.rate, first.latency, beside=first)
 
 
 def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltInStage]:
@@ -336,6 +379,7 @@ def build_pipeline(
     references: tw.Storage,
     replicas: Replicas,
     groups: Groups,
+    slices: Slices | None = None,
 ) -> tw.Pipeline:
     """torch's schedule over our stages, with the plan of the configuration on every link."""
     rows = config.microbatch_rows
@@ -373,6 +417,7 @@ def build_pipeline(
         references=references,
         skip_frozen=config.pipeline.skip_frozen,
         reducer=replicas.reducer,
+        slices=slices,
     )
 
 

@@ -62,6 +62,8 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     Replicas share them while they are alike; of those that train by themselves each evaluates all.
     """
     config, device, shares = run.config, run.place.device, run.replicas.alike
+    if run.slices is not None:
+        run.slices.begin(None, codec)
     run.replicas.unite()
     if shares:
         run.replicas.share_buffers()
@@ -100,7 +102,7 @@ def final_numbers(run: Run) -> dict[str, float]:
     codec off and on, and the accuracy or the perplexity where there is one."""
     found: dict[str, float] = {}
     plan = run.config.plan
-    exact = plan.forward in ("raw", "off") and not plan.edges
+    exact = plan.forward in ("raw", "off") and not plan.edges and run.slices is None
     for name, samples in run.samples.parts.items():
         off = evaluate(run, samples, codec=False).numbers
         on = off if exact else evaluate(run, samples, codec=True).numbers

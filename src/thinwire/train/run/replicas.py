@@ -36,7 +36,7 @@ _SLOWER = 4
 class Groups:
     """The process groups of this rank: its pipeline, and the replicas of its stages.
 
-    With a single replica both are None, and the pipeline uses torch's default group.
+    With a single pipeline both are None, and it uses torch's default group.
     """
 
     pipeline: dist.ProcessGroup | None = None
@@ -45,10 +45,10 @@ class Groups:
 
 def groups_of(config: Config) -> Groups:
     """Create this rank's groups (collective); consecutive ranks belong to one replica."""
-    if config.parallel.data == 1:
+    if config.pipelines == 1:
         return Groups()
-    shape = config.parallel.data, config.ranks
-    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("data", "pipeline"))
+    shape = config.parallel.data, config.ranks, config.parallel.tensor
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("data", "pipeline", "tensor"))
     return Groups(mesh["pipeline"].get_group(), mesh["data"].get_group())
 
 

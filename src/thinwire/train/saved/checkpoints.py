@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -83,9 +84,8 @@ class Checkpoints:
         problem, nbytes = None, 0
         try:
             with self._run.replicas.united():
-                part = checkpoint_part.write(
-                    self._rank_folder, step, lambda folder: self._write_files(folder, references)
-                )
+                write = functools.partial(self._write_files, self._run.entries(), references)
+                part = checkpoint_part.write(self._rank_folder, step, write)
             nbytes = part.nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
@@ -159,11 +159,11 @@ class Checkpoints:
             if file.stem.rpartition("-")[0] not in used_rows:
                 file.unlink()
 
-    def _write_files(self, folder: Path, references: bool) -> dict[str, Any]:
+    def _write_files(
+        self, entries: dict[str, weights.Entry], references: bool, folder: Path
+    ) -> dict[str, Any]:
         """Write this rank's files into ``folder``; returns the values of the manifest."""
         run, place, config = self._run, self._run.place, self._run.config
-        tensors = run.model.named_tensors(run.stages)
-        entries = weights.collect(tensors, run.optimizer)
         progress = {
             **generator_states(place.device),
             "steps_ms": self._journal.steps_ms,
@@ -188,6 +188,7 @@ class Checkpoints:
             "pipeline": run.pipeline.checkpoint(folder, references),
             "journal": self._journal.state(),
             **run.replicas.save(folder),
+            **({} if run.slices is None else {"slices": run.slices.state()}),
         }
 
 

@@ -173,8 +173,9 @@ def _restore_own_part(
     part = choice.parts[run.place.rank]
     tensors = run.model.named_tensors(run.stages)
     with _reporting_damage(part):
-        entries = weights.read(part.folder, part.manifest["weights"], tensors)
-        weights.apply(entries, tensors, run.optimizer)
+        run.adopt(weights.read(part.folder, part.manifest["weights"], tensors))
+        if run.slices is not None:
+            run.slices.load(part.manifest["slices"])
         progress = load_file(part.folder / PROGRESS_FILE)
         set_generator_states(progress, run.place.device)
         steps_ms = tuple(map(float, progress["steps_ms"].tolist()))
@@ -210,6 +211,8 @@ def _exchange_settings(config: Config) -> tuple[str, bool] | None:
 def _can_use_own_parts(before: Config, now: Config) -> bool:
     """Return whether each replica can continue from its own part: after local steps, or an exchange
     without agreement, their optimizers differ."""
+    if before.parallel.tensor != now.parallel.tensor:
+        return False
     return not _has_own_optimizers(before) or _has_own_optimizers(now)
 
 
@@ -221,7 +224,14 @@ def _has_own_optimizers(config: Config) -> bool:
 
 def _timing_settings(config: Config) -> tuple[Any, ...]:
     """Return the settings that affect the time of a step and may change on a resume."""
-    return config.link, config.plan, config.pipeline, config.parallel, config.threads
+    return (
+        config.link,
+        config.plan,
+        config.traffic,
+        config.pipeline,
+        config.parallel,
+        config.threads,
+    )
 
 
 def _protect_checkpoints(run: Run, home: RunFolder, except_folder: Path | None = None) -> None:
@@ -287,15 +297,14 @@ def _restore_by_name(
 
 
 def _replicas_now(before: int, now: int) -> str:
-    return "" if before == now == 1 else f", in {counted(now, 'replica')} instead of {before}"
+    return "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
 
 
 def fetch_weights(run: Run, home: RunFolder, choice: LatestCheckpoint) -> None:
     """Load the weights and optimizer state of this rank's stages from the checkpoint's first
     replica, whose parts may be on any machine (collective)."""
     tensors = run.model.named_tensors(run.stages)
-    entries = fetched(tensors, first_replica(home, choice), run.place.rank)
-    weights.apply(entries, tensors, run.optimizer)
+    run.adopt(fetched(tensors, first_replica(home, choice), run.place.rank))
 
 
 def first_replica(

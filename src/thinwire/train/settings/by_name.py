@@ -23,6 +23,7 @@ from thinwire.train.settings.config import (
     PlanConfig,
 )
 from thinwire.train.settings.model_kind import kind_of
+from thinwire.train.settings.traffic import TRAFFIC, spelled_out
 
 _AUTOMATIC = ("forward", "backward", "gradients")
 _POLICIES = ("lgreco", "gravac", "accordion")
@@ -33,6 +34,7 @@ ALIASES = {
     "forward": "plan.forward",
     "backward": "plan.backward",
     "gradients": "plan.gradients",
+    TRAFFIC: f"{TRAFFIC}.preset",
     "skip-frozen": "pipeline.skip_frozen",
 }
 
@@ -70,15 +72,17 @@ class Setting:
 
     def of(self, config: Config) -> Any:
         """Its value in ``config``."""
-        section, _, field = self.name.rpartition(".")
-        return getattr(getattr(config, section) if section else config, field)
+        *sections, field = self.name.split(".")
+        return getattr(getattr(config, sections[-1]) if sections else config, field)
 
 
 def settings() -> Iterator[Setting]:
     """Every setting, the top-level ones first, then section by section."""
     sections: list[tuple[str, Any]] = [("", Config)]
     hints = typing.get_type_hints(Config)
-    sections += [(n + ".", k) for n, k in hints.items() if dataclasses.is_dataclass(k)]
+    for name, kind in hints.items():
+        if dataclasses.is_dataclass(kind):
+            sections.append((f"{TRAFFIC if name == 'traffic' else name}.", kind))
     for prefix, section in sections:
         kinds = typing.get_type_hints(section)
         for field in dataclasses.fields(section):
@@ -96,7 +100,7 @@ def settings() -> Iterator[Setting]:
 
 def build(values: Mapping[str, Any]) -> Config:
     """The configuration with the given dotted settings, and the others as they suit these."""
-    given = dict(values)
+    given = spelled_out(values)
     if given.get("train.optimizer", "").lower() in (BY_TASK, "adamw", "sgd"):  # AdamW, as well
         given["train.optimizer"] = given["train.optimizer"].lower()
     if given.get("train.optimizer") == BY_TASK:
@@ -105,8 +109,8 @@ def build(values: Mapping[str, Any]) -> Config:
         given["model.kind"] = kind_of(given["model.path"], "data.label" in given)
     top: dict[str, Any] = {}
     for name, value in (_suited(given) | given).items():
-        section, dot, field = name.rpartition(".")
-        if dot:
+        if "." in name:
+            *_, section, field = name.split(".")
             top[section] = dataclasses.replace(
                 top.get(section, getattr(Config(), section)), **{field: value}
             )

@@ -7,11 +7,12 @@ instead.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
 
 from thinwire.console.errors import ConfigError as ConfigError
+from thinwire.train.settings.field import setting as setting
+from thinwire.train.settings.traffic import TrafficConfig
 
 BY_EPOCHS = "default"  # the forward scheme that suits the number of epochs
 BY_REPLICAS = "default"  # what suits what replicas average
@@ -59,22 +60,6 @@ def shortened(value: float) -> str:
     if isinstance(value, int) and abs(value) >= 10**30:
         return f"a number of {len(str(abs(value)))} digits" if abs(value) < 10**4000 else "huge"
     return str(value)
-
-
-def setting(
-    default: Any,
-    help_text: str,
-    choices: tuple[str, ...] | None = None,
-    tasks: tuple[str, ...] | None = None,
-    otherwise: Mapping[str, Any] | None = None,
-) -> Any:
-    """A dataclass field with the line that ``--help`` shows for it.
-
-    ``tasks``: those that have it, where not all do. ``otherwise``: the defaults under other tasks
-    or optimizers.
-    """
-    known = {"help": help_text, "choices": choices, "tasks": tasks, "otherwise": otherwise or {}}
-    return dataclasses.field(default=default, metadata=known)
 
 
 @dataclass(frozen=True)
@@ -370,6 +355,7 @@ class ParallelConfig:
     keep_going: bool = setting(
         False, "in gossip, go on without a replica whose process ends, unless it is the first"
     )
+    tensor: int = setting(1, "processes that share the matrices of each stage", tasks=(LANGUAGE,))
 
 
 @dataclass(frozen=True)
@@ -439,6 +425,7 @@ class Config:
     train: TrainConfig = TrainConfig()
     link: LinkConfig = LinkConfig()
     plan: PlanConfig = PlanConfig()
+    traffic: TrafficConfig = dataclasses.field(default=TrafficConfig(), kw_only=True)
     parallel: ParallelConfig = ParallelConfig()
     ref: RefConfig = RefConfig()
     pipeline: PipelineConfig = PipelineConfig()
@@ -483,8 +470,13 @@ class Config:
 
     @property
     def ranks(self) -> int:
-        """The processes of one replica."""
-        return self.parallel.pipeline or self.processes // self.parallel.data
+        """The processes of one pipeline."""
+        return self.parallel.pipeline or self.processes // self.pipelines
+
+    @property
+    def pipelines(self) -> int:
+        """The pipelines side by side: one for each replica and each slice of the matrices."""
+        return self.parallel.data * self.parallel.tensor
 
     @property
     def processes(self) -> int:

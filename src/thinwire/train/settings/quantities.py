@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
-from thinwire.train.settings.config import LinkConfig
+from thinwire.train.settings.config import Config, LinkConfig
 from thinwire.units import parse_bytes, parse_latency, parse_rate
 
 
@@ -34,3 +34,8 @@ def parse_size(text: str, name: str) -> int:
     if size and not 1 <= size < 2**60:
         raise ConfigError(f"{name} is {text}; it must be at least a byte, and below 2^60")
     return int(size)
+
+
+def min_bytes(config: Config) -> int:
+    """The size below which messages are not compressed; raises ConfigError."""
+    return parse_size(config.traffic.min_bytes, "--plan.traffic.min_bytes")

@@ -33,7 +33,8 @@ _SINGLE = (
 
 _MEETING = ("machines", "address")
 _OF_REPLICAS = ("parallel.sync_every", "parallel.sync_seconds", "parallel.keep_going")
-_OF_TRAINING = (*_OF_REPLICAS, "pipeline.ahead")
+_OF_TRAINING = (*_OF_REPLICAS, "pipeline.ahead", "parallel.tensor")
+_SIDE_BY_SIDE = {"parallel.data", "parallel.tensor"}
 _OF_DATA = ("train.samples", "train.quick", "data.rules")  # do not hold for others
 
 
@@ -55,7 +56,7 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
         )
     if "plugin" not in given:
         _check_plugins(f"--resume {folder}", values.get("plugin", ()))
-    if "parallel.data" in given and world_size is None and "nproc" not in given:
+    if _SIDE_BY_SIDE & set(given) and world_size is None and "nproc" not in given:
         given = {"parallel.pipeline": before.ranks} | given  # more replicas like those before
     machines = _machines(values | given)
     if machines != (before.machines or 1) and before.processes % machines == 0:
@@ -244,7 +245,7 @@ def _outdated(
     outdated: set[str] = set()
     if given.get("address", "") is None:
         outdated |= {"machines"}
-    if "parallel.data" in given:
+    if _SIDE_BY_SIDE & set(given):
         outdated |= {nproc}
     if given.get("parallel.data") == 1:
         outdated |= set(_OF_REPLICAS)

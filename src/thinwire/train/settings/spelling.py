@@ -18,12 +18,13 @@ from thinwire.console.words import one_line, typed
 from thinwire.spec import nearest
 from thinwire.train.settings.by_name import Setting, settings
 from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.traffic import TRAFFIC, spelled_out
 from thinwire.units import parse_duration
 
 CONFIG_FILE = "config.toml"  # in a run folder: the settings of the run
 
 #: Settings that a file may also give as a number, as the command line does.
-_QUANTITIES = ("link.rate", "link.latency", "ref.budget", "ref.disk")
+_QUANTITIES = ("link.rate", "link.latency", "ref.budget", "ref.disk", f"{TRAFFIC}.min_bytes")
 _TIMES = ("pipeline.deadline", "pipeline.first_deadline", "parallel.sync_seconds")
 
 
@@ -70,6 +71,10 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
             values.update({f"{key}.{inner}": v for inner, v in value.items()})
         else:
             raise ConfigError(f"{path}: unknown section [{key}]{nearest(key, sections)}")
+    if isinstance(traffic := values.pop(TRAFFIC, {}), dict):
+        values.update({f"{TRAFFIC}.{inner}": v for inner, v in traffic.items()})
+    else:
+        values[f"{TRAFFIC}.preset"] = traffic
     return typed_values(values, path)
 
 
@@ -79,7 +84,7 @@ def typed_values(values: Mapping[str, Any], path: Path) -> dict[str, Any]:
     for name in values:
         if name not in setting_of:
             raise ConfigError(f"{path}: unknown setting '{name}'{nearest(name, setting_of)}")
-    return {name: _from_toml(setting_of[name], v, path) for name, v in values.items()}
+    return spelled_out({name: _from_toml(setting_of[name], v, path) for name, v in values.items()})
 
 
 def _from_toml(setting: Setting, value: Any, path: Path) -> Any:

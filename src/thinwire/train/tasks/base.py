@@ -66,6 +66,15 @@ class Tie(NamedTuple):
     stages: tuple[int, ...]
 
 
+class SlicedLayer(NamedTuple):
+    """A linear layer that is sliced by its outputs (``dim`` 0) or inputs (1), each of its ``fused``
+    parts by itself, as queries, keys and values are."""
+
+    layer: nn.Linear
+    dim: int
+    fused: int = 1
+
+
 def ties_across_ranks(config: Config, ties: Sequence[Tie]) -> list[Tie]:
     """Those of ``ties`` whose stages are in several processes."""
     import thinwire as tw  # torch takes seconds
@@ -142,6 +151,10 @@ class Model(ABC):
     def tied(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
         """Those parameters of this process that stages of others share, by name."""
         return {}
+
+    def sliced(self, stages: Sequence[BuiltInStage]) -> list[SlicedLayer]:
+        """The layers of some stages that tensor parallelism slices."""
+        return []
 
     def arguments(self, stage_index: int, num_stages: int, rows: int) -> tuple[Tensor, Tensor]:
         """Input and output of a stage for one micro-batch of ``rows`` samples."""

@@ -16,7 +16,7 @@ from torch.nn import functional
 from thinwire.models.initial_weights import draw
 from thinwire.train.settings.config import Config, ModelConfig
 from thinwire.train.tasks import cuts
-from thinwire.train.tasks.base import Model, Tie
+from thinwire.train.tasks.base import Model, SlicedLayer, Tie
 from thinwire.train.tasks.gpt.text import VOCABULARY
 from thinwire.train.tasks.stage import BuiltInStage
 
@@ -26,7 +26,7 @@ class Block(nn.Module):
 
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
-        self.heads, self.dropout = config.heads, config.dropout
+        self.head_dim, self.dropout = config.dim // config.heads, config.dropout
         self.attention_norm = nn.LayerNorm(config.dim)
         self.qkv = nn.Linear(config.dim, 3 * config.dim)
         self.attention_out = nn.Linear(config.dim, config.dim)
@@ -36,16 +36,16 @@ class Block(nn.Module):
 
     def forward(self, x_btd: Tensor, earlier: list[Tensor] | None = None) -> Tensor:
         """``earlier``: keys and values of the positions before these, which are added to it."""
-        batch, tokens, dim = x_btd.shape
+        batch, tokens, _ = x_btd.shape
         qkv = self.qkv(self.attention_norm(x_btd))
-        q, k, v = qkv.view(batch, tokens, 3 * self.heads, -1).transpose(1, 2).chunk(3, dim=1)
+        q, k, v = qkv.view(batch, tokens, -1, self.head_dim).transpose(1, 2).chunk(3, dim=1)
         if earlier is not None:
             if earlier:
                 k, v = torch.cat([earlier[0], k], 2), torch.cat([earlier[1], v], 2)
             earlier[:] = k, v
         causal = k.shape[2] == tokens  # a single one that follows others sees them all
         mixed = functional.scaled_dot_product_attention(q, k, v, is_causal=causal)
-        mixed = self.attention_out(mixed.transpose(1, 2).reshape(batch, tokens, dim))
+        mixed = self.attention_out(mixed.transpose(1, 2).reshape(batch, tokens, -1))
         x_btd = x_btd + functional.dropout(mixed, self.dropout, self.training)
         hidden = self.mlp_out(functional.gelu(self.mlp_in(self.mlp_norm(x_btd))))
         return x_btd + functional.dropout(hidden, self.dropout, self.training)
@@ -245,3 +245,11 @@ class Gpt(Model):
     def tied(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
         shared = tied_parameter(stages) if self.config.model.tied else None
         return {} if shared is None else {"embedding": shared}
+
+    def sliced(self, stages: Sequence[BuiltInStage]) -> list[SlicedLayer]:
+        """Attention by heads, and the MLP by its hidden features."""
+        layers = []
+        for block in (m for stage in stages for m in stage.modules() if isinstance(m, Block)):
+            layers += [SlicedLayer(block.qkv, 0, fused=3), SlicedLayer(block.attention_out, 1)]
+            layers += [SlicedLayer(block.mlp_in, 0), SlicedLayer(block.mlp_out, 1)]
+        return layers

@@ -57,6 +57,11 @@ class Language(Task):
             raise ConfigError(
                 f"model.dim {model.dim} is no multiple of model.heads {model.heads}; change either"
             )
+        if model.heads % config.parallel.tensor:
+            raise ConfigError(
+                f"model.heads {model.heads} can't be shared by parallel.tensor "
+                f"{config.parallel.tensor} alike; change either"
+            )
         if config.train.frozen > model.layers:
             raise ConfigError(
                 f"train.frozen is {shortened(config.train.frozen)} but model.layers "

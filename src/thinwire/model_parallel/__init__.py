@@ -1,0 +1,1 @@
+"""Layers that are spread over ranks: tables of embeddings, and tensor parallelism."""

@@ -1,0 +1,248 @@
+"""Compressed all-to-all, all-gather and all-reduce of tensors whose sizes only their senders know.
+
+A rank decodes its own part like those of the others. So all ranks compute with the same bits, and a
+value does not depend on where it was made.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+import weakref
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from thinwire import frame
+from thinwire.codecs import Codec, codec
+from thinwire.counters import LinkCounters, Timers
+from thinwire.data_parallel.averager import seed_of, work_dtype
+from thinwire.data_parallel.exchanges.peers import Round
+from thinwire.data_parallel.reducer import peers_of
+from thinwire.errors import LinkError, NonFiniteError, SpecError
+from thinwire.frame import Kind, Section
+from thinwire.network import Transport
+
+RAW = codec("raw")
+#: The bytes of a message that is expected without notice, at first, and of the largest one.
+_FIRST_ROOM, _LARGEST = 1 << 18, 1 << 32
+_SHARED: weakref.WeakKeyDictionary[Any, Collective] = weakref.WeakKeyDictionary()
+
+
+class Arrived(NamedTuple):
+    """The tensors from each rank, and whether any rank wants gradients for what it has sent."""
+
+    tensors: list[list[Tensor]]
+    needs_grad: bool
+
+
+def stateless(spec: str | Codec) -> Codec:
+    """Return the codec of a collective; raises SpecError for what only a pipeline's links take."""
+    chosen = spec if isinstance(spec, Codec) else codec(spec)
+    if not chosen.alone:
+        raise SpecError(f"{chosen} is for a pipeline's links; give a codec such as 'int8'")
+    return chosen
+
+
+class Collective:
+    """This rank among those of ``group`` (None: all), which make the same calls in the same order.
+
+    min_bytes: smaller tensors are sent as they are; so are those that a codec cannot take, as
+    integers, or the overflowing gradients that a loss scaler looks for. deadline: seconds that a
+    message may take. transport: whose endpoints are the ranks; None creates a gloo group.
+    """
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup | None = None,
+        *,
+        min_bytes: int = 0,
+        deadline: float = 300.0,
+        transport: Transport | None = None,
+    ) -> None:
+        self.peers = peers_of(group, transport, deadline, "tensors")
+        self.rank, self.size, self.min_bytes = self.peers.rank, self.peers.size, min_bytes
+        self.counters: dict[str, LinkCounters] = {}
+        self.timers = Timers()
+        self._room_to, self._room_from = [_FIRST_ROOM] * self.size, [_FIRST_ROOM] * self.size
+        self.reseed(0)
+
+    @staticmethod
+    def of(group: dist.ProcessGroup | Collective | None = None) -> Collective:
+        """Return the one that all calls with ``group`` share; the first time it is collective."""
+        if isinstance(group, Collective):
+            return group
+        key = dist.group.WORLD if group is None else group
+        if key not in _SHARED:
+            _SHARED[key] = Collective(group)
+        return _SHARED[key]
+
+    def reseed(self, *numbers: int) -> None:
+        """Make stochastic rounding from here on depend on ``numbers`` alone, such as a step's."""
+        self._seed, self._encoded = seed_of(self.rank, *numbers), 0
+
+    def encode(self, x: Tensor, coder: Codec) -> Section:
+        """Code a tensor for ``swap``."""
+        began, seed = time.thread_time(), seed_of(self._seed, self._encoded) >> 1
+        self._encoded += 1
+        if x.nbytes < self.min_bytes or not (x.is_floating_point() or coder.name == "raw"):
+            coder = RAW
+        seeds = seed + torch.arange(len(x)) if coder.stochastic and x.dim() > 1 else seed
+        try:
+            payload = coder.encode(x, seed=seeds)
+        except NonFiniteError:
+            coder, payload = RAW, RAW.encode(x)
+        self.timers.encode_s += time.thread_time() - began
+        return Section(Kind.VALUE, str(coder), x.dtype, tuple(x.shape), payload.cpu())
+
+    def swap(
+        self,
+        sections: Sequence[Sequence[Section]],
+        coder: Codec,
+        kind: str,
+        needs_grad: bool = False,
+        fault: str = "",
+    ) -> Arrived:
+        """Send ``sections[r]`` to each rank r, and decode on the CPU what all have sent.
+
+        ``kind`` names the traffic in ``report``. If a rank has a ``fault``, all raise it as a
+        ValueError, and may go on with the next call.
+        """
+        self.peers.counters = self.counter(kind, coder)
+        head = _json_section([kind, str(coder), needs_grad, fault[:1000]])
+        with self.peers.shared():
+            began = time.perf_counter()
+            messages, rounds = self._carry([[head, *message] for message in sections])
+            self.timers.wait_s += time.perf_counter() - began
+            heads = [_json_of(message, list, rank) for rank, message in enumerate(messages)]
+            fault = _first_fault(heads)
+            tensors = [] if fault else self._decode(messages, coder, rounds[0])
+            for finished in rounds:
+                finished.close()
+            self.peers.begin_step()
+        if fault:
+            raise ValueError(fault)
+        return Arrived(tensors, any(head[2] for head in heads))
+
+    def refuse(self, fault: str, coder: Codec, kind: str) -> None:
+        """In place of a ``swap``, raise ``fault`` as a ValueError on all ranks."""
+        self.swap([[]] * self.size, coder, kind, fault=fault)
+
+    def all_gather(self, x: Tensor, coder: Codec, kind: str) -> list[Tensor]:
+        """Return the tensors of all ranks, in their order."""
+        arrived = self.swap([[self.encode(x, coder)]] * self.size, coder, kind)
+        return [part.to(x.device) for (part,) in arrived.tensors]
+
+    def all_reduce(self, x: Tensor, coder: Codec, kind: str) -> Tensor:
+        """Return the sum over the ranks. It is coded twice, unless two swap all that they have."""
+        rows = x.flatten(0, -2) if x.dim() > 1 else x.reshape(1, -1)
+        if self.size <= 2:
+            return _sum(self.all_gather(rows, coder, kind)).view(x.shape)
+        parts = [[self.encode(part, coder)] for part in rows.tensor_split(self.size)]
+        total = _sum([part for (part,) in self.swap(parts, coder, kind).tensors])
+        return torch.cat(self.all_gather(total, coder, kind)).view(x.shape).to(x.device)
+
+    def counter(self, kind: str, coder: Codec | str) -> LinkCounters:
+        """Return the counters of a kind of traffic."""
+        if kind not in self.counters:
+            overhead = self.peers.transport.bytes_a_message
+            self.counters[kind] = LinkCounters(-1, kind, str(coder), overhead=overhead)
+        return self.counters[kind]
+
+    def report(self) -> dict[str, dict[str, Any]]:
+        """Return what this rank has sent, by kind of traffic, as plain numbers."""
+        return {kind: counters.report() for kind, counters in self.counters.items()}
+
+    def close(self) -> None:
+        """Release the transport."""
+        self.peers.close()
+
+    def _carry(self, messages: list[list[Section]]) -> tuple[list[list[Section]], list[Round]]:
+        """Send each rank its message; returns those of all ranks, and the rounds that hold them.
+
+        A receive has to be posted with its size. A message beyond the room that its receiver keeps
+        is announced first, and both ends keep more from then on: most calls take a single round.
+        """
+        others = self.peers.others
+        sizes = {rank: frame.nbytes(messages[rank]) for rank in others}
+        large = [rank for rank in others if sizes[rank] > self._room_to[rank]]
+        first = self.peers.round(1, 0, list(self._room_from))
+        for rank in others:
+            message = [_json_section(sizes[rank])] if rank in large else messages[rank]
+            first.send(rank, message, _values_in(message))
+        arrived = dict(first.arrivals()) | {self.rank: messages[self.rank]}
+        notices = {rank: _json_of(arrived[rank], int | list, rank) for rank in others}
+        announced = {rank: size for rank, size in notices.items() if isinstance(size, int)}
+        for rank, size in announced.items():
+            if not 0 < size <= _LARGEST:
+                raise first.refuse(rank, f"{size} bytes in one message; at most 4 GiB are taken")
+            self._room_from[rank] = size + size // 2
+        second = self.peers.round(2, 0, announced)
+        for rank in large:
+            self._room_to[rank] = sizes[rank] + sizes[rank] // 2
+            second.send(rank, messages[rank], _values_in(messages[rank]))
+        arrived |= second.arrivals()
+        return [arrived[rank] for rank in range(self.size)], [first, second]
+
+    def _decode(
+        self, messages: list[list[Section]], coder: Codec, carried: Round
+    ) -> list[list[Tensor]]:
+        began, coders = time.thread_time(), {str(RAW): RAW, str(coder): coder}
+        tensors = []
+        for rank, (_, *sections) in enumerate(messages):
+            if sum(math.prod(s.shape) * s.dtype.itemsize for s in sections) > _LARGEST:
+                raise carried.refuse(rank, "more than 4 GiB of tensors in one message")
+            try:
+                tensors.append(
+                    [coders[s.codec].decode(s.payload, s.shape, s.dtype) for s in sections]
+                )
+            except (KeyError, ValueError) as error:
+                raise carried.refuse(rank, f"not coded in {coder}: {error}") from error
+        self.timers.decode_s += time.thread_time() - began
+        return tensors
+
+
+def _json_section(value: Any) -> Section:
+    return frame.text_section(Kind.CONTROL, json.dumps(value, separators=(",", ":")))
+
+
+def _json_of(message: Sequence[Section], expected: Any, rank: int) -> Any:
+    """Return the head of a message, or the size that it announces."""
+    try:
+        value = json.loads(message[0].payload.numpy().tobytes())
+    except (IndexError, ValueError, RecursionError):
+        value = None
+    if not isinstance(value, expected) or (isinstance(value, list) and len(value) != 4):
+        raise LinkError(f"rank {rank} sent a message without a valid head")
+    return value
+
+
+def _first_fault(heads: Sequence[Sequence[Any]]) -> str:
+    """Return what is wrong with a call, in the same words on all ranks; empty if nothing is."""
+    for rank, (kind, spec, _, fault) in enumerate(heads):
+        if fault:
+            return f"rank {rank}: {fault}"
+        if [kind, spec] != heads[0][:2]:
+            return (
+                f"rank 0 sends {heads[0][0]} in {heads[0][1]}, rank {rank} {kind} in {spec}; all "
+                "ranks make the same calls, backward() included"
+            )
+    return ""
+
+
+def _values_in(message: Sequence[Section]) -> int:
+    return sum(math.prod(section.shape) for section in message[1:])
+
+
+def _sum(parts: Sequence[Tensor]) -> Tensor:
+    """Add in the order of the ranks, in float32 at least."""
+    if len(shapes := {tuple(part.shape) for part in parts}) > 1:
+        raise ValueError(f"ranks sum tensors of shapes {sorted(shapes)}; give all the same batch")
+    total = parts[0].to(work_dtype(parts[0].dtype))
+    for part in parts[1:]:
+        total += part
+    return total.to(parts[0].dtype)

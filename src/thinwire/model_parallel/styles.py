@@ -1,0 +1,109 @@
+"""Styles for torch's ``parallelize_module`` whose all-reduce and all-gather take a codec.
+
+Parameters become the DTensors that torch's styles of the same names make, so that checkpoints and
+optimizers see no difference.
+"""
+
+from __future__ import annotations
+
+import functools
+from abc import abstractmethod
+
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Placement, Replicate, Shard, distribute_tensor
+from torch.distributed.tensor.parallel import ParallelStyle
+
+from thinwire.codecs import Codec
+from thinwire.model_parallel.collective import Collective, stateless
+from thinwire.model_parallel.tensor import TensorGroup
+
+_WHOLE, _SLICED = Replicate(), Shard(-1)
+
+
+class _CodedStyle(ParallelStyle):
+    """forward, backward: the codecs of activations and of their gradients. input_layouts,
+    output_layouts: as torch's, ``Replicate()`` or ``Shard(-1)``. collective: None for the one that
+    all layers on the mesh share."""
+
+    #: The placements of weight and bias, and of the input and output that they work with.
+    _parameters: tuple[Placement, Placement]
+    _layouts: tuple[Placement, Placement]
+
+    def __init__(
+        self,
+        forward: str | Codec = "int8",
+        backward: str | Codec = "int8",
+        *,
+        input_layouts: Placement | None = None,
+        output_layouts: Placement | None = None,
+        collective: Collective | None = None,
+    ) -> None:
+        super().__init__()
+        self._coders, self._collective = (stateless(forward), stateless(backward)), collective
+        self._input = input_layouts or self._layouts[0]
+        self._output = output_layouts or self._layouts[1]
+        for layout in (self._input, self._output):
+            if layout not in (_WHOLE, _SLICED):
+                raise ValueError(f"a layout is Replicate() or Shard(-1), not {layout!r}")
+
+    @abstractmethod
+    def _multiply(
+        self, group: TensorGroup, x: Tensor, weight: Tensor, bias: Tensor | None
+    ) -> Tensor:
+        """Apply this rank's slice of the layer."""
+
+    def _apply(self, module: nn.Module, device_mesh: DeviceMesh) -> nn.Module:
+        if type(module).forward is not nn.Linear.forward:
+            raise ValueError(
+                f"tw.{type(self).__name__} takes an nn.Linear, not {type(module).__name__}; give "
+                "that a style of torch, in the same plan"
+            )
+        for name, placement in zip(("weight", "bias"), self._parameters, strict=True):
+            if (whole := getattr(module, name)) is not None:
+                spread = distribute_tensor(
+                    whole, device_mesh, [placement], src_data_rank=self.src_data_rank
+                )
+                module.register_parameter(name, nn.Parameter(spread, whole.requires_grad))
+        collective = Collective.of(self._collective or device_mesh.get_group())
+        group = TensorGroup(collective, *self._coders)
+        module.forward = functools.partial(self._forward, module, group)
+        return module
+
+    def _forward(self, module: nn.Module, group: TensorGroup, x: Tensor) -> Tensor:
+        weight, bias = module.weight, module.bias
+        assert isinstance(weight, DTensor)
+        if isinstance(x, DTensor):
+            x = x.redistribute(placements=[self._input]).to_local()
+        x = _laid_out(group, x, self._input, self._layouts[0])
+        local_bias = bias.to_local() if isinstance(bias, DTensor) else None
+        y = self._multiply(group, x, weight.to_local(), local_bias)
+        return _laid_out(group, y, self._layouts[1], self._output)
+
+
+class ColwiseParallel(_CodedStyle):
+    """Each rank computes some output features of an ``nn.Linear``; input gradients are summed."""
+
+    _parameters, _layouts = (Shard(0), Shard(0)), (_WHOLE, _SLICED)
+
+    def _multiply(
+        self, group: TensorGroup, x: Tensor, weight: Tensor, bias: Tensor | None
+    ) -> Tensor:
+        return group.by_columns(x, weight, bias)
+
+
+class RowwiseParallel(_CodedStyle):
+    """Each rank takes some input features of an ``nn.Linear``; outputs are summed."""
+
+    _parameters, _layouts = (Shard(1), _WHOLE), (_SLICED, _WHOLE)
+
+    def _multiply(
+        self, group: TensorGroup, x: Tensor, weight: Tensor, bias: Tensor | None
+    ) -> Tensor:
+        return group.by_rows(x, weight, bias)
+
+
+def _laid_out(group: TensorGroup, x: Tensor, given: Placement, wanted: Placement) -> Tensor:
+    if given == wanted:
+        return x
+    return group.gather(x) if wanted == _WHOLE else group.split(x)

@@ -1,0 +1,56 @@
+"""``[plan.traffic]``: a codec for each kind of traffic, and the presets of arXiv 2409.02423."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from thinwire.train.settings.field import setting
+
+TRAFFIC = "plan.traffic"
+#: The codecs within a replica, whose errors repeat from layer to layer, and between replicas.
+PRESETS = {
+    "mzhybrid": ("raw:zstd", "zfp:8"),
+    "zhybrid": ("zfp:16", "zfp:8"),
+    "naive-mpc": ("raw:zstd", "raw:zstd"),
+    "naive-zfp": ("zfp:8", "zfp:8"),
+}
+#: The setting that holds the codec of each kind of traffic.
+_KEPT_IN = {
+    "pipeline_forward": "plan.forward",
+    "pipeline_backward": "plan.backward",
+    "tensor_forward": f"{TRAFFIC}.tensor_forward",
+    "tensor_backward": f"{TRAFFIC}.tensor_backward",
+    "gradients": "plan.gradients",
+    "embeddings": "plan.tied",
+}
+
+
+@dataclass(frozen=True)
+class TrafficConfig:
+    preset: str | None = setting(None, "codecs for all traffic that has none", tuple(PRESETS))
+    pipeline_forward: str | None = setting(None, "the same as --forward")
+    pipeline_backward: str | None = setting(None, "the same as --backward")
+    tensor_forward: str | None = setting(
+        None,
+        "codec of the sums of parallel.tensor; none: int8, or where forward is raw, bf16 or fp16 "
+        "the same",
+    )
+    tensor_backward: str | None = setting(None, "the same of their gradients, and backward")
+    gradients: str | None = setting(None, "the same as --gradients")
+    embeddings: str | None = setting(None, "the same as --plan.tied")
+    min_bytes: str = setting("0", "messages below this size, as 64kb, are not compressed")
+
+
+def spelled_out(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of one file or command line with each codec under a single name, so that
+    later ones replace it whichever name they use."""
+    values, codecs = dict(given), {}
+    if (preset := values.pop(f"{TRAFFIC}.preset", None)) is not None:
+        within, between = PRESETS[preset]
+        codecs = dict.fromkeys(_KEPT_IN.values(), within) | {"plan.gradients": between}
+    for kind, kept_in in _KEPT_IN.items():
+        if (name := f"{TRAFFIC}.{kind}") != kept_in and (spec := values.pop(name, None)):
+            codecs[kept_in] = spec
+    return codecs | values
