@@ -98,6 +98,8 @@ def takes_bytes(codec: Codec) -> bool:
 def nonfinite(codec: Codec) -> str | None:
     if takes_bytes(codec):
         raise NotApplicable("it carries the bytes of any dtype as they are")
+    if codec.keeps_non_finite:
+        raise NotApplicable("it says that it carries them")
     for shape, index in (((1, 1), (0, 0)), ((2, 3, 4), (1, 0, 3)), ((3, 10, 26), (2, 9, 25))):
         for value in (math.nan, math.inf, -math.inf):
             x = normal(*shape)

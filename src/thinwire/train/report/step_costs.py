@@ -106,7 +106,7 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
     """What bounds the run, and what to type next, for somebody who sees it for the first time;
     ``links`` have counted ``steps`` steps."""
     rate, by = link_rate(config.link), costs.largest
-    if by != "compute" or rate is None or not links:
+    if by != "compute" or rate is None or not links or config.parallel.tensor > 1:
         name = {"link": "The link", "codec": "Coding"}.get(by, by.capitalize())
         return f"{name} bounds this run; next try {next_flag(costs, links, config)}"
     # of the busiest link in a step, were its values as torch sends them
