@@ -73,3 +73,10 @@ def test_the_recommender_learns_from_a_fifth_of_the_bytes(tmp_path: Path) -> Non
     figures = json.loads(example(tmp_path, 2, "recommender.py", *words)[-1])
     assert figures["auc"] > 0.62
     assert figures["sent_bytes"]["forward"] < 40 * 1024 * 4 * 32 * 4 / 5
+
+
+def test_eight_bits_reach_round_off_on_digits(tmp_path: Path) -> None:
+    *lines, _ = example(tmp_path, 1, "halp.py")
+    sgd, fixed, svrg, halp = (float(line.split()[-1]) for line in lines)
+    assert max(svrg, halp) < 1e-14 < 1e-3 < min(sgd, fixed)
+    assert (tmp_path / "halp.png").exists()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 __version__ = "0.1.0"
 
 if TYPE_CHECKING:
+    from thinwire import optim
     from thinwire.codecs import Bits, Codec, Ragged, TensorCodec, codec, register_codec
     from thinwire.data.formats import register_format
     from thinwire.data_parallel import (
@@ -144,6 +145,8 @@ _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
 if not TYPE_CHECKING:  # it would make every unknown name pass
 
     def __getattr__(name: str) -> Any:
+        if name == "optim":
+            return importlib.import_module("thinwire.optim")
         if name not in _HOME_OF:
             raise AttributeError(f"module 'thinwire' has no attribute {name!r}")
         home = _HOME_OF[name]
@@ -215,6 +218,7 @@ __all__ = [
     "compress_torchrec",
     "default_forward",
     "load",
+    "optim",
     "pack",
     "parse",
     "register_adapter",

@@ -4,6 +4,7 @@ and resumes from a checkpoint."""
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from thinwire.check.exchanges import small_loss, small_model
 from thinwire.check.ranks import DEADLINE, RANKS, together
 from thinwire.check.requirement import NotApplicable, need, need_spec, on, requirement
 from thinwire.network import MemoryTransport, Transport
-from thinwire.optimizers import OptimizerExchange, OptimizerSpec, optimizer
+from thinwire.optimizers import HALP, OptimizerExchange, OptimizerSpec, optimizer
 from thinwire.train.folder import weights
 
 _RATES = (0.1, 0.01, 0.001)
@@ -34,16 +35,30 @@ def _over(
 
 
 def _train(
-    model: nn.Module, stepper: torch.optim.Optimizer, steps: range, rank: int = 0
+    model: nn.Module,
+    stepper: torch.optim.Optimizer,
+    steps: range,
+    rank: int = 0,
+    gaps: bool = False,
 ) -> list[float]:
-    """Train for these steps and return their losses."""
+    """Train for these steps and return their losses; with ``gaps`` the first matrix has no gradient
+    in every other one."""
+
+    def backward(*batches: int) -> float:
+        stepper.zero_grad(set_to_none=True)
+        loss = torch.stack([small_loss(model, rank, batch) for batch in batches]).mean()
+        loss.backward()
+        if gaps and batches[0] % 2:
+            next(model.parameters()).grad = None
+        return loss.item()
+
     losses = []
     for step in steps:
-        stepper.zero_grad(set_to_none=True)
-        loss = small_loss(model, rank, step)
-        loss.backward()
-        losses.append(loss.item())
-        stepper.step()
+        if isinstance(stepper, HALP):
+            losses.append(stepper.step(partial(backward, step), partial(backward, *range(_STEPS))))
+        else:
+            losses.append(backward(step))
+            stepper.step()
     return losses
 
 
@@ -90,12 +105,7 @@ def absent(subject: OptimizerSpec) -> str | None:
     model = small_model()
     stepper = _over(subject, model, 0.01)
     with on("a model of which the first matrix has no gradient in every other step"):
-        for step in range(4):
-            stepper.zero_grad(set_to_none=True)
-            small_loss(model, 0, step).backward()
-            if step % 2:
-                next(model.parameters()).grad = None
-            stepper.step()
+        _train(model, stepper, range(4), gaps=True)
         finite = all(bool(torch.isfinite(value).all()) for value in _values(model))
         need(finite, "parameters that are not finite")
     return None

@@ -95,9 +95,13 @@ class ErrorBound(Codec):
         x = valid_values(x2, sizes)
         step, limit = self._grid or self.grid([x])
         exact = x.double().numpy()
-        multiples = np.rint(exact / step) + 0.0  # the decoder knows no -0
+        multiples = exact / step
+        np.rint(multiples, out=multiples)  # in place: new memory costs more than the arithmetic
+        multiples += 0.0  # the decoder knows no -0
         y = _values(multiples, step, x.dtype)
-        fits = np.abs(y.double().numpy() - exact) <= limit
+        errors = y.to(torch.float64, copy=True).numpy()
+        errors -= exact
+        fits = np.abs(errors, out=errors) <= limit
         outliers = np.flatnonzero(~fits)
         multiples[outliers] = multiples[fits.argmax()] if fits.any() else 0
         verbatim = _bytes_of(x)[outliers]
@@ -129,6 +133,8 @@ class ErrorBound(Codec):
     def _coded(self, numbers: NDArray[Any]) -> Tensor:
         """Return the bytes of unsigned integers, entropy-coded if they arrive sooner that way."""
         data = numbers.reshape(-1).view(np.uint8)
+        if not len(data):
+            return torch.empty(0, dtype=torch.uint8)
         counts = np.bincount(data[:: len(data) // _SAMPLE | 1])
         shares = counts[counts > 0] / counts.sum()
         saved_bits = 8 + shares @ np.log2(shares)  # of each byte
@@ -157,7 +163,7 @@ def _decoded(payload: Tensor, rows: int, n: int, dtype: torch.dtype) -> Tensor:
     ends = itertools.accumulate([*sizes, len(payload)], initial=_HEADER.size)
     codes, places, gaps, verbatim = (payload[a:b] for a, b in itertools.pairwise(ends))
     multiples = _numbers(codes, distinct * n, np.dtype(f"u{width}")).reshape(distinct, n)
-    y = _values(multiples.astype(np.float64) + lowest, step, dtype)
+    y = _values(np.add(multiples, lowest, dtype=np.float64), step, dtype)
     if distinct < rows:
         place_of = _numbers(places, rows, _counting(distinct))
         y = torch.from_numpy(y.view(torch.uint8).numpy()[place_of]).view(dtype)

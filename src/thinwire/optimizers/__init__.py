@@ -9,9 +9,11 @@ import torch
 
 from thinwire.optimizers.adam import OneBitAdam, QuantizedAdam
 from thinwire.optimizers.exchanging import OptimizerExchange
+from thinwire.optimizers.halp import HALP
 from thinwire.optimizers.registry import OptimizerSpec, optimizer, register_optimizer
 
 __all__ = [
+    "HALP",
     "OneBitAdam",
     "OptimizerExchange",
     "OptimizerSpec",

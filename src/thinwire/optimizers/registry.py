@@ -23,7 +23,16 @@ Make = Callable[..., torch.optim.Optimizer]
 T = TypeVar("T", bound=Make)
 
 #: Arguments that the run supplies to optimizers that take them.
-_OF_THE_RUN = ("params", "lr", "weight_decay", "transport", "group", "seed", "deadline")
+_OF_THE_RUN = (
+    "params",
+    "lr",
+    "weight_decay",
+    "transport",
+    "group",
+    "seed",
+    "deadline",
+    "steps_of_epoch",
+)
 _PLAIN = (bool, int, float, str)
 
 
@@ -38,6 +47,11 @@ class OptimizerSpec(Named):
     def exchanges(self) -> bool:
         """Whether it averages over replicas itself, for which it takes a transport."""
         return "transport" in self.takes
+
+    @property
+    def takes_closures(self) -> bool:
+        """Whether it computes gradients itself, by ``step(closure, full)``, as HALP does."""
+        return "steps_of_epoch" in self.takes
 
     def over(self, params: Iterable[Any], lr: float, **given: Any) -> torch.optim.Optimizer:
         """Create the optimizer for ``params``, as torch's optimizers take them.
@@ -55,7 +69,7 @@ def optimizer(spec: str) -> OptimizerSpec:
     return value
 
 
-def register_optimizer(name: str, **defaults: Any) -> Callable[[T], T]:
+def register_optimizer(name: str, *, yields: bool = False, **defaults: Any) -> Callable[[T], T]:
     """Make an optimizer reachable by ``name``, as a decorator of a class derived from
     ``torch.optim.Optimizer`` or of a function that returns one.
 
@@ -63,7 +77,7 @@ def register_optimizer(name: str, **defaults: Any) -> Callable[[T], T]:
     numbers, words, switches, tuples of numbers or codecs; ``defaults`` replace some of their
     defaults. An optimizer that takes ``transport`` exchanges with other replicas by itself: see
     docs/plugins.md. Raises ValueError on a name that is taken, and on a required argument that a
-    string cannot express.
+    string cannot express. ``yields``: a later one may take the name.
     """
 
     def add(make: T) -> T:
@@ -96,7 +110,7 @@ def register_optimizer(name: str, **defaults: Any) -> Callable[[T], T]:
             frozen=True,
         )
         spec_class.__module__, spec_class.__qualname__ = make.__module__, make.__qualname__
-        register("optimizer", name)(spec_class)
+        register("optimizer", name, yields=yields)(spec_class)
         return make
 
     return add

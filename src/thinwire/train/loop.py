@@ -15,7 +15,6 @@ import torch
 from rich.console import Console
 
 from thinwire.console.screen import say, waiting
-from thinwire.pipeline import StepResult
 from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
 from thinwire.train.auto.depth import Depth
 from thinwire.train.feasibility import storage
@@ -25,9 +24,10 @@ from thinwire.train.machines.stop import Stop, Stopped
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import closing, opening
 from thinwire.train.report.summary import summarise
-from thinwire.train.run.build import RankPlace, ReplicaBatch, Run, build
+from thinwire.train.run.build import RankPlace, Run, build
 from thinwire.train.run.evaluation import evaluate, final_numbers
 from thinwire.train.run.run_folder import RunFolder
+from thinwire.train.run.step import take_step
 from thinwire.train.saved.checkpoints import Checkpoints
 from thinwire.train.saved.resume import ResumedProgress, resume
 from thinwire.train.settings.config import Config, TrainConfig
@@ -125,30 +125,6 @@ def _has_rows(home: RunFolder, rank: int) -> bool:
     return any(storage.row_files(folder) for folder in folders)
 
 
-def _pipeline_step(
-    run: Run, step: int, part: ReplicaBatch, following: ReplicaBatch | None, measured: bool
-) -> StepResult:
-    """Run the forward and backward pass of this replica's part of a step."""
-    training, device = run.samples.training, run.place.device
-    samples = run.sized(training.batch(part.numbers, part.epoch), training)
-    if run.slices is not None:
-        run.slices.begin(step, codec=step > run.dense_steps)
-    return run.pipeline.step(
-        *samples.entering(device),
-        target=samples.target.to(device),
-        sample_ids=samples.sample_ids,
-        lengths=samples.lengths,
-        next_sample_ids=(
-            None if following is None else training.ids(following.numbers, following.epoch)
-        ),
-        dense=step <= run.dense_steps,
-        measure=measured,
-        context=run.context_of(samples),
-        count=None if run.replicas.reducer is None else part.targets,
-        loss_scale=run.scale.value,
-    )
-
-
 def fit(
     run: Run,
     journal: Journal,
@@ -174,11 +150,8 @@ def fit(
 
         measured = _is_measured(run, step, automatic)
         journal.begin_step()
-        run.optimizer.zero_grad(set_to_none=True)
-        result = _pipeline_step(run, step, part, None if is_last else following, measured)
-        journal.begin_optimizer()
-        if run.scale.fits(result.overflow):
-            run.optimizer.step()
+        ahead = None if is_last else following
+        result = take_step(run, step, part, ahead, measured, journal.begin_optimizer)
         result = run.replicas.end_step(result, part.targets, is_last)
         ends_epoch = is_last or following.epoch != part.epoch
         log = ends_epoch or journal.is_due(step)

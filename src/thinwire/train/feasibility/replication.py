@@ -135,6 +135,11 @@ def check_optimizer(config: Config) -> None:
         raise ConfigError(f"--train.optimizer: {one_line(error)}") from None
     except (ValueError, TypeError, RuntimeError) as error:
         raise ConfigError(f"--train.optimizer {name}: {one_line(error)}") from None
+    if chosen.takes_closures and (config.train.clip or config.train.precision == "fp16"):
+        raise ConfigError(
+            f"--train.optimizer {name} subtracts gradients from each other, which must be neither "
+            "clipped nor left out; set --train.clip 0, and --train.precision fp32 or bf16"
+        )
     if config.parallel.data == 1:
         return
     if chosen.exchanges:

@@ -178,6 +178,11 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
         found.append(
             f"the model is the mean of its replicas, which were {100 * apart:.2g} % apart at last"
         )
+    if (saturation := summary.get("saturation")) is not None:
+        advice = "; a lower mu makes it wider" if saturation > 0.01 else ""
+        found.append(
+            f"halp: {100 * saturation:.2g} % of all values met the end of the grid{advice}"
+        )
     if lost := summary.get("lost_replicas"):
         found.append(f"note: the run went on without replica {', '.join(map(str, lost))}")
     if steps := summary.get("replica_steps"):

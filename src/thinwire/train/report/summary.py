@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from thinwire.optimizers import HALP
 from thinwire.train.folder.manifest import versions
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.step_costs import bound_sentence, brief, next_flag, step_costs
@@ -34,6 +35,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "train_loss": journal.loss,
         **reached,
         **replicas,
+        **_saturation(run),
         **({"ahead": journal.depth} if journal.depth else {}),
         f"{unit}_per_s": journal.clock.tokens / train_s,
         "step_ms_median": journal.clock.median_ms,
@@ -68,6 +70,14 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "versions": versions(),
         "config": dataclasses.asdict(run.config),
     }
+
+
+def _saturation(run: Run) -> dict[str, float]:
+    """The largest share of a rank's values that met the end of HALP's grid."""
+    if not isinstance(run.optimizer, HALP):
+        return {}
+    run.optimizer.steps = run.steps  # a resumed run may have taken none
+    return {"saturation": max(ranks.gather_json(run.optimizer.saturation))}
 
 
 def _of_replicas(run: Run, journal: Journal) -> dict[str, Any]:

@@ -307,6 +307,7 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         stages,
         transport=among or tw.MemoryTransport(1),
         deadline=config.pipeline.first_deadline,
+        steps_of_epoch=course_of(config, task, samples.training).steps_per_epoch,
     )
     others = Replicas(config, model.named_tensors(stages), among, optimizer, groups.pipeline)
     pipeline = build_pipeline(
@@ -434,6 +435,7 @@ def build_optimizer(
         {"params": matrices, "weight_decay": config.weight_decay},
         {"params": vectors, "weight_decay": 0.0},
     ]
-    if not parameters:  # of a frozen stage, which some optimizers refuse
+    chosen = optimizers.optimizer(config.optimizer)
+    if not parameters and not chosen.takes_closures:  # a frozen stage, which some optimizers refuse
         return torch.optim.SGD(groups, config.lr)
-    return optimizers.optimizer(config.optimizer).over(groups, config.lr, seed=config.seed, **given)
+    return chosen.over(groups, config.lr, seed=config.seed, **given)

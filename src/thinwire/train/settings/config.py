@@ -219,14 +219,14 @@ class TrainConfig:
     )
     optimizer: str = setting(
         "adamw",
-        "adamw, sgd with Nesterov momentum of 0.9, quantized-adam, onebit-adam or one of your own, "
+        "adamw, sgd with Nesterov momentum of 0.9, quantized-adam, onebit-adam, halp or your own, "
         "with its options, as adamw(betas=0.9/0.999); default: that of the model's kind",
         otherwise={VISION: "sgd"},
     )
     lr: float = setting(
         1e-3,
         "peak learning rate",
-        otherwise={**dict.fromkeys(PRETRAINED, 5e-5), "sgd": 0.1, "lora": 2e-4},
+        otherwise={**dict.fromkeys(PRETRAINED, 5e-5), "sgd": 0.1, "halp": 0.05, "lora": 2e-4},
     )
     schedule: str = setting(
         "cosine",
@@ -237,13 +237,15 @@ class TrainConfig:
     weight_decay: float = setting(
         0.1,
         "weight decay, on matrices and convolutions only",
-        otherwise={**dict.fromkeys(PRETRAINED, 0.01), "sgd": 5e-4},
+        otherwise={**dict.fromkeys(PRETRAINED, 0.01), "sgd": 5e-4, "halp": 5e-4},
     )
     frozen: int = setting(
         0, "so many blocks from the first on, and what is before them, are not trained"
     )
     clip: float = setting(
-        1.0, "largest gradient norm over all stages; 0: no clipping", otherwise={VISION: 0.0}
+        1.0,
+        "largest gradient norm over all stages; 0: no clipping",
+        otherwise={VISION: 0.0, "halp": 0.0},
     )
     recompute: bool = setting(
         False,
