@@ -52,16 +52,16 @@ def zeros() -> torch.Tensor:
 
 
 def side_by_side(period: int | None, variants: dict[str, dict]) -> dict[str, list[float]]:
-    """Gaps after 5, 15 and 30 rounds of 800 steps, and the saturated share; a group for each."""
+    """Gaps after 5, 15 and 30 rounds of two epochs, and the saturated share; a group for each."""
     problem, weights = Regression(), [zeros() for _ in variants]
     groups = [
         {"params": [w], **options} for w, options in zip(weights, variants.values(), strict=True)
     ]
-    optimizer = tw.optim.HALP(groups, 0.2 / float(problem.x.square().sum(1).max()), period)
+    optimizer = tw.optim.HALP(groups, 0.4 / float(problem.x.square().sum(1).max()), period)
     backward, columns = partial(problem.backward, weights), []
-    for i in torch.randint(400, (30 * 800,), generator=torch.Generator().manual_seed(1)).tolist():
-        optimizer.step(partial(backward, slice(i, i + 1)), partial(backward, slice(None)))
-        if optimizer.steps / 800 in (5, 15, 30):
+    for i in torch.randint(200, (30 * 400,), generator=torch.Generator().manual_seed(1)).tolist():
+        optimizer.step(partial(backward, slice(2 * i, 2 * i + 2)), partial(backward, slice(None)))
+        if optimizer.steps / 400 in (5, 15, 30):
             columns.append(list(map(problem.gap, weights)))
     columns.append([optimizer.state[w].get("saturated", 0) / 20 / optimizer.steps for w in weights])
     return dict(zip(variants, map(list, zip(*columns, strict=True)), strict=True))
@@ -77,17 +77,19 @@ def table() -> None:
     variants["HALP, 8 bits, nearest"] = {"mu": problem.mu, "rounding": "nearest"}
     rows = side_by_side(None, {"SGD": {"bits": None}, "LP-SGD, 8 bits": fixed})
     print(f"{'after rounds':22} {5:8} {15:8} {30:8}  saturated")
-    for name, (*gaps, saturated) in (rows | side_by_side(800, variants)).items():
+    for name, (*gaps, saturated) in (rows | side_by_side(400, variants)).items():
         print(f"{name:22}", *(f"{gap:8.0e}" for gap in gaps), f"{saturated:10.1%}")
 
 
-def replica(rank: int, ranks: int, period: int | None, bits: int | None, **link: Any) -> float:
-    """The gap after 2,500 steps of eight samples a rank."""
+def replica(
+    rank: int, ranks: int, period: int | None, bits: int | None, steps: int = 2500, **link: Any
+) -> float:
+    """The gap after so many steps of eight samples a rank."""
     problem, w = Regression(), zeros()
     optimizer = tw.optim.HALP([w], 0.05, period, 3 * problem.mu, bits, spec=FOUR_BITS, **link)
     own, backward = torch.arange(rank, 400, ranks), partial(problem.backward, [w])
     for rows in own[
-        torch.randint(len(own), (2500, 8), generator=torch.Generator().manual_seed(rank))
+        torch.randint(len(own), (steps, 8), generator=torch.Generator().manual_seed(rank))
     ]:
         optimizer.step(partial(backward, rows), partial(backward, own))
     optimizer.close()

@@ -43,8 +43,7 @@ def test_only_a_grid_that_shrinks_has_no_floor(make, options, least, most):
 def test_the_grid_reaches_the_gradient_over_mu_and_counts_what_it_holds_back(scale, moved):
     a, b, settled = (torch.zeros((), requires_grad=True) for _ in range(3))
     optimizer = HALP([a, b, settled], 100, 5, mu=2, bits=4, scale=scale)
-    closure = lambda: (6 * a - 8 * b + 0 * settled).backward()  # noqa: E731
-    optimizer.step(closure, closure)
+    optimizer.step(*[partial((6 * a - 8 * b + 0 * settled).backward, retain_graph=True)] * 2)
     assert [a.item(), b.item(), settled.item()] == pytest.approx([*moved, 0])
     assert optimizer.saturated == 2
 
@@ -184,8 +183,8 @@ def test_processes_equal_one_that_codes_their_shares_in_turn(pool, ranks):
 
 
 def test_four_bits_between_replicas_reach_round_off_where_sgd_has_a_floor(pool):
-    assert max(pool.run(replica, 100, 8)) < 1e-12
-    assert min(pool.run(replica, None, None)) > 1e-3
+    assert max(pool.run(replica, 100, 8, 1200)) < 1e-12
+    assert min(pool.run(replica, None, None, 400)) > 1e-3
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import thinwire as tw
 from thinwire.model_parallel import adaption
 
 TABLES = {"user.id": 500, "type": 7, "unused": 20}
+KEYS = {name: f"tables.of_{name.replace('.', '%2E')}.weight" for name in TABLES}
 
 
 def part(source, target, scale):
@@ -86,7 +87,7 @@ def learned(pool, ranks, *args, **options):
 
 def test_lossless_tables_equal_one_process_to_the_bit(pool):
     first = learned(pool, 1, [])
-    weights = {name: nn.Parameter(first[f"tables.{n}.weight"]) for n, name in enumerate(TABLES)}
+    weights = {name: nn.Parameter(first[key]) for name, key in KEYS.items()}
     optimizer = torch.optim.SGD(weights.values(), 0.5, weight_decay=0.1)
     for step in range(4):
         loss(
@@ -95,7 +96,7 @@ def test_lossless_tables_equal_one_process_to_the_bit(pool):
         optimizer.step()
         optimizer.zero_grad()
     spread = learned(pool, 4, range(4), forward="raw:zstd", backward="raw:zstd")
-    assert all(torch.equal(spread[f"tables.{n}.weight"], x) for n, x in enumerate(weights.values()))
+    assert all(torch.equal(spread[KEYS[name]], x) for name, x in weights.items())
 
 
 def test_bounded_tables_resume_to_the_bit_on_any_number_of_ranks(pool):
@@ -132,6 +133,23 @@ def beyond(rank, ranks):
 
 def test_an_id_beyond_its_table_is_one_line_on_all_ranks_which_can_go_on(pool):
     assert pool.run(beyond) == [[1.0], [1.0, 1.0]]
+
+
+def wrapped(rank, ranks):
+    model = nn.parallel.DistributedDataParallel(tw.ShardedEmbedding([9, 9], 4))
+    with pytest.raises(ValueError, match="keep them outside of DDP"):
+        model(torch.tensor([[1, 2]]))
+
+
+def test_tables_that_ddp_has_overwritten_are_refused(pool):
+    pool.run(wrapped)
+
+
+def test_a_plain_process_serves_a_copy_of_tables_by_their_names(pool):
+    state = learned(pool, 2, range(2))
+    tables = copy.deepcopy(tw.ShardedEmbedding(dict(reversed(TABLES.items())), 4).eval())
+    tables.load_state_dict(state)
+    assert torch.equal(tables({"type": torch.arange(7)})["type"], state[KEYS["type"]])
 
 
 def parallel(rank, ranks, spec, gathered):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import time
 import weakref
 from collections.abc import Sequence
@@ -25,7 +26,7 @@ from thinwire.data_parallel.exchanges.peers import Round
 from thinwire.data_parallel.reducer import peers_of
 from thinwire.errors import LinkError, NonFiniteError, SpecError
 from thinwire.frame import Kind, Section
-from thinwire.network import Transport
+from thinwire.network import MemoryTransport, Transport
 
 RAW = codec("raw")
 #: The bytes of a message that is expected without notice, at first, and of the largest one.
@@ -53,7 +54,8 @@ class Collective:
 
     min_bytes: smaller tensors are sent as they are; so are those that a codec cannot take, as
     integers, or the overflowing gradients that a loss scaler looks for. deadline: seconds that a
-    message may take. transport: whose endpoints are the ranks; None creates a gloo group.
+    message may take. transport: whose endpoints are the ranks; None creates a gloo group,
+    or in a plain process leaves this rank alone.
     """
 
     def __init__(
@@ -64,6 +66,8 @@ class Collective:
         deadline: float = 300.0,
         transport: Transport | None = None,
     ) -> None:
+        if transport is None and not dist.is_initialized() and "WORLD_SIZE" not in os.environ:
+            transport = MemoryTransport(1)
         self.peers = peers_of(group, transport, deadline, "tensors")
         self.rank, self.size, self.min_bytes = self.peers.rank, self.peers.size, min_bytes
         self.counters: dict[str, LinkCounters] = {}
@@ -77,9 +81,15 @@ class Collective:
         if isinstance(group, Collective):
             return group
         key = dist.group.WORLD if group is None else group
+        if key is None:
+            return Collective()
         if key not in _SHARED:
             _SHARED[key] = Collective(group)
         return _SHARED[key]
+
+    def __deepcopy__(self, memo: Any) -> Collective:
+        """Copies of a model, as for a moving average, share the link."""
+        return self
 
     def reseed(self, *numbers: int) -> None:
         """Make stochastic rounding from here on depend on ``numbers`` alone, such as a step's."""
@@ -113,20 +123,20 @@ class Collective:
         ValueError, and may go on with the next call.
         """
         self.peers.counters = self.counter(kind, coder)
-        head = _json_section([kind, str(coder), needs_grad, fault[:1000]])
+        note = _json_section([kind, str(coder), needs_grad, fault[:1000]])
         with self.peers.shared():
             began = time.perf_counter()
-            messages, rounds = self._carry([[head, *message] for message in sections])
+            messages, rounds = self._carry([[*message, note] for message in sections])
             self.timers.wait_s += time.perf_counter() - began
-            heads = [_json_of(message, list, rank) for rank, message in enumerate(messages)]
-            fault = _first_fault(heads)
+            notes = [_json_of(message, list, rank) for rank, message in enumerate(messages)]
+            fault = _first_fault(notes)
             tensors = [] if fault else self._decode(messages, coder, rounds[0])
             for finished in rounds:
                 finished.close()
             self.peers.begin_step()
         if fault:
             raise ValueError(fault)
-        return Arrived(tensors, any(head[2] for head in heads))
+        return Arrived(tensors, any(note[2] for note in notes))
 
     def refuse(self, fault: str, coder: Codec, kind: str) -> None:
         """In place of a ``swap``, raise ``fault`` as a ValueError on all ranks."""
@@ -193,7 +203,7 @@ class Collective:
     ) -> list[list[Tensor]]:
         began, coders = time.thread_time(), {str(RAW): RAW, str(coder): coder}
         tensors = []
-        for rank, (_, *sections) in enumerate(messages):
+        for rank, (*sections, _) in enumerate(messages):
             if sum(math.prod(s.shape) * s.dtype.itemsize for s in sections) > _LARGEST:
                 raise carried.refuse(rank, "more than 4 GiB of tensors in one message")
             try:
@@ -211,31 +221,31 @@ def _json_section(value: Any) -> Section:
 
 
 def _json_of(message: Sequence[Section], expected: Any, rank: int) -> Any:
-    """Return the head of a message, or the size that it announces."""
+    """Return the note of a message, or the size that it announces."""
     try:
-        value = json.loads(message[0].payload.numpy().tobytes())
+        value = json.loads(message[-1].payload.numpy().tobytes())
     except (IndexError, ValueError, RecursionError):
         value = None
     if not isinstance(value, expected) or (isinstance(value, list) and len(value) != 4):
-        raise LinkError(f"rank {rank} sent a message without a valid head")
+        raise LinkError(f"rank {rank} sent a message without a valid note")
     return value
 
 
-def _first_fault(heads: Sequence[Sequence[Any]]) -> str:
+def _first_fault(notes: Sequence[Sequence[Any]]) -> str:
     """Return what is wrong with a call, in the same words on all ranks; empty if nothing is."""
-    for rank, (kind, spec, _, fault) in enumerate(heads):
+    for rank, (kind, spec, _, fault) in enumerate(notes):
         if fault:
             return f"rank {rank}: {fault}"
-        if [kind, spec] != heads[0][:2]:
+        if [kind, spec] != notes[0][:2]:
             return (
-                f"rank 0 sends {heads[0][0]} in {heads[0][1]}, rank {rank} {kind} in {spec}; all "
+                f"rank 0 sends {notes[0][0]} in {notes[0][1]}, rank {rank} {kind} in {spec}; all "
                 "ranks make the same calls, backward() included"
             )
     return ""
 
 
 def _values_in(message: Sequence[Section]) -> int:
-    return sum(math.prod(section.shape) for section in message[1:])
+    return sum(math.prod(section.shape) for section in message[:-1])
 
 
 def _sum(parts: Sequence[Tensor]) -> Tensor:

@@ -51,6 +51,7 @@ class ShardedEmbedding(nn.Module):
     """
 
     iteration: Tensor
+    _rank: Tensor
 
     def __init__(
         self,
@@ -92,10 +93,9 @@ class ShardedEmbedding(nn.Module):
             for number, (name, rows) in enumerate(self.rows.items())
             if self.owners[name] == self.collective.rank
         }
-        # by number, since torch refuses names such as "type" or "user.id"
-        self.tables = nn.ModuleDict(
-            {str(n): self._own[name] for n, name in enumerate(self.rows) if name in self._own}
-        )
+        self.tables = nn.ModuleDict({_key(name): table for name, table in self._own.items()})
+        # DDP would replace it by the first rank's, along with the tables
+        self.register_buffer("_rank", torch.tensor(self.collective.rank), persistent=False)
         self.register_buffer("iteration", torch.tensor(0))
         # so that a rank without tables can make an optimizer like the others
         self.nothing = None if self._own else nn.Parameter(torch.empty(0))
@@ -146,6 +146,10 @@ class ShardedEmbedding(nn.Module):
 
     def _checked(self, ids: Tensor | Mapping[Any, Tensor]) -> dict[Any, Tensor]:
         """Return the ids of every table, int64; raises ValueError."""
+        if self._rank != self.collective.rank:
+            raise ValueError(
+                "its tables were replaced by those of rank 0; keep them outside of DDP"
+            )
         if isinstance(ids, Tensor) and ids.shape[-1:] == (len(self.rows),):
             ids = dict(zip(self.rows, ids.unbind(-1), strict=True))
         if not isinstance(ids, Mapping):
@@ -198,13 +202,18 @@ class ShardedEmbedding(nn.Module):
 
     def _load_from_state_dict(self, state: dict[str, Any], prefix: str, *args: Any) -> None:
         """Pass over the tables of other ranks, so that the states of any number can be merged."""
-        for number in set(map(str, range(len(self.rows)))) - set(self.tables):
+        for table in set(map(_key, self.rows)) - set(self.tables):
             for key in ("weight", "level"):
-                state.pop(f"{prefix}tables.{number}.{key}", None)
+                state.pop(f"{prefix}tables.{table}.{key}", None)
         state.pop(f"{prefix}nothing", None)
         if self.nothing is not None:
             state[f"{prefix}nothing"] = self.nothing
         super()._load_from_state_dict(state, prefix, *args)
+
+
+def _key(name: Any) -> str:
+    """A table's name in a state; torch refuses names such as "type" or "user.id"."""
+    return "of_" + str(name).replace("%", "%25").replace(".", "%2E")
 
 
 def _placed(rows: Mapping[Any, int], ranks: int) -> dict[Any, int]:

@@ -22,7 +22,7 @@ from thinwire.train.report.details import shares_text
 from thinwire.train.run.build import course_of, may_rest
 from thinwire.train.run.evaluation import reached
 from thinwire.train.settings.config import BY_REPLICAS, Config
-from thinwire.train.settings.quantities import link_rate
+from thinwire.train.settings.quantities import link_rate, min_bytes
 from thinwire.train.tasks.base import Data, Model
 from thinwire.train.tasks.batches import Split
 from thinwire.train.tasks.registry import task_of
@@ -67,6 +67,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
             f"\ntensor: {config.parallel.tensor} processes share the matrices of a stage; sums "
             f"forward {forward}, backward {backward}"
         )
+        shown += f", but raw below {min_bytes(config):,} bytes" if min_bytes(config) else ""
     if config.train.frozen:
         shown += f"; {model.frozen} frozen"
         variants = samples.training.variants

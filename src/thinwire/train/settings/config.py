@@ -435,7 +435,7 @@ class Config:
     nproc: int | None = setting(
         None,
         "processes to start on each machine, each with its stages; none: 1 on each of several "
-        "machines, else 2 a replica, with pipeline.cuts as many as it takes, or 1 with "
+        "machines, else 2 a pipeline, with pipeline.cuts as many as it takes, or 1 with "
         "link.transport memory",
     )
     machines: int | None = setting(
