@@ -1,5 +1,6 @@
 """HALP and its special cases: alone, among replicas, and in a run."""
 
+import copy
 import math
 from functools import partial
 
@@ -78,6 +79,15 @@ def test_both_passes_of_a_step_draw_the_same_dropout():
     for _ in range(2):
         optimizer.step(partial(backward_of, model), partial(backward_of, model))
     assert masks[1] == masks[2] != masks[3] == masks[4]
+
+
+def test_a_copy_learns_under_autocast():
+    model = nn.Linear(1, 1)
+    model, optimizer = copy.deepcopy((model, HALP(model.parameters(), 0.1, 10, 1)))
+    for _ in range(40):
+        with torch.autocast("cpu"):
+            optimizer.step(*[lambda: (model(torch.ones(1, 1)) - 3).square().backward()] * 2)
+    assert model(torch.ones(1)).item() == pytest.approx(3, abs=0.05)
 
 
 def test_a_saved_state_resumes_to_the_bit(tmp_path):

@@ -10,6 +10,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import parallelize_module
+from torch.utils.checkpoint import checkpoint
 
 import thinwire as tw
 from thinwire.model_parallel import adaption
@@ -133,6 +134,19 @@ def beyond(rank, ranks):
 
 def test_an_id_beyond_its_table_is_one_line_on_all_ranks_which_can_go_on(pool):
     assert pool.run(beyond) == [[1.0], [1.0, 1.0]]
+
+
+def sparing(rank, ranks):
+    tables, ids = tw.ShardedEmbedding([9], 1), torch.tensor([[1]])
+    tables(ids[:0]).sum().backward()
+    checkpoint(tables, ids, use_reentrant=False).sum().backward()
+    with pytest.raises(ValueError, match=r"shape \(4, 5\), rank 1 .* shape \(3, 5\)"):
+        tables.collective.all_reduce(torch.ones(3 + (rank == 0), 5), tw.codec("raw"), "sums")
+    return [float(weight.grad.sum()) for weight in tables.weights.values()]
+
+
+def test_no_rank_waits_for_empty_batches_recomputed_lookups_or_unequal_sums(pool):
+    assert pool.run(sparing, world_size=3) == [[1.0], [], []]
 
 
 def wrapped(rank, ranks):

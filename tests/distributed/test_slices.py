@@ -71,7 +71,7 @@ def test_a_run_goes_on_with_other_slices(train):
 
 
 def test_small_messages_are_not_compressed(train):
-    folder = train("run", 4, SLICED, "--plan.traffic=naive-zfp", "--plan.traffic.min-bytes=1mb")
+    folder = train("run", 4, SLICED, "--plan.traffic=naive-zfp", "--plan.traffic.min-bytes=99999")
     summary = json.loads((folder / "summary.json").read_text())
     assert all(link["bits_per_value"] > 32 for link in summary["links"] + summary["tensor"])
 

@@ -193,7 +193,7 @@ def _values(multiples: NDArray[Any], step: float, dtype: torch.dtype) -> Tensor:
 def _finite_ends(x: Tensor) -> list[float]:
     """Return the least and the largest finite value; nothing if there is none."""
     x = x.float() if x.itemsize == 1 else x
-    ends = [float(end) for end in x.aminmax()] if x.numel() else []
+    ends = [float(end) for end in x.aminmax()] if x.numel() and x.is_floating_point() else []
     return ends if all(map(math.isfinite, ends)) else _finite_ends(x[x.isfinite()])
 
 

@@ -116,14 +116,16 @@ class Collective:
         kind: str,
         needs_grad: bool = False,
         fault: str = "",
+        shape: Sequence[int] | None = None,
     ) -> Arrived:
         """Send ``sections[r]`` to each rank r, and decode on the CPU what all have sent.
 
         ``kind`` names the traffic in ``report``. If a rank has a ``fault``, all raise it as a
-        ValueError, and may go on with the next call.
+        ValueError, and may go on with the next call; so they do if they name another ``shape``.
         """
         self.peers.counters = self.counter(kind, coder)
-        note = _json_section([kind, str(coder), needs_grad, fault[:1000]])
+        coding = str(coder) if shape is None else f"{coder} of shape {tuple(shape)}"
+        note = _json_section([kind, coding, needs_grad, fault[:1000]])
         with self.peers.shared():
             began = time.perf_counter()
             messages, rounds = self._carry([[*message, note] for message in sections])
@@ -151,10 +153,13 @@ class Collective:
         """Return the sum over the ranks. It is coded twice, unless two swap all that they have."""
         rows = x.flatten(0, -2) if x.dim() > 1 else x.reshape(1, -1)
         if self.size <= 2:
-            return _sum(self.all_gather(rows, coder, kind)).view(x.shape)
-        parts = [[self.encode(part, coder)] for part in rows.tensor_split(self.size)]
-        total = _sum([part for (part,) in self.swap(parts, coder, kind).tensors])
-        return torch.cat(self.all_gather(total, coder, kind)).view(x.shape).to(x.device)
+            parts = [[self.encode(rows, coder)]] * self.size
+        else:
+            parts = [[self.encode(part, coder)] for part in rows.tensor_split(self.size)]
+        total = _sum([part for (part,) in self.swap(parts, coder, kind, shape=x.shape).tensors])
+        if self.size > 2:
+            total = torch.cat(self.all_gather(total, coder, kind))
+        return total.view(x.shape).to(x.device)
 
     def counter(self, kind: str, coder: Codec | str) -> LinkCounters:
         """Return the counters of a kind of traffic."""
@@ -250,8 +255,6 @@ def _values_in(message: Sequence[Section]) -> int:
 
 def _sum(parts: Sequence[Tensor]) -> Tensor:
     """Add in the order of the ranks, in float32 at least."""
-    if len(shapes := {tuple(part.shape) for part in parts}) > 1:
-        raise ValueError(f"ranks sum tensors of shapes {sorted(shapes)}; give all the same batch")
     total = parts[0].to(work_dtype(parts[0].dtype))
     for part in parts[1:]:
         total += part

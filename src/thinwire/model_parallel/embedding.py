@@ -185,7 +185,9 @@ class ShardedEmbedding(nn.Module):
         """Return the vectors for each rank. One lookup sums gradients as one process does."""
         ids, coder = torch.cat(list(asked)).to(table.weight.device), self._route.forward
         if not len(ids):  # it gets no gradient, so that optimizers leave it alone
-            return [table.weight.new_empty(0, self.dim)] * len(asked)
+            return [
+                table.weight.new_empty(0, self.dim, requires_grad=table.weight.requires_grad)
+            ] * len(asked)
         vectors = nn.functional.embedding(ids, table.weight, sparse=self.sparse)
         if self.training and self.adapt_every and int(self.iteration) % self.adapt_every == 0:
             assert isinstance(coder, ErrorBound)

@@ -55,8 +55,8 @@ def all_to_all(
 
 
 def _parts(tensors: Sequence[Tensor] | Tensor, sizes: Any, ranks: int) -> list[Tensor]:
-    if sizes is not None and len(sizes) != ranks:
-        raise ValueError(f"{len(sizes)} sizes for {ranks} ranks")
+    if isinstance(sizes, int) or (sizes is not None and len(sizes) != ranks):
+        raise ValueError(f"sizes is {sizes}; give one for each of {ranks} ranks")
     if not isinstance(tensors, Tensor):
         if len(tensors) != ranks or not all(isinstance(part, Tensor) for part in tensors):
             raise ValueError(f"{ranks} ranks need a tensor each, which may be empty")
@@ -116,12 +116,14 @@ class _WayBack(torch.autograd.Function):
         ctx: Any, route: Route, received: list[list[Tensor]], anchor: Tensor, *sent: Tensor
     ) -> tuple[Tensor, ...]:
         ctx.route, ctx.counts = route, list(map(len, received))
+        ctx.save_for_backward(anchor)
         ctx.devices = [part.device for part in sent]
         return tuple(itertools.chain(*received))
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        _ = ctx.saved_tensors  # under activation checkpointing, all ranks recompute here
         route, collective = ctx.route, ctx.route.collective
         sections = _grouped([collective.encode(grad, route.backward) for grad in grads], ctx.counts)
         arrived = itertools.chain(*collective.swap(sections, route.backward, "backward").tensors)

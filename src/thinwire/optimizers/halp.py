@@ -64,10 +64,10 @@ class HALP(Optimizer):
         deadline: float = 300.0,
         transport: Transport | None = None,
     ) -> None:
-        if period is not None and (not isinstance(period, int) or period < 1):
+        if period is not None and (period % 1 or period < 1):
             raise ValueError(f"period={period!r} is no number of steps")
         check_seed(seed)
-        self.period, self.seed, self.steps = period, seed, 0
+        self.period, self.seed, self.steps = period and int(period), seed, 0
         self._noise = torch.Generator()
         self._means: Means | None = None
         module = module_of(params)  # before the generator is empty
@@ -76,9 +76,13 @@ class HALP(Optimizer):
             params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, **grid}
         )
         if spec is not None or group is not None or transport is not None:
-            settings = {"period": period, **self.defaults}
+            settings = {"period": self.period, **self.defaults}
             link = group, transport, deadline
             self._means = Means(self._parameters(), module, spec or DEFAULT, link, seed, settings)
+
+    def __getstate__(self) -> dict[str, Any]:
+        own = ("period", "seed", "steps", "_noise", "_means")
+        return super().__getstate__() | {name: getattr(self, name) for name in own}
 
     def add_param_group(self, param_group: Group) -> None:
         """Check and add a group; only before the first step, and not among replicas."""
@@ -141,6 +145,7 @@ class HALP(Optimizer):
         if closure is not None:
             for parameter in parameters:
                 parameter.grad = None
+            torch.clear_autocast_cache()  # it may hold the parameters of the other pass
             with torch.enable_grad():
                 result = closure()
         grads = [p.grad for p in parameters]

@@ -38,4 +38,5 @@ def parse_size(text: str, name: str) -> int:
 
 def min_bytes(config: Config) -> int:
     """The size below which messages are not compressed; raises ConfigError."""
-    return parse_size(config.traffic.min_bytes, "--plan.traffic.min_bytes")
+    text = config.traffic.min_bytes
+    return parse_size(f"{text}b" if text.isdecimal() else text, "--plan.traffic.min_bytes")

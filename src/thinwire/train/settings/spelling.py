@@ -70,7 +70,9 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
         elif key in sections:
             values.update({f"{key}.{inner}": v for inner, v in value.items()})
         else:
-            raise ConfigError(f"{path}: unknown section [{key}]{nearest(key, sections)}")
+            raise ConfigError(
+                f"{path}: unknown section [{key}]{nearest(key, {*sections, TRAFFIC})}"
+            )
     if isinstance(traffic := values.pop(TRAFFIC, {}), dict):
         values.update({f"{TRAFFIC}.{inner}": v for inner, v in traffic.items()})
     else:
