@@ -190,6 +190,7 @@ def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
     pool.run(run, blocks("data-parallel.md")[0], REPLICATED)
     pool.run(run, "\n".join(blocks("model-parallel.md")))
     run(0, 1, blocks("halp.md")[0])
+    run(0, 1, blocks("compensator.md")[0])
     run(0, 1, blocks("codecs.md")[0], "x = torch.randn(3, 50)")
 
 

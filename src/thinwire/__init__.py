@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         register_adapter,
         split,
     )
+    from thinwire.models.compensator import Compensator
     from thinwire.network import EmulatedTransport, GlooTransport, MemoryTransport, Transport
     from thinwire.optimizers import OneBitAdam, QuantizedAdam, register_optimizer
     from thinwire.pipeline import (
@@ -100,6 +101,7 @@ _HOMES = {
     "thinwire.model_parallel.routing": ("all_to_all",),
     "thinwire.model_parallel.styles": ("ColwiseParallel", "RowwiseParallel"),
     "thinwire.model_parallel.torchrec": ("compress_torchrec",),
+    "thinwire.models.compensator": ("Compensator",),
     "thinwire.models": (
         "Adapter",
         "Chain",
@@ -171,6 +173,7 @@ __all__ = [
     "Codec",
     "Collective",
     "ColwiseParallel",
+    "Compensator",
     "CompressedDDP",
     "CompressedFSDP",
     "EmulatedTransport",

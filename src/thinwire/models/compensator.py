@@ -1,0 +1,198 @@
+"""``tw.Compensator``: a model that was trained at one degree of compression works at another.
+
+After Token Compensator (arXiv 2408.06798). Between each two neighbouring degrees lies a *rung*: a
+low-rank correction of some layers. A pair of degrees adds the rungs between them, or subtracts them
+on the way back. They are learned from the model itself, without labels.
+"""
+
+from __future__ import annotations
+
+import collections
+import fnmatch
+import functools
+import itertools
+import math
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from thinwire.errors import NonFiniteError
+from thinwire.spec import nearest
+
+_Layer = nn.Linear | nn.Conv2d
+
+
+class _Rungs(nn.Module):
+    """The corrections of one layer, which begin as zero."""
+
+    def __init__(self, layer: _Layer, rungs: int, rank: int, generator: torch.Generator) -> None:
+        super().__init__()
+        outputs, inputs = layer.weight.flatten(1).shape
+        down = torch.randn(rungs, rank, inputs, generator=generator) / math.sqrt(inputs)
+        self.down, self.up = nn.Parameter(down), nn.Parameter(torch.zeros(rungs, outputs, rank))
+        self.bias = None if layer.bias is None else nn.Parameter(torch.zeros(rungs, outputs))
+        self.to(layer.weight.device)
+
+    def corrected(self, layer: _Layer, gate: Tensor) -> tuple[Tensor, Tensor | None]:
+        """Return the layer's weight and bias with the rungs that ``gate`` adds or subtracts."""
+        weight, bias, gate = layer.weight, layer.bias, gate.to(self.up)
+        change = (gate[:, None, None] * self.up).transpose(0, 1).flatten(1) @ self.down.flatten(
+            0, 1
+        )
+        if bias is not None and self.bias is not None:
+            bias = (bias + gate @ self.bias).to(bias.dtype)
+        return (weight + change.view_as(weight)).to(weight.dtype), bias
+
+
+class Compensator(nn.Module):
+    """Corrects ``model`` in place, whose own parameters stay as they are until ``merge``.
+
+    degrees: any values, in the order of their strength. layers: patterns of the names of linear
+    layers and 2-D convolutions; None: all that share no weight. rank: of a rung; 0: biases alone.
+    Raises ValueError, with its name, for a layer that cannot be corrected.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        degrees: Sequence[Any],
+        layers: str | Sequence[str] | None = None,
+        rank: int = 4,
+        seed: int = 0,
+    ) -> None:
+        super().__init__()
+        self.degrees, self._draws = list(degrees), random.Random(seed)
+        if len(self.degrees) < 2 or any(self.degrees.count(d) > 1 for d in self.degrees):
+            raise ValueError(f"degrees={degrees!r}: give two or more, each once")
+        if not isinstance(rank, int) or rank < 0:
+            raise ValueError(f"rank={rank!r} is no whole number from 0 on")
+        # in plain containers, so that the model is no part of this module's state
+        self._of_model, self.layers = list(model.modules()), _chosen(model, layers)
+        generator, rungs = torch.Generator().manual_seed(seed), len(self.degrees) - 1
+        self._rungs = {
+            layer: _Rungs(layer, rungs, rank, generator) for layer in self.layers.values()
+        }
+        for name, layer in self.layers.items():
+            self.add_module("of_" + name.replace(".", "/"), self._rungs[layer])
+        self._gate = torch.zeros(rungs)
+
+    def gate(self, trained: Any, used: Any) -> Tensor:
+        """Return -1, 0 or 1 for each rung; gates add up along any way between two degrees."""
+        for degree in (trained, used):
+            if degree not in self.degrees:
+                raise ValueError(f"{degree!r} is none of the degrees {self.degrees}")
+        rungs, place = torch.arange(len(self._gate)), self.degrees.index
+        return (rungs < place(used)).float() - (rungs < place(trained)).float()
+
+    def set(self, trained: Any, used: Any) -> None:
+        """Correct the model for this pair of degrees; equal ones leave it bare."""
+        self._open(self.gate(trained, used))
+
+    @torch.no_grad()
+    def merge(self) -> None:
+        """Write the corrections that are set into the model, which then needs no compensator."""
+        for layer, rungs in self._rungs.items():
+            weight, bias = rungs.corrected(layer, self._gate)
+            layer.weight.copy_(weight)
+            if layer.bias is not None and bias is not None:
+                layer.bias.copy_(bias)
+        self._open(torch.zeros_like(self._gate))
+
+    def fit(
+        self,
+        logits: Callable[[Any, Any], Tensor],
+        batches: Iterable[Any],
+        steps: int = 500,
+        trained: Any = ...,
+        lr: float = 3e-3,
+    ) -> list[float]:
+        """Learn to answer at one degree as the bare model does at another; returns the losses.
+
+        ``logits(batch, degree)`` runs the model, with classes in the last dimension. ``batches``
+        are gone through as often as it takes. ``trained``: the only degree to learn from; by
+        default all pairs are learned.
+        """
+        teachers = self.degrees if trained is ... else [trained]
+        pairs = [pair for pair in itertools.product(teachers, self.degrees) if pair[0] != pair[1]]
+        optimizer, losses = torch.optim.Adam(self.parameters(), lr), []
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+        gate, modes = self._gate, [module.training for module in self._of_model]
+        self._of_model[0].eval()
+        try:
+            for batch in itertools.islice(_repeated(batches), steps):
+                optimizer.zero_grad()
+                losses.append(self._distil(logits, batch, *self._draws.choice(pairs)))
+                optimizer.step()
+                schedule.step()
+        finally:
+            self._open(gate)
+            for module, mode in zip(self._of_model, modes, strict=True):
+                module.training = mode
+        return losses
+
+    @torch.enable_grad()
+    def _distil(
+        self, logits: Callable[[Any, Any], Tensor], batch: Any, trained: Any, used: Any
+    ) -> float:
+        """Backpropagate the divergence of the corrected model from the bare one."""
+        self.set(trained, trained)
+        with torch.no_grad():
+            teacher = logits(batch, trained).float().log_softmax(-1)
+        self.set(trained, used)
+        student = logits(batch, used).float().log_softmax(-1)
+        loss = functional.kl_div(student, teacher, reduction="none", log_target=True).sum(-1).mean()
+        if not loss.isfinite():
+            raise NonFiniteError(f"the logits at {trained!r} or {used!r} are not finite; lower lr")
+        if loss.requires_grad:
+            loss.backward(inputs=list(self.parameters()))
+        if all(parameter.grad is None for parameter in self.parameters()):
+            raise ValueError("no gradient reaches the layers; name some behind the compression")
+        return loss.item()
+
+    def _open(self, gate: Tensor) -> None:
+        self._gate = gate
+        for layer in self._rungs:
+            vars(layer).pop("forward", None)
+            if gate.any():
+                vars(layer)["forward"] = functools.partial(self._corrected, layer)
+
+    def _corrected(self, layer: _Layer, x: Tensor) -> Tensor:
+        """Run a layer with the very weights that ``merge`` would give it."""
+        run = layer._conv_forward if isinstance(layer, nn.Conv2d) else functional.linear
+        y: Tensor = run(x, *self._rungs[layer].corrected(layer, self._gate))
+        return y
+
+
+def _chosen(model: nn.Module, patterns: str | Sequence[str] | None) -> dict[str, _Layer]:
+    modules = dict(model.named_modules())
+    owners = collections.Counter(p for m in modules.values() for p in m.parameters(recurse=False))
+    # torch's encoder layer reads the weights of its layers at inference, and never calls them
+    fused = [m for m in modules.values() if isinstance(m, nn.TransformerEncoderLayer)]
+    bypassed = {child for module in fused for child in module.children()}
+    fitting: dict[str, Any] = {
+        name: module
+        for name, module in modules.items()
+        if type(module) in (nn.Linear, nn.Conv2d) and "forward" not in vars(module)
+        if module not in bypassed and owners[vars(module)["_parameters"].get("weight")] == 1
+    }
+    chosen: dict[str, _Layer] = {}
+    for pattern in [patterns] if isinstance(patterns, str) else patterns or ["*"]:
+        if not (names := fnmatch.filter(fitting, pattern)):
+            raise ValueError(
+                f"{pattern!r} names no plain nn.Linear or nn.Conv2d with a weight of its own"
+                f"{nearest(pattern, fitting)[:200]}"
+            )
+        chosen |= {name: fitting[name] for name in names}
+    return chosen
+
+
+def _repeated(batches: Iterable[Any]) -> Iterator[Any]:
+    while True:
+        rest = iter(batches)
+        if not (first := list(itertools.islice(rest, 1))):
+            raise ValueError("there are no batches left; give a list or a DataLoader")
+        yield from itertools.chain(first, rest)
