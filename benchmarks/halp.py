@@ -2,7 +2,7 @@
 
 python -m benchmarks.halp             # floors, divergence, saturation, the stall; 20 seconds
 python -m benchmarks.halp replicas    # four ranks that exchange four bits; a minute
-python -m benchmarks.halp cnn         # ResNet-8 on Fashion-MNIST beside SGD; ten minutes
+python -m benchmarks.halp cnn         # ResNet-8 on Fashion-MNIST beside SGD; 20 minutes
 """
 
 from __future__ import annotations
@@ -112,6 +112,7 @@ def cnn() -> None:
     common += " --train.samples 8192 --pipeline.microbatches 1 --threads 1 --train.optimizer"
     tried = [f"sgd --train.lr {lr}" for lr in (0.1, 0.3, 1)]
     tried += [f"halp(mu={mu}) --train.lr {lr}" for mu in (0.1, 1) for lr in (0.05, 0.2, 0.8)]
+    tried += ["halp(mu=1) --train.lr 2", "halp(mu=1,momentum=0.9) --train.lr 0.15"]
     for options in tried:
         summary, _ = train(f"{common} {options}".split())
         accuracies = "validation {val_accuracy:.1%}, test {test_accuracy:.1%}".format(**summary)
