@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits
 
 import thinwire as tw
 
-DECAY, LR, PERIOD, BATCH, ROUNDS = 0.05, 1.0, 40, 32, 36
+DECAY, LR, PERIOD, BATCH, ROUNDS = 0.05, 1.0, 40, 32, 22
 OPTIMIZERS = {
     "LP-SGD, 8 bits": partial(tw.optim.LPSGD, scale=1 / 127),
     "LP-SVRG, 8 bits": partial(tw.optim.LPSVRG, period=PERIOD, scale=1 / 127),

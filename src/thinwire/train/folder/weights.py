@@ -69,7 +69,7 @@ def _check(name: str, entry: Entry, tensor: Tensor) -> None:
     }
     for key, value in tensors.items():
         fits = value.shape == tensor.shape or (key and value.dim() == 0)
-        is_code = key and value.dtype in (torch.int8, torch.int16)
+        is_code = key == "/offset" and value.dtype in (torch.int8, torch.int16)  # of HALP
         if not fits or (value.is_floating_point() != tensor.is_floating_point() and not is_code):
             raise ValueError(
                 f"{name}{key} is {value.dtype} of shape {tuple(value.shape)}, not {tensor.dtype} "
