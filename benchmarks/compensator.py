@@ -7,7 +7,6 @@ python -m benchmarks.compensator /usr/share/datasets/fashion-mnist    # a minute
 from __future__ import annotations
 
 import argparse
-import gzip
 from pathlib import Path
 
 import torch
@@ -15,6 +14,7 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
 import thinwire as tw
+from thinwire.train.tasks.vision import idx
 
 TRAINED, USED = "topk:0.1", "raw"
 
@@ -36,12 +36,8 @@ def images(folder: Path | None = None) -> tuple[Tensor, Tensor]:
     if folder is None:
         x, y = map(torch.tensor, load_digits(return_X_y=True))
     else:
-        files = (folder / f"train-{name}-ubyte.gz" for name in ("images-idx3", "labels-idx1"))
-        x, y = (
-            torch.frombuffer(bytearray(gzip.decompress(f.read_bytes())), dtype=torch.uint8)
-            for f in files
-        )
-        x, y = x[16:].view(-1, 784), y[8:]
+        x = idx.read(folder / "train-images-idx3-ubyte.gz", 3).flatten(1)
+        y = idx.read(folder / "train-labels-idx1-ubyte.gz", 1)
     return (x / x.max()).float(), y.long()
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, ClassVar
 import torch
 from torch import Tensor
 
+from thinwire.codecs.valid import row_major
 from thinwire.errors import NonFiniteError
 from thinwire.native import Bound, delta_reference
 from thinwire.native.delta_reference import StorageFormat
@@ -116,9 +117,7 @@ class Codec(Named):
                 rows_out = out[span].view(count, nbytes)
             else:
                 rows_out = out.new_empty((values.shape[0], nbytes))
-            # row-major even where a dimension of size 1 hides a stride from contiguous()
-            values = values.reshape(-1).contiguous().view(values.shape[0], size)
-            if not self._encode_rows(values, seeds[index], rows_out):
+            if not self._encode_rows(row_major(values), seeds[index], rows_out):
                 return None
             if isinstance(span, Tensor):
                 out[span] = rows_out.flatten()

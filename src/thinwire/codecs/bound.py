@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
 import itertools
 import math
 import struct
@@ -52,7 +53,7 @@ class ErrorBound(Codec):
     error: float = dataclasses.field(metadata={"positional": "0.01"})
     absolute: bool = False
     link: str = "100mbit"
-    _grid: Grid | None = dataclasses.field(default=None, init=False, repr=False)
+    _grid: Grid | None = dataclasses.field(default=None, init=False, repr=False, compare=False)
 
     _invalid: ClassVar[str] = "damaged codes"
     together = keeps_non_finite = True
@@ -66,7 +67,7 @@ class ErrorBound(Codec):
                 f"bound: {self.error:g} is no share of the range; 1 % is bound:0.01, or write "
                 f"bound:{self.error:g},absolute"
             )
-        parse_rate(self.link)
+        _rate(self.link)
 
     def over(self, parts: Sequence[Tensor], factor: float = 1.0) -> ErrorBound:
         """Return the codec that codes each of ``parts`` as it would within the whole, with a bound
@@ -138,7 +139,7 @@ class ErrorBound(Codec):
         counts = np.bincount(data[:: len(data) // _SAMPLE | 1])
         shares = counts[counts > 0] / counts.sum()
         saved_bits = 8 + shares @ np.log2(shares)  # of each byte
-        pays = saved_bits / (parse_rate(self.link) or math.inf) > 1 / _CODER_SPEED
+        pays = saved_bits / _rate(self.link) > 1 / _CODER_SPEED
         return shrunk(torch.from_numpy(data), numbers.itemsize) if pays else torch.from_numpy(data)
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
@@ -195,6 +196,11 @@ def _finite_ends(x: Tensor) -> list[float]:
     x = x.float() if x.itemsize == 1 else x
     ends = [float(end) for end in x.aminmax()] if x.numel() and x.is_floating_point() else []
     return ends if all(map(math.isfinite, ends)) else _finite_ends(x[x.isfinite()])
+
+
+@functools.lru_cache(maxsize=64)
+def _rate(link: str) -> float:
+    return parse_rate(link) or math.inf
 
 
 def _counting(count: float) -> np.dtype[Any]:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from thinwire.codecs import zstd
 from thinwire.codecs.base import Codec, saturated
+from thinwire.codecs.finite import all_finite
 from thinwire.codecs.valid import fill_valid, valid_values
 
 _SIZE = struct.Struct("<I")
@@ -100,6 +101,6 @@ class BytePlanes(Codec):
 
 def _has_overflown(given: Tensor, cast: Tensor) -> bool:
     """Return whether a cast has made a finite value infinite."""
-    if bool(torch.stack(cast.aminmax()).isfinite().all()):
+    if all_finite(cast):
         return False
     return bool((cast.isinf() & given.double().isfinite()).any())

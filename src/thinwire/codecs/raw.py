@@ -31,8 +31,6 @@ class Raw(Codec):
         return n * dtype.itemsize
 
     def _encode_rows(self, x: Tensor, seeds: Tensor, out: Tensor) -> bool:
-        # a single value counts as contiguous whatever its stride, but cannot be viewed as bytes
-        x = x.as_strided((x.numel(),), (1,))
         out.copy_(x.resolve_conj().resolve_neg().view(torch.uint8).view(out.shape))
         return True
 

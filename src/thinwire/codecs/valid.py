@@ -6,13 +6,18 @@ import torch
 from torch import Tensor
 
 
+def row_major(x2: Tensor) -> Tensor:
+    """Return rows that can be viewed as bytes, even where a dimension of size 1 hides a stride
+    from ``contiguous``."""
+    return x2.contiguous().as_strided(x2.shape, (x2.shape[1], 1))
+
+
 def valid_values(x2: Tensor, sizes: list[int] | None) -> Tensor:
     """Return the first ``sizes[i]`` (None: all) values of each row, 1-D and dense on the CPU."""
     x2 = x2.cpu().resolve_conj()
     if sizes is not None:
         return torch.cat([row[:size] for row, size in zip(x2, sizes, strict=True)])
-    # a single value counts as contiguous whatever its stride, but cannot be viewed as bytes then
-    return x2.contiguous().as_strided((x2.numel(),), (1,))
+    return row_major(x2).view(-1)
 
 
 def fill_valid(y2: Tensor, sizes: list[int] | None, values: Tensor) -> None:

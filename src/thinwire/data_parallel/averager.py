@@ -320,6 +320,11 @@ class Averager:
         self._bucket_of = {b: tuple(numbers) for b, numbers in enumerate(self.split())}
 
 
+def square_of(x: Tensor) -> float:
+    """Return the sum of the squares of all values, taken in float64."""
+    return float(torch.linalg.vector_norm(x.detach(), dtype=torch.float64)) ** 2
+
+
 def digest_of(tensors: Iterable[Tensor]) -> str:
     """Return a hash of all values, to compare ranks."""
     hashed = xxhash.xxh3_128()

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from thinwire import frame
 from thinwire.codecs import Codec, codec
+from thinwire.codecs.sparsity import RAW as RAW
 from thinwire.counters import LinkCounters, Timers
 from thinwire.data_parallel.averager import seed_of, work_dtype
 from thinwire.data_parallel.exchanges.peers import Round
@@ -28,7 +29,6 @@ from thinwire.errors import LinkError, NonFiniteError, SpecError
 from thinwire.frame import Kind, Section
 from thinwire.network import MemoryTransport, Transport
 
-RAW = codec("raw")
 #: The bytes of a message that is expected without notice, at first, and of the largest one.
 _FIRST_ROOM, _LARGEST = 1 << 18, 1 << 32
 _SHARED: weakref.WeakKeyDictionary[Any, Collective] = weakref.WeakKeyDictionary()

@@ -321,26 +321,22 @@ def _finite(x: Tensor) -> Tensor:
 
 def _check(group: Group, period: int | None) -> None:
     bits, scale, decay = group["bits"], group["scale"], group["weight_decay"]
-    wide = all(
-        p.dtype in (torch.float32, torch.float64) for p in group["params"] if p.requires_grad
-    )
-    is_scale = scale in ("tensor", "global") if isinstance(scale, str) else 0 < scale < math.inf
-    rules = {
-        f"lr={group['lr']}, weight_decay={decay}: neither is negative": group["lr"] >= 0 <= decay,
-        f"momentum={group['momentum']} is not from 0 to below 1": 0 <= group["momentum"] < 1,
-        f"mu={group['mu']}: the grid spans |gradient| / mu, so mu is above 0": 0
-        < group["mu"]
-        < math.inf,
-        f"bits={bits!r}: a grid has 2 to 16, one of them the sign": bits in (None, *range(2, 17)),
-        f"scale={scale!r} is neither 'tensor', 'global' nor a number above 0": is_scale,
-        f"rounding={group['rounding']!r} is neither 'stochastic' nor 'nearest'": group["rounding"]
-        in ("stochastic", "nearest"),
-        "without a period the grid is fixed: give scale a number": period or not _is_centred(group),
-        "the centre needs full precision: keep parameters in float32 or float64": wide,
-    }
-    for fault, holds in rules.items():
-        if not holds:
-            raise ValueError(fault)
+    if not (group["lr"] >= 0 and decay >= 0):
+        raise ValueError(f"lr={group['lr']}, weight_decay={decay}: neither is negative")
+    if not 0 <= group["momentum"] < 1:
+        raise ValueError(f"momentum={group['momentum']} is not from 0 to below 1")
+    if not 0 < group["mu"] < math.inf:
+        raise ValueError(f"mu={group['mu']}: the grid spans |gradient| / mu, so mu is above 0")
+    if bits not in (None, *range(2, 17)):
+        raise ValueError(f"bits={bits!r}: a grid has 2 to 16, one of them the sign")
+    if not (scale in ("tensor", "global") if isinstance(scale, str) else 0 < scale < math.inf):
+        raise ValueError(f"scale={scale!r} is neither 'tensor', 'global' nor a number above 0")
+    if group["rounding"] not in ("stochastic", "nearest"):
+        raise ValueError(f"rounding={group['rounding']!r} is neither 'stochastic' nor 'nearest'")
+    if period is None and _is_centred(group):
+        raise ValueError("without a period the grid is fixed: give scale a number")
+    if {p.dtype for p in group["params"] if p.requires_grad} - {torch.float32, torch.float64}:
+        raise ValueError("the centre needs full precision: keep parameters in float32 or float64")
 
 
 @register_optimizer("halp", yields=True)

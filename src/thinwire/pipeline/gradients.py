@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor, nn
 
+from thinwire.data_parallel.averager import square_of
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tied import TiedGradients
 
@@ -135,7 +135,7 @@ class Gradients:
         total = 0.0
         for parameter in self.parameters():
             if parameter.grad is not None and id(parameter) not in elsewhere:
-                total += float(torch.linalg.vector_norm(parameter.grad, dtype=torch.float64)) ** 2
+                total += square_of(parameter.grad)
         return total
 
     def clip(self, norm: float, most: float | None) -> None:

@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 import thinwire as tw
 from thinwire.data_parallel import LiecReducer, averages_of
-from thinwire.data_parallel.averager import digest_of
+from thinwire.data_parallel.averager import digest_of, square_of
 from thinwire.data_parallel.averages import Replicating
 from thinwire.data_parallel.exchanges import Exchange, Local, exchange
 from thinwire.data_parallel.synchronize import average_buffers
@@ -218,7 +218,10 @@ class Replicas:
         before = [parameter.detach().clone() for parameter in self._parameters]
         self._average(self._tensors)
         pairs = list(zip(before, self._parameters, strict=True))
-        squares = sum(_square(x - mean) for x, mean in pairs), sum(map(_square, self._parameters))
+        squares = (
+            sum(square_of(x - mean) for x, mean in pairs),
+            sum(map(square_of, self._parameters)),
+        )
         apart, whole = map(sum, zip(*ranks.gather_json(squares), strict=True))
         if apart:  # else nothing has happened since
             self.apart = math.sqrt(apart / whole)
@@ -293,7 +296,3 @@ class Replicas:
 def _check_finite(averages: Replicating, exchanged: bool) -> None:
     if exchanged and averages.skipped:
         raise tw.NonFiniteError("the parameters of a replica are not finite")
-
-
-def _square(x: Tensor) -> float:
-    return float(torch.linalg.vector_norm(x.detach(), dtype=torch.float64)) ** 2

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 import thinwire as tw
+from thinwire.data_parallel.averager import square_of
 from thinwire.model_parallel.collective import RAW, Collective
 from thinwire.model_parallel.tensor import FORWARD, TensorGroup
 from thinwire.train.feasibility.traffic import tensor_codecs
@@ -60,7 +61,7 @@ class Slices:
 
     def agree(self, stop: bool) -> tuple[float, bool]:
         grads = [p.grad for p in self._sliced if p.grad is not None]
-        own = sum(float(torch.linalg.vector_norm(g, dtype=torch.float64)) ** 2 for g in grads)
+        own = sum(square_of(g) for g in grads)
         self.collective.peers.counters = self.collective.counter("control", RAW)
         squares, stops = zip(*self.collective.peers.tell([own, stop])(), strict=True)
         return math.fsum(squares), any(stops)
