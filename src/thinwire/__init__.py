@@ -46,6 +46,9 @@ if TYPE_CHECKING:
         split,
     )
     from thinwire.models.compensator import Compensator
+    from thinwire.models.merging import merge_tokens
+    from thinwire.models.shrinking.compress import collaborative_compress
+    from thinwire.models.shrinking.layers import apply_layout
     from thinwire.network import EmulatedTransport, GlooTransport, MemoryTransport, Transport
     from thinwire.optimizers import OneBitAdam, QuantizedAdam, register_optimizer
     from thinwire.pipeline import (
@@ -102,6 +105,9 @@ _HOMES = {
     "thinwire.model_parallel.styles": ("ColwiseParallel", "RowwiseParallel"),
     "thinwire.model_parallel.torchrec": ("compress_torchrec",),
     "thinwire.models.compensator": ("Compensator",),
+    "thinwire.models.merging": ("merge_tokens",),
+    "thinwire.models.shrinking.compress": ("collaborative_compress",),
+    "thinwire.models.shrinking.layers": ("apply_layout",),
     "thinwire.models": (
         "Adapter",
         "Chain",
@@ -214,13 +220,16 @@ __all__ = [
     "Value",
     "Visit",
     "all_to_all",
+    "apply_layout",
     "build_schedule",
     "codec",
+    "collaborative_compress",
     "compress_ddp",
     "compress_fsdp",
     "compress_torchrec",
     "default_forward",
     "load",
+    "merge_tokens",
     "optim",
     "pack",
     "parse",

@@ -71,6 +71,8 @@ COMMANDS = {
     "recalibrate": Command(
         "estimate the statistics of a run's batch normalizations anew", f"{_RUNS}:recalibrate", True
     ),
+    "compensate": Command("repair a run for use without its codec", f"{_RUNS}:compensate"),
+    "shrink": Command("prune and decompose a model to a budget", f"{_RUNS}:shrink"),
     "doctor": Command(
         "measure the machines, links and stages of a run, and say what is wrong with them",
         f"{_RUNS}:doctor",

@@ -21,9 +21,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.errors import NonFiniteError
+from thinwire.models.shells import shell
+from thinwire.models.shrinking.layers import is_matrix
 from thinwire.spec import nearest
 
-_Layer = nn.Linear | nn.Conv2d
+_Layer = Any  # with a weight, and perhaps a bias
+_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.LayerNorm)  # of which the bias alone is corrected
 
 
 class _Rungs(nn.Module):
@@ -31,10 +34,13 @@ class _Rungs(nn.Module):
 
     def __init__(self, layer: _Layer, rungs: int, rank: int, generator: torch.Generator) -> None:
         super().__init__()
-        outputs, inputs = layer.weight.flatten(1).shape
+        outputs, inputs = layer.weight.reshape(len(layer.weight), -1).shape
+        rank = 0 if isinstance(layer, _NORMS) else rank
         down = torch.randn(rungs, rank, inputs, generator=generator) / math.sqrt(inputs)
         self.down, self.up = nn.Parameter(down), nn.Parameter(torch.zeros(rungs, outputs, rank))
-        self.bias = None if layer.bias is None else nn.Parameter(torch.zeros(rungs, outputs))
+        self.bias = (
+            None if layer.bias is None else nn.Parameter(torch.zeros(rungs, layer.bias.numel()))
+        )
         self.to(layer.weight.device)
 
     def corrected(self, layer: _Layer, gate: Tensor) -> tuple[Tensor, Tensor | None]:
@@ -44,7 +50,7 @@ class _Rungs(nn.Module):
             0, 1
         )
         if bias is not None and self.bias is not None:
-            bias = (bias + gate @ self.bias).to(bias.dtype)
+            bias = (bias + (gate @ self.bias).view_as(bias)).to(bias.dtype)
         return (weight + change.view_as(weight)).to(weight.dtype), bias
 
 
@@ -52,8 +58,8 @@ class Compensator(nn.Module):
     """Corrects ``model`` in place, whose own parameters stay as they are until ``merge``.
 
     degrees: any values, in the order of their strength. layers: patterns of the names of linear
-    layers and 2-D convolutions; None: all that share no weight. rank: of a rung; 0: biases alone.
-    Raises ValueError, with its name, for a layer that cannot be corrected.
+    layers, convolutions and norms; None: all that share no weight. rank: of a rung; 0: biases
+    alone. Raises ValueError, with its name, for a layer that cannot be corrected.
     """
 
     def __init__(
@@ -71,7 +77,7 @@ class Compensator(nn.Module):
         if not isinstance(rank, int) or rank < 0:
             raise ValueError(f"rank={rank!r} is no whole number from 0 on")
         # in plain containers, so that the model is no part of this module's state
-        self._of_model, self.layers = list(model.modules()), _chosen(model, layers)
+        self._of_model, self.layers = list(model.modules()), correctable(model, layers)
         generator, rungs = torch.Generator().manual_seed(seed), len(self.degrees) - 1
         self._rungs = {
             layer: _Rungs(layer, rungs, rank, generator) for layer in self.layers.values()
@@ -162,12 +168,15 @@ class Compensator(nn.Module):
 
     def _corrected(self, layer: _Layer, x: Tensor) -> Tensor:
         """Run a layer with the very weights that ``merge`` would give it."""
-        run = layer._conv_forward if isinstance(layer, nn.Conv2d) else functional.linear
-        y: Tensor = run(x, *self._rungs[layer].corrected(layer, self._gate))
+        twin: Any = shell(layer)
+        weight, bias = self._rungs[layer].corrected(layer, self._gate)
+        twin._parameters |= {"weight": weight, "bias": bias}
+        y: Tensor = type(layer).forward(twin, x)
         return y
 
 
-def _chosen(model: nn.Module, patterns: str | Sequence[str] | None) -> dict[str, _Layer]:
+def correctable(model: nn.Module, patterns: str | Sequence[str] | None = None) -> dict[str, _Layer]:
+    """Return the layers that can be corrected, by name; raises ValueError if a pattern has none."""
     modules = dict(model.named_modules())
     owners = collections.Counter(p for m in modules.values() for p in m.parameters(recurse=False))
     # torch's encoder layer reads the weights of its layers at inference, and never calls them
@@ -176,14 +185,15 @@ def _chosen(model: nn.Module, patterns: str | Sequence[str] | None) -> dict[str,
     fitting: dict[str, Any] = {
         name: module
         for name, module in modules.items()
-        if type(module) in (nn.Linear, nn.Conv2d) and "forward" not in vars(module)
+        if is_matrix(module) or type(module) in (nn.Conv2d, *_NORMS)
+        if "forward" not in vars(module)
         if module not in bypassed and owners[vars(module)["_parameters"].get("weight")] == 1
     }
     chosen: dict[str, _Layer] = {}
     for pattern in [patterns] if isinstance(patterns, str) else patterns or ["*"]:
         if not (names := fnmatch.filter(fitting, pattern)):
             raise ValueError(
-                f"{pattern!r} names no plain nn.Linear or nn.Conv2d with a weight of its own"
+                f"{pattern!r} names no plain linear layer, convolution or norm with its own weight"
                 f"{nearest(pattern, fitting)[:200]}"
             )
         chosen |= {name: fitting[name] for name in names}

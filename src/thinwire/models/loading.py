@@ -16,6 +16,7 @@ from thinwire.models.cutting import Balance, base_of, split
 from thinwire.models.files import Files, read
 from thinwire.models.initial_weights import draw
 from thinwire.models.releases import outdated
+from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 
 _WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save\.[^.]+)\.")
@@ -113,6 +114,7 @@ def skeleton(
     make = getattr(auto_class, "from_config", None) or auto_class._from_config
     with parameters_on_meta():
         model = make(config, **({} if dtype is None else {"dtype": dtype}))
+    apply_layout(model, getattr(config, LAYOUT, {}))
     head = getattr(model, "lm_head", None)
     if head is not None and getattr(config, "scale_decoder_outputs", True) is False:
         # T5 1.1 and Flan have a head of their own, though transformers ties it until it sees that

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
+from thinwire.models.merging import merge_tokens, prefix_tokens
 from thinwire.models.releases import outdated
 from thinwire.pipeline import PipelineStage
 
@@ -31,6 +32,7 @@ class ModelStage(nn.Module):
     takes_lengths: bool
     #: What a ``PipelineStage`` has to know of what enters and leaves, where several tensors do.
     layouts: tuple[Any, Any] | None = None
+    _merged_tokens = 0
     _part: Part
     _names: Mapping[str, str]  # of what has another name elsewhere in the model too
     _shared: frozenset[str]  # what other stages have as well
@@ -40,7 +42,18 @@ class ModelStage(nn.Module):
     def forward(self, *inputs: Tensor, lengths: Tensor | None = None, cache: Any = None) -> Any:
         """``lengths``: int64 [rows]; None: all positions are valid. ``cache``: what ``new_cache``
         gave, if the inputs go on from those that it was given with before."""
-        return self._part.run(self, inputs, lengths, cache)
+        output = self._part.run(self, inputs, lengths, cache)
+        if self._merged_tokens and self.stage_index < self.num_stages - 1:
+            return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
+        return output
+
+    def merge_tokens(self, count: int) -> None:
+        """Let ``count`` tokens less cross each cut of a vision transformer; call it on every stage,
+        before ``on_pipeline``. Raises ValueError for other models."""
+        if count:
+            prefix_tokens(self)
+        for stage in (self, *self._twins):
+            stage._merged_tokens = count
 
     def new_cache(self) -> Any:
         """What attention remembers of a text that is continued token by token; raises ValueError

@@ -15,7 +15,14 @@ from thinwire.data import files
 from thinwire.errors import DataError
 from thinwire.spec import nearest
 from thinwire.train import launch
-from thinwire.train.commands.requests import read_eval, read_export, read_generate, read_recalibrate
+from thinwire.train.commands.requests import (
+    read_compensate,
+    read_eval,
+    read_export,
+    read_generate,
+    read_recalibrate,
+)
+from thinwire.train.folder.new_folder import unused
 from thinwire.train.machines.mistakes import telling
 from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings import config as configuration
@@ -42,6 +49,17 @@ _DATA_EXAMPLES = """examples:
   thinwire data chats.jsonl --model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.loss assistant
   thinwire data run.toml --json                     of the settings of a run, for programs
 """
+_SHRINK_EXAMPLES = """examples:
+  thinwire shrink runs/one --budget 0.5             into one-shrunk/, by the run's data
+  thinwire shrink distilbert/distilgpt2 --data.path texts/ --budget 0.7 --out small
+  thinwire train small/train.toml                   fine-tune it, with the settings given here
+"""
+_SHRINK = {
+    "budget": "the share of the FLOPs to keep (default 0.5)",
+    "method": "both, prune or decompose (default both)",
+}
+_FILE = "a TOML file of settings; options override it"
+_FIRST_WORD = {"data": f"data, or {_FILE}", "shrink": "a run's folder, or a pretrained model"}
 _RESUME = (
     "go on with the run in this folder, with its own settings; pipeline, link, plan, processes and "
     "more epochs or steps may be given anew"
@@ -95,6 +113,28 @@ def export(arguments: Sequence[str]) -> int:
     from thinwire.train.commands.export import export
 
     return export(*read_export(arguments))
+
+
+def compensate(arguments: Sequence[str]) -> int:
+    request = read_compensate(arguments)
+    from thinwire.train.commands.compensate import compensate
+
+    return compensate(*request)
+
+
+def shrink(arguments: Sequence[str]) -> int:
+    described = "Prune and decompose a model to a share of its FLOPs, for thinwire train."
+    source, values, own = read_settings(arguments, "shrink", described, _SHRINK_EXAMPLES, _SHRINK)
+    if source is None:
+        raise ConfigError("name a run's folder or a pretrained model, as thinwire shrink runs/one")
+    try:
+        budget = float(own.get("budget", 0.5))
+    except ValueError:
+        raise ConfigError(f"--budget {own['budget']} is no number; write 0.5 for half") from None
+    out = unused(values.pop("out", None), Path(f"{Path(source).absolute().name}-shrunk"))
+    from thinwire.train.commands.shrink import shrink
+
+    return shrink(source, values, budget, own.get("method", "both"), out)
 
 
 def inspect(arguments: Sequence[str]) -> int:
@@ -213,10 +253,8 @@ def _settings_parser(
         epilog=examples,
         argument_default=argparse.SUPPRESS,
     )
-    about = "data, or " if command == "data" else ""
-    parser.add_argument(
-        "config", nargs="?", help=f"{about}a TOML file of settings; options override it"
-    )
+    first = "MODEL" if command == "shrink" else None
+    parser.add_argument("config", nargs="?", metavar=first, help=_FIRST_WORD.get(command, _FILE))
     for name, what in others.items():
         parser.add_argument(f"--{name}", metavar=name.upper(), help=what)
     short = {name: alias for alias, name in by_name.ALIASES.items()}

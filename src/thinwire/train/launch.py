@@ -47,7 +47,7 @@ from thinwire.train.machines.stop import (
 from thinwire.train.machines.team import Team, bare, gathered
 from thinwire.train.machines.workers import Worker, first_reason, stop_all
 from thinwire.train.settings import by_name
-from thinwire.train.settings.config import Config, ConfigError, ParallelConfig
+from thinwire.train.settings.config import KINDS, PRETRAINED, Config, ConfigError, ParallelConfig
 
 if TYPE_CHECKING:
     from thinwire.train.tasks.base import Data
@@ -104,7 +104,7 @@ def _standing_by(config: Config) -> Iterator[tuple[Path, list[Worker]]]:
     this process could not fork, and workers that are not forked can import meanwhile.
     """
     modules = ["thinwire.train.worker"]
-    modules += ["transformers.modeling_utils"] if config.model.path else []
+    modules += ["transformers.modeling_utils"] if KINDS[config.model.kind] in PRETRAINED else []
     modules += ["peft"] if config.lora.rank else []
     if processes.can_fork():
         with waiting(console(config.json), "loading libraries …"):
@@ -195,7 +195,7 @@ def evaluate(config: Config, folder: Path, request: EvalRequest, words: Sequence
     with gathered(config, words) as team:
         config = spec_checks.check_plan(config)
         spec_checks.check_codecs(
-            codec for codec in request.codecs if codec not in (OFF, AS_TRAINED)
+            (codec for codec in request.codecs if codec not in (OFF, AS_TRAINED)), config
         )
         team.take_place(_local_parts(config, folder))
         with _standing_by(config) as (scratch, workers):
@@ -229,7 +229,7 @@ def generate(
     config = _resolved(config)
     with gathered(config, words) as team:
         extend.load(config.plugin)
-        spec_checks.check_codecs([] if request.codec is None else [request.codec])
+        spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
         team.take_place(_local_parts(config, folder))
         with _standing_by(config) as (scratch, workers):
             return _launch(config, folder, True, as_json(request), team, scratch, workers)

@@ -83,3 +83,12 @@ def test_it_learns_other_classes_in_stages(adapters: bool, model: Path, pictures
         value.backward()
         optimizer.step()
     assert value < 0.1
+
+
+def test_merged_tokens_do_not_cross_the_links(model: Path, pictures: Path) -> None:
+    config, task, data = given(model, pictures, "--pipeline.stages=4", "--forward=merge:5+int4")
+    whole, x = task.model(config, data), torch.randn(2, 3, 32, 32)
+    *stages, last = whole.stages(range(4))
+    for edge, stage in enumerate(stages):
+        assert (x := stage(x)).shape == whole.boundary(edge, 2).shape == (2, 12 - 5 * edge, 16)
+    assert (last(x).shape, config.plan.forward) == ((2, 2), "int4")

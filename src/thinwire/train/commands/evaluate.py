@@ -25,7 +25,8 @@ from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.saved.latest import LatestCheckpoint, choose
 from thinwire.train.saved.resume import fetch_weights, first_replica, settings_of
 from thinwire.train.settings.config import Config, ConfigError, PlanConfig, RefConfig
-from thinwire.train.settings.plans import read_edges, write_edges
+from thinwire.train.settings.plans import forward_text, read_edges, write_edges
+from thinwire.train.settings.traffic import with_merging
 from thinwire.train.tasks.base import Data
 
 STATISTICS = "statistics-{}.safetensors"
@@ -52,7 +53,7 @@ def score(
         _say(screen, f"note: {line}")
     scores = []
     for codec in request.codecs:
-        plan = _evaluation_plan(trained, codec)
+        plan = evaluation_plan(trained, codec)
         codec_config = dataclasses.replace(config, plan=plan, ref=RefConfig())
         spec_checks.check_plan(codec_config)
         run = build(codec_config, data, place, home.folder / f"rank-{place.rank}")
@@ -66,7 +67,7 @@ def score(
             _recalibrate(run, home, codec, request, screen)
         evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()
-        scores.append({"codec": codec, "plan": plan.forward, **evaluation.numbers})
+        scores.append({"codec": codec, "plan": forward_text(plan), **evaluation.numbers})
         with_codec = f"with codec {_codec_text(codec, plan)}{_statistics_note(request)}"
         _say(screen, f"{request.split} loss {with_codec}: {evaluation}")
     document = {
@@ -97,8 +98,13 @@ def _statistics_note(request: EvalRequest) -> str:
     return ", statistics estimated anew" if request.recalibrate else ""
 
 
-def _evaluation_plan(trained: PlanConfig, codec: str) -> PlanConfig:
+def evaluation_plan(trained: PlanConfig, codec: str) -> PlanConfig:
     """Return the plan for evaluating with a codec: without references, and without gradients."""
+    merged, rest = (trained.merge, codec) if codec == AS_TRAINED else with_merging(codec)
+    return dataclasses.replace(_with_codec(trained, rest), merge=merged or 0)
+
+
+def _with_codec(trained: PlanConfig, codec: str) -> PlanConfig:
     if codec == OFF or (codec == AS_TRAINED and trained.forward == "off"):
         return PlanConfig("raw", "raw")
     evaluated_scheme = None if trained.forward == "off" else tw.scheme(trained.forward).evaluated()
@@ -117,7 +123,7 @@ def _evaluation_plan(trained: PlanConfig, codec: str) -> PlanConfig:
 
 
 def _codec_text(codec: str, plan: PlanConfig) -> str:
-    return codec if codec in (OFF, plan.forward) else f"{codec} ({plan.forward})"
+    return codec if codec in (OFF, forward_text(plan)) else f"{codec} ({forward_text(plan)})"
 
 
 def _load_weights(

@@ -5,7 +5,6 @@ All parts of the newest checkpoint have to be on this machine; no other process 
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import torch
@@ -16,6 +15,7 @@ from torch import Tensor
 from thinwire.console import plugins
 from thinwire.train.commands import inspect as inspection
 from thinwire.train.folder import checkpoint_part
+from thinwire.train.folder.new_folder import writing
 from thinwire.train.folder.weights import MODEL_FILE
 from thinwire.train.saved.resume import settings_of
 from thinwire.train.settings.config import Config, ConfigError
@@ -28,28 +28,13 @@ def export(config: Config, folder: Path, form: str, out: Path) -> int:
     Raises ConfigError if it can't be exported; nothing is written then.
     """
     plugins.load(config.plugin)
-    parts = inspection.newest_parts(folder)
-    if not parts:
-        raise ConfigError(
-            f"{folder} has no complete checkpoint on this machine; copy the folders rank-… of the "
-            "others here, or let the run save one"
-        )
-    manifest = parts[0].manifest
-    replicas = settings_of(manifest, folder).parallel.data  # ``config`` has one
-    weights = read(parts[: manifest["world_size"] // replicas])
-    temporary = out.with_name(f".{out.name}.part")
-    try:
-        shutil.rmtree(temporary, ignore_errors=True)
-        temporary.mkdir(parents=True)
+    parts = first_replica(folder)
+    weights, manifest = read(parts), parts[0].manifest
+    with writing(out) as temporary:
         if form == "safetensors":
             save_file(weights, temporary / MODEL_FILE, metadata={"format": "pt"})
         else:
             task_of(config).export(config, weights, form, folder, temporary)
-        temporary.rename(out)
-    except OSError as error:
-        raise ConfigError(f"--out {out}: {error.strerror or error}") from None
-    finally:
-        shutil.rmtree(temporary, ignore_errors=True)
     values = sum(tensor.numel() for tensor in weights.values())
     contents = f"{values:,} values in {len(weights)} tensors"
     print(f"step {manifest['step']} of {folder}: {contents}, in {out}")
@@ -63,3 +48,16 @@ def read(parts: list[checkpoint_part.CheckpointPart]) -> dict[str, Tensor]:
         with safe_open(part.folder / MODEL_FILE, framework="pt") as file:
             tensors |= {name: file.get_tensor(name) for name in part.manifest["weights"]["names"]}
     return tensors
+
+
+def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
+    """Return the parts of the newest checkpoint that make up one model; raises ConfigError unless
+    all are on this machine."""
+    parts = inspection.newest_parts(folder)
+    if not parts:
+        raise ConfigError(
+            f"{folder} has no complete checkpoint on this machine; copy the folders rank-… of the "
+            "others here, or let the run save one"
+        )
+    manifest = parts[0].manifest
+    return parts[: manifest["world_size"] // settings_of(manifest, folder).parallel.data]

@@ -1,17 +1,17 @@
-"""Parse the arguments of the commands on a trained run: ``eval``, ``recalibrate``, ``generate`` and
-``export``."""
+"""Parse the arguments of the commands on a trained run: ``eval``, ``recalibrate``, ``generate``,
+``export`` and ``compensate``."""
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
 import math
-import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.console.parser import Parser
+from thinwire.console.parser import Parser, within
+from thinwire.train.folder.new_folder import unused
 from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings.config import PLUGIN_HELP, Config, ConfigError
 
@@ -208,11 +208,36 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path]:
     parser.add_argument("--model.path", dest="model", help=_settings_by_name()["model.path"].help)
     options = parser.read(arguments)
     folder = Path(options.run)
-    out = folder / f"export-{options.to}" if options.out is None else Path(options.out)
-    if os.path.lexists(out):
-        raise ConfigError(f"--out {out} is there already; name a new folder")
+    out = unused(options.out, folder / f"export-{options.to}")
     moved = {} if options.model is None else {"model.path": options.model}
     return resumed_settings.evaluated(folder, moved), folder, options.to, out
+
+
+def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Namespace]:
+    """Parse the arguments of ``thinwire compensate``: settings, the run's folder, its options."""
+    parser = Parser(
+        "thinwire compensate",
+        "Repair a run for use with another codec than it was trained with, or with none.\n"
+        "The result is a run folder of its own, for eval, generate and export.",
+    )
+    add = parser.add_argument
+    add("run", metavar="RUN", help="the folder of a run")
+    add("--to", default="raw", metavar="CODEC", help="as int4 or merge:64+int8 (default raw)")
+    add("--rank", type=within(0, 1024), default=8, help="of corrections; 0: biases alone (8)")
+    add("--steps", type=within(1, 10**9), default=300, help="of self-distillation (300)")
+    add("--lr", type=within(1e-9, 1.0), help="Adam's rate (0.003, pretrained models 0.001)")
+    add("--split", choices=SPLITS, default="val", help="to evaluate on (default val)")
+    add("--out", help="a new folder (default: one in the run's)")
+    add("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
+    parser.add_json()
+    for name in _SETTINGS[:4]:
+        about = _settings_by_name()[name].help
+        add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=about)
+    options = parser.read(arguments)
+    config, folder = _run_of({n: value for n, value in vars(options).items() if n != "out"})
+    name = "".join(c if c.isalnum() else "-" for c in options.to)
+    options.out = unused(options.out, folder / f"compensated-{name}")
+    return config, folder, options
 
 
 def _settings_by_name() -> dict[str, by_name.Setting]:

@@ -182,6 +182,7 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
     "train.frozen": (0, _INT64),
     "train.measure_every": (0, _INT64),
     "parallel.overlap": (0, _INT64),
+    "plan.merge": (0, _INT64),
     "plan.dense_steps": (0, _INT64),
     "plan.dense_epochs": (0, _INT64),
     "train.weight_decay": (0, math.inf),

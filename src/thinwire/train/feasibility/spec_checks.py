@@ -12,20 +12,31 @@ from thinwire.console import plugins
 from thinwire.console.words import counted, one_line
 from thinwire.spec import nearest
 from thinwire.train.feasibility import replication, traffic
-from thinwire.train.settings.config import BY_EPOCHS, LAYERS, Config, ConfigError
+from thinwire.train.settings.config import (
+    BY_EPOCHS,
+    IMAGE_CLASSIFIER,
+    KINDS,
+    LAYERS,
+    Config,
+    ConfigError,
+)
 from thinwire.train.settings.plans import plan_of
+from thinwire.train.settings.traffic import with_merging
 from thinwire.train.tasks.registry import task_of
 
 
-def check_codecs(specs: Iterable[str]) -> None:
-    """Check codecs and schemes that were given with ``--codec``; imports torch."""
+def check_codecs(specs: Iterable[str], config: Config, option: str = "--codec") -> None:
+    """Check codecs and schemes that were given with ``option``; imports torch."""
     import thinwire as tw
 
     for spec in specs:
+        merged, codec = with_merging(spec)
+        if merged is not None and KINDS[config.model.kind] != IMAGE_CLASSIFIER:
+            raise ConfigError(f"{option} {spec}: tokens are merged in vision transformers only")
         try:
-            tw.scheme(spec)
+            tw.scheme(codec)
         except tw.SpecError as error:
-            raise ConfigError(f"--codec: {one_line(error)}") from None
+            raise ConfigError(f"{option}: {one_line(error)}") from None
 
 
 def check_engine() -> None:

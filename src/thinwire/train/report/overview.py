@@ -22,6 +22,7 @@ from thinwire.train.report.details import shares_text
 from thinwire.train.run.build import course_of, may_rest
 from thinwire.train.run.evaluation import reached
 from thinwire.train.settings.config import BY_REPLICAS, Config
+from thinwire.train.settings.plans import forward_text
 from thinwire.train.settings.quantities import link_rate, min_bytes
 from thinwire.train.tasks.base import Data, Model
 from thinwire.train.tasks.batches import Split
@@ -51,7 +52,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     if link_rate(link) is None:
         emulated = "not emulated"
     edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
-    schemes = f"; forward {config.plan.forward}, backward {config.plan.backward}{edges}"
+    schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
     shown = (
         f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}\n"
         f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}\n"
@@ -174,6 +175,11 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
     adapted = part_of_the_model(summary["config"]["plan"]["forward"]) or relies_on(summary)
     found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
     found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
+    if merged := summary["config"]["plan"].get("merge"):
+        found.append(
+            f"note: all figures, 'uncompressed' too, are with {merged} tokens merged away before "
+            "each link; thinwire eval also tells the loss with all tokens"
+        )
     apart = summary.get("replicas_apart")
     if apart is not None:
         found.append(
@@ -215,8 +221,8 @@ def part_of_the_model(forward: str) -> str | None:
         return None
     return (
         f"the model was trained with {forward} between its stages, which is a part of what it "
-        "computes: with the codec off it is another model. Use it as trained, or recalibrate it "
-        "where it has batch normalization."
+        "computes: with the codec off it is another model. Use it as trained, or repair it "
+        "with thinwire compensate."
     )
 
 

@@ -10,6 +10,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from thinwire.console.bar import clock_text
 from thinwire.train.feasibility.storage import bytes_text
 
 _LINES = 20  # of a whole run at most, where no terminal is
@@ -70,10 +71,3 @@ def interval(steps: int) -> int:
             if steps <= _LINES * digit * scale:
                 return digit * scale
         scale *= 10
-
-
-def clock_text(seconds: float) -> str:
-    """A time as clocks show it: ``0:42``, ``1:05:00``."""
-    minutes, rest = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"

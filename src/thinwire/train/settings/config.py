@@ -72,8 +72,9 @@ class ModelConfig:
     )
     path: str | None = setting(
         None,
-        "a folder with config.json and safetensors, or the id of a model on the Hugging Face hub",
-        tasks=PRETRAINED,
+        "a folder with config.json and safetensors, or the id of a model on the Hugging Face hub; "
+        "of ResNets what thinwire shrink has written",
+        tasks=(*PRETRAINED, VISION),
     )
     dtype: str = setting(
         "float32",
@@ -168,8 +169,9 @@ class DataConfig:
     seed: int = setting(0, "chooses which topics, files or images are kept for validation")
     size: int | None = setting(
         None,
-        "images of a folder a class get so many pixels a side; none: all are of one size",
-        tasks=(VISION,),
+        "images of a folder a class get so many pixels a side; none: all are of one size, or "
+        "get that which a pretrained model knows",
+        tasks=(VISION, IMAGE_CLASSIFIER),
     )
     augment: str = setting(
         "none",
@@ -315,6 +317,12 @@ class PlanConfig:
     )
     dense_steps: int = setting(0, "steps before compression begins, which fill what schemes keep")
     dense_epochs: int = setting(0, "the same in epochs; the later of the two counts")
+    merge: int = setting(
+        0,
+        "tokens of a vision transformer that are merged away before each link, as --forward "
+        "merge:64+int4 says too",
+        tasks=(IMAGE_CLASSIFIER,),
+    )
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,9 @@ import json
 from pathlib import Path
 from typing import Any
 
+from thinwire.train.settings.config import KINDS
+
+BUILT_IN = "thinwire_kind"  # in the configuration of a shrunk model
 _CONFIG = "config.json"
 _HEADS = {
     "ForTokenClassification": "token-classifier",
@@ -19,7 +22,9 @@ def kind_of(source: str, has_label: bool) -> str:
 
     ``has_label``: a column with classes was named.
     """
-    config = _configuration(source)
+    config = configuration_of(source)
+    if str(config.get(BUILT_IN)) in KINDS:
+        return str(config[BUILT_IN])
     names = config.get("architectures") or ["none"]
     for head, kind in _HEADS.items():
         if str(names[0]).endswith(head):
@@ -31,7 +36,7 @@ def kind_of(source: str, has_label: bool) -> str:
     return "seq2seq" if config.get("is_encoder_decoder") else "causal-lm"
 
 
-def _configuration(source: str) -> dict[str, Any]:
+def configuration_of(source: str) -> dict[str, Any]:
     """Empty where it can't be had: what is wrong with it is told once it is needed."""
     path = Path(source) / _CONFIG
     try:

@@ -40,3 +40,8 @@ def write_edges(edges: Mapping[int, tuple[str, str]]) -> str | None:
         for edge, (forward, backward) in sorted(edges.items())
     ]
     return "; ".join(texts) or None
+
+
+def forward_text(plan: PlanConfig) -> str:
+    """What ``--forward`` would be given for a plan."""
+    return f"merge:{plan.merge}+{plan.forward}" if plan.merge else plan.forward

@@ -195,6 +195,7 @@ def changed(before: Config, now: Config) -> Iterator[Setting]:
     """The settings that differ though they say what is trained."""
     for entry in by_name.settings():
         free = entry.name in _SINGLE or entry.name.partition(".")[0] in _SECTIONS
+        free &= entry.name != "plan.merge"  # which is a part of the model
         if free or entry.name == "out" or entry.of(before) == entry.of(now):
             continue
         if entry.name not in _REFERENCES or not _may(before, entry, now.plugin):

@@ -174,6 +174,14 @@ def to_toml(config: Config) -> str:
     return "\n".join(lines) + "\n"
 
 
+def values_to_toml(values: Mapping[str, Any]) -> str:
+    """Some settings as TOML, by their dotted names."""
+    return "".join(
+        f"{name} = {_toml_value('none' if value is None else value)}\n"
+        for name, value in sorted(values.items())
+    )
+
+
 def _toml_value(value: Any) -> str:
     if isinstance(value, tuple):
         return f"[{', '.join(map(_toml_value, value))}]"

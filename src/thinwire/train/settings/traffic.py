@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from thinwire.console.errors import ConfigError
 from thinwire.train.settings.field import setting
 
 TRAFFIC = "plan.traffic"
@@ -53,4 +55,16 @@ def spelled_out(given: Mapping[str, Any]) -> dict[str, Any]:
     for kind, kept_in in _KEPT_IN.items():
         if (name := f"{TRAFFIC}.{kind}") != kept_in and (spec := values.pop(name, None)):
             codecs[kept_in] = spec
-    return codecs | values
+    values = codecs | values
+    count, codec = with_merging(values.get("plan.forward", ""))
+    return values if count is None else values | {"plan.merge": count, "plan.forward": codec}
+
+
+def with_merging(spec: str) -> tuple[int | None, str]:
+    """Return the merged tokens and the codec of ``merge:64+int4``; None if it is a codec alone."""
+    if not re.match(r"\s*merge\s*:|.*\+\s*merge\s*:", spec):
+        return None, spec
+    match = re.fullmatch(r"\s*merge\s*:\s*([0-9]{1,9})\s*(?:\+\s*(\S.*))?", spec)
+    if match is None:
+        raise ConfigError(f"'{spec}': write the number of tokens, then a codec, as merge:64+int4")
+    return int(match[1]), match[2] or "raw"

@@ -8,6 +8,7 @@ from typing import Any
 
 from thinwire.console.words import one_line
 from thinwire.models.loading import parameters_on_meta
+from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.spec import nearest
 from thinwire.train.settings.config import ConfigError, LoraConfig
 
@@ -27,7 +28,7 @@ def adapted(model: Any, config: LoraConfig) -> Any:
 
     targets = None if config.targets is None else config.targets.replace(" ", "").split(",")
     usual = peft.utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING
-    if targets is None and model.config.model_type not in usual:
+    if targets is None and (model.config.model_type not in usual or hasattr(model.config, LAYOUT)):
         targets = [_ALL]
     try:
         with parameters_on_meta(), warnings.catch_warnings():

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.models import adapter_of
+from thinwire.console.words import one_line
 from thinwire.models.files import Files
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.tasks.pretrained.model import Pretrained
@@ -64,9 +64,15 @@ class PretrainedOnImages(Pretrained):
     def __init__(self, config: Config, shape: Sequence[int], classes: Sequence[str]) -> None:
         self._shape = shape
         super().__init__(config, 0, classes)
+        try:
+            for stage in self._stages:
+                stage.merge_tokens(config.plan.merge)
+            self.outputs(1)
+        except ValueError as error:
+            raise ConfigError(f"merge:{config.plan.merge}: {one_line(error)}") from None
 
-    def _look_at(self, model: Any) -> None:
-        adapter_of(model, torch.empty(1, *self._shape))
+    def _example(self) -> Tensor:
+        return torch.zeros(1, *self._shape)
 
     def inputs(self, rows: int) -> Tensor:
         return torch.empty(rows, *self._shape, device="meta")

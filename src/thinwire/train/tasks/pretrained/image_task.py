@@ -32,7 +32,7 @@ class ImageClassifier(Classifier):
         from thinwire.train.tasks.vision import images
 
         model = cuttable(config)
-        size = side_of(str(config.model.path), example_of(model).shape[-1])
+        size = config.data.size or side_of(str(config.model.path), example_of(model).shape[-1])
         found = images.load(dataclasses.replace(config.data, size=size))
         check_weights(config)  # last: it may fetch them
         return prepared(found, str(config.model.path))

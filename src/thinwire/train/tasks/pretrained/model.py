@@ -61,7 +61,9 @@ def dropouts(configuration: Any) -> dict[str, float]:
     }
 
 
-def bare(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
+def bare(
+    config: Config, classes: Sequence[str] = (), source: str | None = None, example: Any = None
+) -> Any:
     """The model of ``configured``, with the run's dropout, and without memory for its weights.
 
     Raises ConfigError where it can't be cut.
@@ -82,7 +84,7 @@ def bare(config: Config, classes: Sequence[str] = (), source: str | None = None)
     with _told(source):
         _check_kind(config.model.kind, found)
         model = skeleton(source, auto_class, found, getattr(torch, config.model.dtype))
-        adapter_of(model)
+        adapter_of(model, example)
     return model
 
 
@@ -153,8 +155,7 @@ class Pretrained(Model):
         self, config: Config, context: int, classes: Sequence[str], source: str | None = None
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
-        model = bare(config, classes, source)
-        self._look_at(model)
+        model = bare(config, classes, source, self._example())
         self._freeze(model)
         if config.train.recompute:
             model.gradient_checkpointing_enable()
@@ -178,8 +179,9 @@ class Pretrained(Model):
             if isinstance(t, nn.Parameter)
         }
 
-    def _look_at(self, model: Any) -> None:
-        """Find out where a model can be cut that takes something else than texts."""
+    def _example(self) -> Tensor | None:
+        """An input by which to find the cuts, where the configuration does not tell its shape."""
+        return None
 
     def _balance(self, config: Config) -> Balance:
         """The blocks of each stage, where cuts were named."""

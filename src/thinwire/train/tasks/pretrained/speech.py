@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import shutil
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from torch import Tensor
 from thinwire.console.words import one_line
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.settings.config import IMAGE_CLASSIFIER, KINDS, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.base import Speech
@@ -78,6 +80,11 @@ def export(
         setattr(whole.config, name, rate)  # the run's own is no part of the model
     whole.save_pretrained(out)
     _keep_inputs(config, source, out)
+    if getattr(whole.config, LAYOUT, None):
+        print(
+            "note: the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not",
+            file=sys.stderr,
+        )
 
 
 def keep(config: Config, classes: Sequence[str], folder: Path) -> None:

@@ -6,15 +6,21 @@ end of a block. A parameter's first value depends on its global name and the see
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.console.words import one_line
+from thinwire.models.files import Files, read
 from thinwire.models.initial_weights import draw
-from thinwire.train.settings.config import Config
+from thinwire.models.shrinking.layers import LAYOUT, apply_layout
+from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.model_kind import configuration_of
+from thinwire.train.settings.resumed_settings import is_kept
 from thinwire.train.tasks.base import Model
 from thinwire.train.tasks.stage import BuiltInStage
 from thinwire.train.tasks.vision import architecture
@@ -111,7 +117,15 @@ class ResNet(Model):
 
     def _stage(self, index: int) -> ResNetStage:
         first = self._stops[index - 1] if index else 0
-        return ResNetStage(self.kind, index, first, self._stops[index], self.shape[0], self.classes)
+        stage = ResNetStage(
+            self.kind, index, first, self._stops[index], self.shape[0], self.classes
+        )
+        if (source := self.config.model.path) is not None:
+            own = tuple(name for name, module in stage.named_modules() if not [*module.children()])
+            with _of_shrunk(source):
+                layout = configuration_of(source)[LAYOUT]
+                apply_layout(stage, {n: sizes for n, sizes in layout.items() if n.startswith(own)})
+        return stage
 
     def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
         found: list[BuiltInStage] = []
@@ -120,6 +134,10 @@ class ResNet(Model):
                 stage = self._stage(index)
             stage.to_empty(device="cpu")
             _initialise(stage, self.config.train.seed)
+            if (source := self.config.model.path) is not None and not is_kept(source):
+                with _of_shrunk(source):
+                    files, names = Files(source), {name: name for name in stage.state_dict()}
+                    stage.load_state_dict(read(files, names, files.weights()))
             stage.freeze(self._frozen)
             found.append(stage)
         return found
@@ -145,6 +163,16 @@ class ResNet(Model):
             for stage in stages
             for name, tensor in stage.state_dict(keep_vars=True).items()
         }
+
+
+@contextlib.contextmanager
+def _of_shrunk(source: str) -> Iterator[None]:
+    try:
+        yield
+    except (LookupError, AttributeError, ValueError, RuntimeError) as error:
+        raise ConfigError(
+            f"--model.path {source} is damaged, or for other images: {one_line(error)}"
+        ) from None
 
 
 def _initialise(stage: ResNetStage, seed: int) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 from thinwire.console.words import counted
 from thinwire.train.settings.config import Config, ConfigError, shortened
+from thinwire.train.settings.model_kind import BUILT_IN, configuration_of
+from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.base import Data, Model, Task, limits
 from thinwire.train.tasks.memory import physical_memory
 from thinwire.train.tasks.vision.architecture import BLOCKS, kept
@@ -35,6 +38,11 @@ class Vision(Task):
         if data.path is None:
             raise ConfigError(
                 f"model.kind {kind} trains on images; name their folder with --data.path"
+            )
+        source = config.model.path
+        if source is not None and configuration_of(source).get(BUILT_IN) != kind:
+            raise ConfigError(
+                f"--model.path {source} is no {kind} that thinwire shrink has written"
             )
         if data.variants and data.augment == "none":
             raise ConfigError(
@@ -133,6 +141,13 @@ class Vision(Task):
 
         assert isinstance(data, Images)
         return ResNet(config, data.shape, data.classes)
+
+    def keep(self, config: Config, data: Data, folder: Path) -> None:
+        if config.model.path is not None and not (folder / KEPT).exists():
+            (folder / KEPT).mkdir()
+            (folder / KEPT / "config.json").write_text(
+                json.dumps(configuration_of(config.model.path))
+            )
 
     def loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw

@@ -1,0 +1,1 @@
+"""Collaborative Compression: channels pruned and weights decomposed together, to a budget."""

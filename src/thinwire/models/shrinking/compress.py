@@ -1,0 +1,226 @@
+"""``tw.collaborative_compress``, after Li et al. 2021 (arXiv 2105.11228)."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import copy
+import dataclasses
+import functools
+import importlib.util
+import itertools
+import logging
+import statistics
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.utils.flop_counter import FlopCounterMode
+
+from thinwire.models.model_inputs import logits
+from thinwire.models.shrinking import channels, layers
+from thinwire.models.shrinking.rates import TOLERANCE, Allocation, Scored
+
+METHODS = ("both", "prune", "decompose")
+Loss = Callable[[nn.Module, Any], Tensor]
+_LOG = logging.getLogger(__name__)
+
+
+class Figures(NamedTuple):
+    """Of a model: the FLOPs of a forward pass of the first batch, the bytes of a step's gradients,
+    uncompressed, and the mean loss of the batches."""
+
+    flops: int
+    parameters: int
+    gradient_bytes: int
+    loss: float
+
+
+@dataclasses.dataclass(frozen=True)
+class Shrunk:
+    """A smaller ``model``. ``layout``: inputs, outputs and rank of each changed module, for
+    ``tw.apply_layout``. ``left``: why modules are as they were, by name."""
+
+    model: nn.Module = dataclasses.field(repr=False)
+    layout: layers.Layout = dataclasses.field(repr=False)
+    method: str
+    before: Figures
+    after: Figures
+    left: Mapping[str, str]
+
+
+def _cross_entropy(model: nn.Module, batch: Any) -> Tensor:
+    if isinstance(batch, Mapping) and "labels" in batch:
+        own: Tensor = model(**batch)["loss"]
+        return own
+    if not isinstance(batch, tuple | list) or len(batch) < 2 or batch[-1].is_floating_point():
+        raise ValueError(
+            "a batch is (inputs, classes) or a dict with labels; for others give loss="
+        )
+    *inputs, target = (x.to(next(model.parameters()).device) for x in batch)
+    return nn.functional.cross_entropy(logits(model(*inputs)).flatten(0, -2), target.flatten())
+
+
+@torch.enable_grad()
+def collaborative_compress(
+    model: nn.Module,
+    budget: float,
+    loader: Iterable[Any],
+    *,
+    loss: Loss = _cross_entropy,
+    batches: int = 32,
+    method: str = "both",
+    keep: str | Sequence[str] = (),
+    advance: Callable[[float], None] = lambda share: None,
+) -> Shrunk:
+    """Return a copy of ``model`` in plain modules, with the share ``budget`` of its FLOPs.
+
+    The first ``batches`` of ``loader`` score the weights by ``loss(model, batch)``, and give batch
+    normalizations their statistics. ``method``: ``prune`` or ``decompose`` alone; ``both`` also
+    tries these, and takes the lowest loss. ``keep``: patterns of names of layers to leave alone.
+    ``advance`` is told of each share of the work. Raises ValueError for a budget out of reach.
+    """
+    check(budget, method)
+    if not (sample := list(itertools.islice(loader, batches))):
+        raise ValueError("the loader has no batches")
+    work = copy.deepcopy(model).eval()
+    before = _figures(work, sample, loss)
+    advance(0.1)
+    run = functools.partial(loss, work.requires_grad_(), sample[0])
+    left = channels.refusals(work, run, [keep] if isinstance(keep, str) else keep)
+    _warn(left)
+    scored, flops = _scored(work, sample, loss, left)
+    advance(0.45)
+    results, target = [], budget * before.flops
+    for way in METHODS if method == "both" else [method]:
+        allocation = Allocation(scored, flops | {"": before.flops}, way)
+        if budget < 1:
+            allocation.fit(target)
+        small, layout = _rebuilt(model, scored, allocation)
+        if layout:
+            _recalibrate(small, sample, loss)
+        results.append(Shrunk(small, layout, way, before, _figures(small, sample, loss), left))
+        advance(0.15)
+    best = min(
+        results, key=lambda r: (max(abs(r.after.flops / target - 1), TOLERANCE), r.after.loss)
+    )
+    if best.after.flops > (1 + TOLERANCE) * target:
+        least = best.after.flops / before.flops
+        raise ValueError(
+            f"budget {budget:g} is out of reach: {least:.3g} of the FLOPs are left at least"
+        )
+    for name, module in model.named_modules():
+        best.model.get_submodule(name).train(module.training)
+    return best
+
+
+def check(budget: float, method: str) -> None:
+    """Raise ValueError for what can't work with any model."""
+    if not 0 < budget <= 1:
+        raise ValueError(f"budget {budget} is no share of the FLOPs to keep; write 0.5 for half")
+    if method not in METHODS:
+        raise ValueError(f"method {method!r} is none of {', '.join(METHODS)}")
+    if importlib.util.find_spec("torch_pruning") is None:
+        raise ValueError("shrinking needs torch-pruning; pip install 'thinwire[shrink]'")
+
+
+def _warn(left: Mapping[str, str]) -> None:
+    for reason in sorted({*left.values()} - {channels.KEPT}):
+        names = [name or "the model itself" for name in left if left[name] == reason]
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        _LOG.warning("not shrunk: %s%s: %s", ", ".join(names[:3]), more, reason)
+
+
+@torch.no_grad()
+def _figures(model: nn.Module, sample: Sequence[Any], loss: Loss) -> Figures:
+    # with gradients, or torch's attention takes a fused way that is not counted
+    with torch.enable_grad(), FlopCounterMode(display=False) as counter:
+        loss(model, sample[0])
+    return Figures(
+        counter.get_total_flops(),
+        sum(p.numel() for p in model.parameters()),
+        sum(p.nbytes for p in model.parameters() if p.requires_grad),
+        statistics.fmean(float(loss(model, batch)) for batch in sample),
+    )
+
+
+def _scored(
+    model: nn.Module, sample: Sequence[Any], loss: Loss, left: Mapping[str, str]
+) -> tuple[dict[str, Scored], dict[str, int]]:
+    """Return the layers that may change, and the FLOPs of all; ``model`` is used up."""
+    for name, module in list(model.named_modules()):
+        if layers.is_transposed(module) and name not in left:
+            model.set_submodule(name, layers.narrowed(module))
+    run = functools.partial(loss, model, sample[0])
+    flops, modules = _flops(model, run), dict[str, Any](model.named_modules())
+    weights = {
+        n: modules[n].weight for n in flops if n and n not in left and layers.is_matrix(modules[n])
+    }
+    if not weights:
+        raise ValueError(f"{type(model).__name__} calls no layer that can be shrunk")
+    squares = {name: torch.zeros_like(w, dtype=torch.float32) for name, w in weights.items()}
+    for batch in sample:
+        if not (value := loss(model, batch)).isfinite():
+            raise ValueError("the loss of a batch is not finite")
+        gradients = torch.autograd.grad(value, [*weights.values()], materialize_grads=True)
+        for total, gradient in zip(squares.values(), gradients, strict=True):
+            total += gradient.float().square() / len(sample)
+    try:
+        free = channels.prunable(model, run, [*weights])
+    except (RuntimeError, LookupError, TypeError, AttributeError, AssertionError) as error:
+        _LOG.warning("no channels are pruned: torch-pruning can't follow the model (%r)", error)
+        free = {}
+    return {n: Scored(w.detach(), squares.pop(n), free.get(n)) for n, w in weights.items()}, flops
+
+
+def _flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:
+    flops: dict[str, int] = collections.defaultdict(int)
+
+    def count(name: str, module: Any, inputs: Any, output: Tensor) -> None:
+        flops[name] += 2 * output.numel() * module.weight[0].numel()
+
+    with contextlib.ExitStack() as hooks:
+        for name, module in model.named_modules():
+            if type(module) in (nn.Linear, *layers.CONVOLUTIONS):
+                hooks.enter_context(module.register_forward_hook(functools.partial(count, name)))
+        run()
+    return flops
+
+
+def _rebuilt(
+    model: nn.Module, scored: Mapping[str, Scored], allocation: Allocation
+) -> tuple[nn.Module, layers.Layout]:
+    small, layout = copy.deepcopy(model), {}
+    kept = {name: one.kept(allocation.chosen(name)[0]) for name, one in scored.items()}
+    outputs = {p: kept[name] for name, one in scored.items() for p in one.channels.producers}
+    for name in {**scored, **outputs}:
+        old, rows = small.get_submodule(name), outputs.get(name, slice(None))
+        new = layers.narrowed(old, outputs=rows)
+        if name in scored:
+            count, rank = allocation.chosen(name)
+            new = layers.narrowed(
+                new, scored[name].channels.columns(kept[name], layers.sizes(old)[0])
+            )
+            matrix = layers.weight_of(new).flatten(1)
+            if 0 < rank * sum(matrix.shape) < matrix.numel():
+                new = layers.factored(new, *scored[name].factors(count, rows, rank))
+        if layers.sizes(new) != layers.sizes(old):
+            small.set_submodule(name, new)
+            layout[name] = layers.sizes(new)
+    return small.eval(), layout
+
+
+@torch.no_grad()
+def _recalibrate(model: nn.Module, sample: Sequence[Any], loss: Loss) -> None:
+    """Estimate the running statistics of batch normalizations anew."""
+    momenta = {m: m.momentum for m in model.modules() if isinstance(m, _BatchNorm)}
+    for norm in momenta:
+        norm.train().momentum = None  # the plain mean over batches
+        norm.reset_running_stats()
+    for batch in sample if momenta else ():
+        with contextlib.suppress(ValueError):  # a last batch of one sample has no variance
+            loss(model, batch)
+    for norm, momentum in momenta.items():
+        norm.eval().momentum = momentum

@@ -1,0 +1,109 @@
+"""Layers with fewer channels, or in two factors, and the layout that says so of a whole model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from thinwire.models.shells import shell
+
+LAYOUT = "thinwire_layout"  # its name in a config.json
+#: Of each changed module its inputs, its outputs, and its rank, or 0 if it is not decomposed.
+Layout = Mapping[str, Sequence[int]]
+CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+
+
+def is_transposed(layer: Any) -> bool:
+    """Whether it is the linear layer of GPT-2, whose weight is [inputs, outputs]."""
+    return type(layer).__name__ == "Conv1D" and hasattr(layer, "nf")
+
+
+def is_matrix(layer: Any) -> bool:
+    """Whether a module is a plain layer that multiplies by one matrix."""
+    is_dense = type(layer) in CONVOLUTIONS and layer.groups == 1
+    return is_dense or type(layer) is nn.Linear or is_transposed(layer)
+
+
+def is_channelwise(layer: Any) -> bool:
+    """Whether a module with weights treats each channel by itself."""
+    if type(layer) in CONVOLUTIONS:
+        return bool(1 < layer.groups == layer.in_channels == layer.out_channels)
+    return isinstance(layer, _BatchNorm)
+
+
+def weight_of(layer: Any) -> Tensor:
+    """Return the weight as [outputs, inputs, …]."""
+    weight: Tensor = layer.weight.detach()
+    return weight.T if is_transposed(layer) else weight
+
+
+def sizes(layer: Any) -> list[int]:
+    """Return the entry of a module in a layout."""
+    if isinstance(layer, nn.Sequential):
+        (inputs, rank, _), (_, outputs, _) = map(sizes, layer)
+        return [inputs, outputs, rank]
+    if is_channelwise(layer):
+        return [getattr(layer, "num_features", 0) or layer.groups] * 2 + [0]
+    return [*weight_of(layer).shape[1::-1], 0]
+
+
+def narrowed(layer: Any, inputs: Any = slice(None), outputs: Any = slice(None)) -> nn.Module:
+    """Return a copy of a layer with the channels that two indices select."""
+    if is_matrix(layer):
+        bias = None if layer.bias is None else layer.bias[outputs]
+        return _like(layer, weight_of(layer)[outputs][:, inputs], bias)
+    new = shell(layer)
+    for name, tensor in layer.state_dict(keep_vars=True).items():
+        if tensor.dim():
+            part, is_learned = tensor.detach()[outputs].clone(), isinstance(tensor, nn.Parameter)
+            setattr(new, name, nn.Parameter(part, tensor.requires_grad) if is_learned else part)
+            for size in {"num_features", "in_channels", "out_channels", "groups"} & {*vars(new)}:
+                setattr(new, size, len(part))
+    return new
+
+
+def factored(layer: Any, first: Tensor, second: Tensor) -> nn.Sequential:
+    """Return two layers that multiply by ``second @ first`` where ``layer`` has its weight."""
+    _, inputs, *kernel = weight_of(layer).shape
+    return nn.Sequential(
+        _like(layer, first.reshape(-1, inputs, *kernel), None),
+        _like(layer, second.reshape(*second.shape, *[1] * len(kernel)), layer.bias, slides=False),
+    )
+
+
+def _like(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) -> nn.Module:
+    outputs, inputs, *kernel = weight.shape
+    if kernel:
+        names = ("stride", "padding", "dilation", "padding_mode") if slides else ()
+        options = {name: getattr(layer, name) for name in names}
+        new = type(layer)(inputs, outputs, tuple(kernel), bias=False, device="meta", **options)
+    else:
+        new = nn.Linear(inputs, outputs, bias=False, device="meta")
+    for name, x in (("weight", weight), ("bias", bias)):
+        if x is not None:
+            value = x.detach().to(layer.weight).clone(memory_format=torch.contiguous_format)
+            setattr(new, name, nn.Parameter(value, getattr(layer, name).requires_grad))
+    return new.train(layer.training)  # type: ignore[no-any-return]
+
+
+def apply_layout(model: nn.Module, layout: Layout) -> None:
+    """Give a model the modules of its shrunk copy, whose state dict it then takes.
+
+    Raises ValueError where the layout is that of another model.
+    """
+    for name, entry in layout.items():
+        try:
+            inputs, outputs, rank = entry
+            layer = narrowed(model.get_submodule(name), slice(inputs), slice(outputs))
+            if rank:
+                weight = weight_of(layer).flatten(1)
+                layer = factored(layer, weight[:rank], weight[:, :rank])
+            if sizes(layer) != [*entry]:
+                raise ValueError
+        except (AttributeError, TypeError, ValueError, RuntimeError):
+            raise ValueError(f"the layout of '{name}', {entry}, does not fit this model") from None
+        model.set_submodule(name, layer)

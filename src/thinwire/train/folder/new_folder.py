@@ -1,0 +1,36 @@
+"""A folder that a command writes: whole, or not at all."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from safetensors import SafetensorError
+
+from thinwire.train.settings.config import ConfigError
+
+
+def unused(out: str | None, default: Path) -> Path:
+    """Return the path that ``--out`` names; raises ConfigError if something is there."""
+    path = default if out is None else Path(out)
+    if os.path.lexists(path):
+        raise ConfigError(f"--out {path} is there already; name a new folder")
+    return path
+
+
+@contextlib.contextmanager
+def writing(out: Path) -> Iterator[Path]:
+    """Provide a folder that becomes ``out`` when the block ends well. Raises ConfigError."""
+    temporary = out.with_name(f".{out.name}.part")
+    try:
+        shutil.rmtree(temporary, ignore_errors=True)
+        temporary.mkdir(parents=True)
+        yield temporary
+        temporary.rename(out)
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"--out {out}: {getattr(error, 'strerror', None) or error}") from None
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
