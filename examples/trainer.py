@@ -1,39 +1,20 @@
-"""The Trainer of transformers, whose replicas average gradients in 4 bits: one callback.
+"""The Trainer of transformers, whose replicas average gradients in 4 bits: one line.
 
 torchrun --nproc-per-node 2 examples/trainer.py
 """
 
 import tempfile
-from typing import Any
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
     Trainer,
-    TrainerCallback,
     TrainingArguments,
     set_seed,
 )
 
 import thinwire as tw
-
-
-class CompressedGradients(TrainerCallback):
-    """Has the model average its gradients in few bits, as soon as the trainer has wrapped it."""
-
-    trainer: Trainer
-    state: tw.CompressedDDP | None = None
-
-    def __init__(self, spec: str) -> None:
-        self.spec = spec
-
-    def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        wrapped = self.trainer.model_wrapped
-        if self.state is None and isinstance(wrapped, DistributedDataParallel):
-            self.state = tw.compress_ddp(wrapped, self.spec)
-
 
 set_seed(0)
 config = LlamaConfig(
@@ -47,7 +28,6 @@ config = LlamaConfig(
 )
 rows = (torch.arange(64)[:, None] + torch.arange(16)) % 64  # counting
 samples = [{"input_ids": row, "labels": row} for row in rows]
-compressed = CompressedGradients("int4:symmetric,round=stochastic")
 with tempfile.TemporaryDirectory() as folder:
     trainer = Trainer(
         LlamaForCausalLM(config),
@@ -64,11 +44,10 @@ with tempfile.TemporaryDirectory() as folder:
             disable_tqdm=True,
         ),
         train_dataset=samples,
-        callbacks=[compressed],
     )
-    compressed.trainer = trainer
+    compressed = tw.compress_trainer(trainer)
     result = trainer.train()
 if trainer.is_world_process_zero():
-    sent = compressed.state.report()["bits_per_value"]
+    sent = compressed.averages.report()["bits_per_value"]
     print(f"loss {result.training_loss:.4f}; {sent:.2f} bits a value between replicas")
-compressed.state.close()
+compressed.averages.close()

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         compress_fsdp,
     )
     from thinwire.data_parallel.exchanges import register_exchange
+    from thinwire.data_parallel.trainer import compress_trainer
     from thinwire.errors import (
         EngineError,
         FrameError,
@@ -105,6 +106,7 @@ _HOMES = {
     "thinwire.model_parallel.styles": ("ColwiseParallel", "RowwiseParallel"),
     "thinwire.model_parallel.torchrec": ("compress_torchrec",),
     "thinwire.models.compensator": ("Compensator",),
+    "thinwire.data_parallel.trainer": ("compress_trainer",),
     "thinwire.models.merging": ("merge_tokens",),
     "thinwire.models.shrinking.compress": ("collaborative_compress",),
     "thinwire.models.shrinking.layers": ("apply_layout",),
@@ -227,6 +229,7 @@ __all__ = [
     "compress_ddp",
     "compress_fsdp",
     "compress_torchrec",
+    "compress_trainer",
     "default_forward",
     "load",
     "merge_tokens",

@@ -73,6 +73,7 @@ COMMANDS = {
     ),
     "compensate": Command("repair a run for use without its codec", f"{_RUNS}:compensate"),
     "shrink": Command("prune and decompose a model to a budget", f"{_RUNS}:shrink"),
+    "convert": Command("turn the YAML file of axolotl or TRL into settings", f"{_RUNS}:convert"),
     "doctor": Command(
         "measure the machines, links and stages of a run, and say what is wrong with them",
         f"{_RUNS}:doctor",

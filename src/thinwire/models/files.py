@@ -4,7 +4,7 @@ fetched when it is first asked for."""
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -112,8 +112,14 @@ def opened(path: Path) -> Any:
         raise ValueError(f"{path} is no intact safetensors file: {error}") from None
 
 
-def read(files: Files, names: Mapping[str, str], weights: Mapping[str, str]) -> dict[str, Any]:
-    """Tensors by the names that they are to have; ``names``: the one that each has in the files.
+def read(
+    files: Files,
+    names: Mapping[str, str],
+    weights: Mapping[str, str],
+    take: Callable[[str, Any], Any] = lambda name, tensor: tensor.clone(),
+) -> dict[str, Any]:
+    """What ``take`` makes of tensors, which lie in the files until it copies them, by the names
+    that they are to have; ``names``: the one that each has in the files.
 
     Only the files that hold one of them are opened, or fetched. ``weights`` is ``files.weights()``.
     """
@@ -128,7 +134,7 @@ def read(files: Files, names: Mapping[str, str], weights: Mapping[str, str]) -> 
         for name in wanted:
             with opened(path) as content:  # anew, since what was read stays in memory until the end
                 try:
-                    tensors[name] = content.get_tensor(names[name]).clone()
+                    tensors[name] = take(name, content.get_tensor(names[name]))
                 except SafetensorError as error:
                     raise ValueError(f"{path}: {error}, though its index says so") from None
     return tensors

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from thinwire.models.cutting import Balance, base_of, split
 from thinwire.models.files import Files, read
 from thinwire.models.initial_weights import draw
+from thinwire.models.quantized import GROUPS, quantizable, quantize
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
@@ -36,7 +37,7 @@ def load(
     of: int,
     device: torch.device | str = "cpu",
     *,
-    dtype: torch.dtype | None = None,
+    dtype: torch.dtype | str | None = None,
     balance: Balance = "params",
     auto_class: Any = None,
     prepare: Prepare | None = None,
@@ -50,7 +51,8 @@ def load(
     that hold them are fetched. Several stages, given by a list, share what is tied between them.
 
     source: a folder with ``config.json`` and safetensors, or the id of a model on the hub.
-    dtype: None: as the weights are stored. auto_class: as
+    dtype: None: as the weights are stored; "int8", "nf4": the linear layers of the blocks are
+    quantized and frozen, the rest is in float32. auto_class: as
     ``transformers.AutoModelForSequenceClassification``; None: the class that the configuration
     names. prepare: is given the model without its weights, and returns what is to be split, as
     ``lambda model: peft.get_peft_model(model, config)``; what it adds, and a new head, begins from
@@ -63,14 +65,15 @@ def load(
     if not all(0 <= index < of for index in indices):
         raise ValueError(f"stage {stage} of {of}: stages count from 0 to {of - 1}")
     config = configuration(source, revision, **changes)
-    model = skeleton(source, auto_class, config, dtype)
+    form = dtype if isinstance(dtype, str) and dtype in GROUPS else None
+    model = skeleton(source, auto_class, config, torch.float32 if form else dtype)
     if prepare is not None:
         with parameters_on_meta():
             model = prepare(model)
         check_adapters(model)
     stages = split(model, of, balance)
     chosen = [stages[index] for index in indices]
-    materialise(chosen, base_of(model), Files(source, revision), device, seed)
+    materialise(chosen, base_of(model), Files(source, revision), device, seed, form)
     return chosen[0] if isinstance(stage, int) else chosen
 
 
@@ -99,13 +102,16 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
 
 
 def skeleton(
-    source: str | Path, auto_class: Any, config: Any, dtype: torch.dtype | None = None
+    source: str | Path, auto_class: Any, config: Any, dtype: torch.dtype | str | None = None
 ) -> Any:
     """A model of the transformers library whose parameters have no memory; see ``load``."""
     import transformers
 
     if getattr(config, "quantization_config", None) is not None:
-        raise ValueError(f"{source} has quantized weights, which can't be trained; take others")
+        raise ValueError(
+            f"{source} has quantized weights, which are not read; take the "
+            "original, with dtype int8 or nf4"
+        )
     if auto_class is None:
         name = (config.architectures or ["none"])[0]
         auto_class = getattr(transformers, name, None)
@@ -164,8 +170,10 @@ def materialise(
     files: Files,
     device: torch.device | str = "cpu",
     seed: int = 0,
+    form: str | None = None,
 ) -> None:
-    """Give stages of ``model``, which have no memory, their weights.
+    """Give stages of ``model``, which have no memory, their weights; ``form``: what the linear
+    layers of blocks are quantized to, each as it is read.
 
     What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
     anything else.
@@ -176,7 +184,19 @@ def materialise(
     stored = {
         name: names_in_files[_plain(name)] for name in tensors if _plain(name) in names_in_files
     }
-    read_tensors = read(files, stored, weights)
+    owners = {
+        name: stage for stage in stages for name in stage.named_tensors().keys() - stage._shared
+    }
+    quantized = quantizable(model) & owners.keys() if form else set()
+
+    def take(name: str, x: Tensor) -> Tensor | None:
+        if form and name in quantized and x.shape == tensors[name].shape:
+            quantize(owners[name].get_submodule(name.removesuffix(".weight")), x, form)
+            del tensors[name]
+            return None
+        return x.to(device, tensors[name].dtype, copy=True)
+
+    read_tensors = {n: x for n, x in read(files, stored, weights, take).items() if x is not None}
     for name in _other_classes(model, tensors, read_tensors):
         del read_tensors[name]
     new = tensors.keys() - read_tensors.keys()
@@ -268,7 +288,7 @@ def _other_classes(
 
 def _check_new(model: Any, new: Iterable[str], files: Files) -> None:
     """A head that tells classes may be new, with the pooler before it, and what PEFT adds."""
-    names, body = set(model.state_dict()), f"{model.base_model_prefix}."
+    names, body = dict(model.named_modules()), f"{model.base_model_prefix}."
     classifies = _classifies(model)
     lacking = [
         name
@@ -286,9 +306,7 @@ def _check_new(model: Any, new: Iterable[str], files: Files) -> None:
 def _is_added(name: str, names: Collection[str]) -> bool:
     """Whether PEFT has added a tensor: beside it stands the layer that it has wrapped."""
     parts = name.split(".")
-    return any(
-        f"{'.'.join(parts[:end])}.base_layer.weight" in names for end in range(1, len(parts))
-    )
+    return any(f"{'.'.join(parts[:end])}.base_layer" in names for end in range(1, len(parts)))
 
 
 def _begun(name: str, tensor: Tensor, seed: int, spread: float) -> Tensor:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.merging import merge_tokens, prefix_tokens
+from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
 from thinwire.pipeline import PipelineStage
 
@@ -117,6 +118,8 @@ class ModelStage(nn.Module):
             files |= dict.fromkeys(twin.named_tensors(), _file_of(twin))
         if any(".base_layer." in name for name in files):
             raise ValueError("a model with adapters can't be saved stage by stage")
+        if any(isinstance(module, QuantizedLinear) for module in self.modules()):
+            raise ValueError("quantized weights are not saved; load their source anew")
         folder.mkdir(parents=True, exist_ok=True)
         tensors = {n: t.detach().cpu() for n, t in self.named_tensors().items()}
         part = {n: t.contiguous() for n, t in tensors.items() if files[n] == _file_of(self)}

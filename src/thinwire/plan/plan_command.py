@@ -121,6 +121,8 @@ def _plan(
         repeated = _without_options(arguments, "links", "json", "machines", "address")
         repeated += _resets(settings, best.settings)
         report.show(screen, machines, candidates, best, shlex.join(repeated))
+        if config.lora.rank is not None and len(machines.sites) > 1:
+            screen.print(report.on_adapters(work, candidates, config.model.dtype), soft_wrap=True)
         if busy_note is not None:
             screen.print(busy_note, soft_wrap=True, markup=False)
     return 0

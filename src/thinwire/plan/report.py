@@ -159,3 +159,19 @@ def duration(seconds: float) -> str:
         if seconds < most:
             return f"{seconds / size:.3g} {unit}"
     return f"{seconds / 86400:,.1f} days"
+
+
+def on_adapters(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
+    """Say how replicas compare with a pipeline where adapters learn alone."""
+    size = sum(block.frozen_bytes for block in work.blocks) / 1e9
+    seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}
+    line = f"Replicas send only the gradients of {work.parameters:,} parameters"
+    if "data parallel" not in seconds:
+        smaller = "" if dtype == "nf4" else "; try --model.dtype nf4"
+        return f"{line}, but each needs room for {size:.2g} GB of frozen weights{smaller}."
+    line += f", and the frozen weights ({size:.2g} GB) fit each machine"
+    if "pipeline" in seconds:
+        line += (
+            f": {seconds['pipeline'] / seconds['data parallel']:.1f} times as fast as a pipeline"
+        )
+    return f"{line}."

@@ -33,7 +33,8 @@ class BlockWork:
 
     The first block includes the embedding, the last one the head. ``fixed`` and ``sample``: forward
     and backward seconds per micro-batch, and per sample in it. ``kept``: activation bytes per
-    sample that the backward needs. ``shape``: of one sample's output.
+    sample that the backward needs. ``shape``: of one sample's output. ``parameters``: those that
+    learn; the others take ``frozen_bytes``.
     """
 
     fixed: tuple[float, float]
@@ -41,6 +42,7 @@ class BlockWork:
     parameters: int
     kept: float
     shape: tuple[int, ...]
+    frozen_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,7 @@ class Work:
 
     @property
     def parameters(self) -> int:
-        """Number of parameters in the whole model."""
+        """Number of parameters that learn in the whole model."""
         return sum(block.parameters for block in self.blocks)
 
     def compute(self, rows: float, indices: range) -> Compute:
@@ -74,7 +76,10 @@ class Work:
         of the micro-batches in flight."""
         blocks = [self.blocks[k] for k in indices]
         return float(
-            sum(_PARAMETER_STATE * b.parameters + in_flight * rows * b.kept for b in blocks)
+            sum(
+                _PARAMETER_STATE * b.parameters + b.frozen_bytes + in_flight * rows * b.kept
+                for b in blocks
+            )
         )
 
 
@@ -188,10 +193,11 @@ def _block(
     """Add memory, parameters and output shape to the times of a block."""
     index, rows = stage.stage_index, 2  # a single row has no statistics in BatchNorm
     kept = _activation_bytes(stage, _example_inputs(config, model, index, rows)) / rows
-    parameters = sum(p.numel() for p in stage.parameters())
+    parameters = sum(p.numel() for p in stage.parameters() if p.requires_grad)
+    frozen = sum(x.nbytes for x in (*stage.parameters(), *stage.buffers()) if not x.requires_grad)
     last = index == config.num_stages - 1
     shape = () if last else tuple(model.boundary(index, 1).shape[1:])
-    return BlockWork(fixed, sample, parameters, kept, shape)
+    return BlockWork(fixed, sample, parameters, kept, shape, frozen)
 
 
 def _single_replica(config: Config) -> Config:

@@ -4,7 +4,9 @@ refused in one line."""
 from __future__ import annotations
 
 import argparse
+import json
 import os
+import sys
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,7 +26,7 @@ from thinwire.train.commands.requests import (
 )
 from thinwire.train.folder.new_folder import unused
 from thinwire.train.machines.mistakes import telling
-from thinwire.train.settings import by_name, resumed_settings, spelling
+from thinwire.train.settings import by_name, foreign, resumed_settings, spelling
 from thinwire.train.settings import config as configuration
 from thinwire.train.settings.by_name import Setting
 from thinwire.train.settings.config import Config, ConfigError
@@ -137,6 +139,28 @@ def shrink(arguments: Sequence[str]) -> int:
     return shrink(source, values, budget, own.get("method", "both"), out)
 
 
+def convert(arguments: Sequence[str]) -> int:
+    parser = Parser(
+        "thinwire convert", "Print the YAML file of axolotl or TRL as settings, in TOML."
+    )
+    parser.add_argument("config", metavar="CONFIG.yml", type=Path)
+    parser.add_json()
+    options = parser.read(arguments)
+    values, left = _converted(options.config)
+    if options.json:
+        print(json.dumps({"settings": values, "left_out": left}, indent=2))
+    else:
+        print(spelling.values_to_toml(values), *(f"# left out: {line}" for line in left), sep="\n")
+    return 0
+
+
+def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
+    values, left = foreign.convert(path)
+    if left:
+        print(f"thinwire: note: no counterpart for {'; '.join(left)}", file=sys.stderr)
+    return values, left
+
+
 def inspect(arguments: Sequence[str]) -> int:
     parser = Parser(
         prog="thinwire inspect",
@@ -212,7 +236,7 @@ def read_settings(
         raise ConfigError(_unknown(unknown[0], setting_of))
     given = vars(options)
     own = {name: given.pop(name) for name in others if name in given}
-    path = given.pop("config", None)
+    path = given.pop("config", given.pop("file", None))
     values = {
         name: tuple(value)
         if setting_of[name].repeated
@@ -227,14 +251,17 @@ def read_data(arguments: Sequence[str]) -> Config:
     path, values, _ = read_settings(
         arguments, "data", "Show what would be trained on, and how it was read.", _DATA_EXAMPLES
     )
-    if path is not None and Path(path).suffix != ".toml":
+    if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
         path, values = None, {"data.path": path, **values}
     return by_name.build(in_file(path, values))
 
 
 def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
     """The settings of a TOML file, if there is one, with ``values`` instead of its own."""
-    read = spelling.read_toml(Path(path)) if path else {}
+    if path and path.lower().endswith(foreign.SUFFIXES):
+        read = _converted(Path(path))[0]
+    else:
+        read = spelling.read_toml(Path(path)) if path else {}
     if "train.epochs" in values:  # else the file's steps would go on replacing them
         read.pop("train.steps", None)
     return {**read, **values}
@@ -255,6 +282,7 @@ def _settings_parser(
     )
     first = "MODEL" if command == "shrink" else None
     parser.add_argument("config", nargs="?", metavar=first, help=_FIRST_WORD.get(command, _FILE))
+    parser.add_argument("--config", dest="file", help="the same, or a YAML file of axolotl or TRL")
     for name, what in others.items():
         parser.add_argument(f"--{name}", metavar=name.upper(), help=what)
     short = {name: alias for alias, name in by_name.ALIASES.items()}

@@ -29,7 +29,8 @@ from thinwire.train.run.evaluation import evaluate, final_numbers
 from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.run.step import take_step
 from thinwire.train.saved.checkpoints import Checkpoints
-from thinwire.train.saved.resume import ResumedProgress, resume
+from thinwire.train.saved.latest import choose
+from thinwire.train.saved.resume import ResumedProgress, fetch_weights, resume
 from thinwire.train.settings.config import Config, TrainConfig
 from thinwire.train.tasks.base import Data
 
@@ -104,6 +105,10 @@ def _train(
             checkpoints.save(replan.step, references=True)
             run.close()
             raise
+    if 0 < journal.best.step < journal.step and (
+        best := choose(home, place.rank, place.world_size)[0]
+    ):
+        fetch_weights(run, home, best)
     with screen.status("validating"):
         summary = summarise(run, journal, final_numbers(run))
     run.close()
@@ -140,7 +145,8 @@ def fit(
     config, upcoming = run.config, run.upcoming(done)
     depth = Depth(run, journal)
     step, part = done + 1, next(upcoming)
-    while step <= run.steps:
+    patience = config.train.early_stopping_patience or math.inf
+    while step <= run.steps and journal.best.stale < patience:
         left_out = run.replicas.begin_step(step, run.steps)
         following = next(itertools.islice(upcoming, left_out, None))
         is_last = step == run.steps
@@ -158,15 +164,16 @@ def fit(
         journal.end_step(step, part.epoch + 1, lr, result, log, measured)
         if not is_last:
             depth.end_step(step)
-        if ends_epoch and not is_last:
-            validated = evaluate(run, run.samples.validation, codec=True)
-            journal.end_epoch(step, part.epoch + 1, validated)
+        _validate(run, journal, step, part.epoch + 1, ends_epoch)
+        is_last |= journal.best.stale >= patience
         if is_last:  # as the closing evaluation needs them
             run.replicas.unite()
             run.replicas.share_buffers()
-        if result.stop or is_last or checkpoints.due(step):
+        if result.stop or is_last or checkpoints.due(step) or journal.best.step == step:
             # after the last step nothing more is sent, unless the run is made longer
-            checkpoints.save(step, result.stop or config.checkpoint.every is not None)
+            checkpoints.save(
+                step, result.stop or not is_last or config.checkpoint.every is not None
+            )
         if result.stop:
             raise Stopped(step, run.steps)
         if automatic is not None and measured and not is_last:
@@ -174,6 +181,17 @@ def fit(
             if plan is not None:
                 journal.note_plan(step, plan, described(plan))
         step, part = step + 1 + left_out, following
+
+
+def _validate(run: Run, journal: Journal, step: int, epoch: int, ends_epoch: bool) -> None:
+    """Validate if that is due; the last step has the closing evaluation, unless it may be best."""
+    train = run.config.train
+    is_due = ends_epoch if train.eval_steps is None else step % train.eval_steps == 0
+    if train.keeps_best if step == run.steps else is_due:
+        validated = evaluate(run, run.samples.validation, codec=True)
+        journal.note_validation(step, epoch, validated)
+        if train.keeps_best:
+            journal.best.judge(step, validated.loss, train.early_stopping_threshold)
 
 
 def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:

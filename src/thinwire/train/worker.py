@@ -29,6 +29,7 @@ from thinwire.console.streams import lasting
 from thinwire.console.words import one_line
 from thinwire.network import TransportError
 from thinwire.train.commands import compare as comparison
+from thinwire.train.commands import export
 from thinwire.train.commands.doctor import examine
 from thinwire.train.commands.evaluate import score
 from thinwire.train.commands.generate import generate
@@ -341,6 +342,8 @@ def _document(
         if isinstance(request, GenerateRequest):
             return generate(config, place, run_folder, request)
         return score(config, data, place, run_folder, request, screen)
+    if start.rank == 0:
+        export.check_targets(config)
     if resumed:
         assert folder is not None
         run_folder = home.resume(config, folder, start.rank, start.local_rank)
@@ -349,10 +352,13 @@ def _document(
     _settle_threads(config, run_folder, start, screen)
     try:
         run = comparison.compare if config.compare else train
-        return run(config, data, place, run_folder, screen, start.stop)
+        summary = run(config, data, place, run_folder, screen, start.stop)
     except Stopped:
         dist.destroy_process_group()
         raise
+    if config.export_to is not None:
+        export.export_at_end(config, place, run_folder)
+    return summary
 
 
 def _settle_threads(config: Config, folder: home.RunFolder, start: Start, screen: Console) -> None:

@@ -186,7 +186,7 @@ def gradients(
     step = sum(sum(times) for _, times in stage_times(config, model, place))
     step *= config.pipeline.microbatches * (config.parallel.sync_every or 1)
     slowest_s = float(max(ranks.gather_json(step)))
-    sent = 2 * model.parameters / config.ranks  # values, once to be summed, once as sums
+    sent = 2 * model.trained / config.ranks  # values, once to be summed, once as sums
     seconds = {spec: slowest_s + sent * bits / rate for spec, bits in specs.items()}
     (earlier,) = ranks.gather_json(earlier)[:1]
     return finest(seconds, earlier)

@@ -161,5 +161,5 @@ def _save(run: Run, folder: Path, manifest: dict[str, Any], screen: Console) -> 
     home.keep(run.config, manifest["steps"], run.config.plan)
     run.task.keep(run.config, run.data, folder)
     with Journal(run, home, screen) as journal:
-        journal.restore(manifest["journal"], ())
+        journal.restore(manifest["journal"] | {"best": {}}, ())
         Checkpoints(run, home, journal, 0).save(manifest["step"], references=False)

@@ -17,6 +17,7 @@ from rich.table import Table
 
 import thinwire as tw
 from thinwire import doctor
+from thinwire.models.quantized import parameters_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.train.run import ranks
 from thinwire.train.run.build import RankPlace
@@ -101,7 +102,7 @@ def _measure_stages(config: Config, model: Model, place: RankPlace) -> list[dict
             "stage": stage.stage_index,
             "forward_s": forward,
             "backward_s": backward,
-            "parameters": sum(p.numel() for p in stage.parameters()),
+            "parameters": parameters_of(stage),
             "rows": config.microbatch_rows,
         }
         for stage, (forward, backward) in stage_times(config, model, place)

@@ -46,7 +46,7 @@ def score(
     recalibrate.
     """
     trained = config.plan
-    choice, lines = choose(home, place.rank, place.world_size, lambda manifest: False)
+    choice, lines = choose(home, place.rank, place.world_size)
     if choice is None:
         raise ConfigError(f"{home.folder} has no complete checkpoint to evaluate")
     for line in lines:

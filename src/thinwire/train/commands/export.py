@@ -1,24 +1,30 @@
-"""``thinwire export``: write a trained model in a format of other libraries.
-
-All parts of the newest checkpoint have to be on this machine; no other process is started.
-"""
+"""``thinwire export`` and ``--export-to``: write a trained model as other libraries read it."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
+from safetensors.torch import load, save_file
 from torch import Tensor
 
 from thinwire.console import plugins
+from thinwire.console.screen import console, say
 from thinwire.train.commands import inspect as inspection
+from thinwire.train.commands import publish
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.folder.weights import MODEL_FILE
+from thinwire.train.run import ranks
+from thinwire.train.run.build import RankPlace
+from thinwire.train.run.run_folder import RunFolder
+from thinwire.train.saved import resume
+from thinwire.train.saved.latest import choose
 from thinwire.train.saved.resume import settings_of
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings import by_name, resumed_settings, spelling
+from thinwire.train.settings.config import KINDS, VISION, Config, ConfigError
 from thinwire.train.tasks.registry import task_of
 
 
@@ -28,17 +34,66 @@ def export(config: Config, folder: Path, form: str, out: Path) -> int:
     Raises ConfigError if it can't be exported; nothing is written then.
     """
     plugins.load(config.plugin)
+    check_targets(config)
     parts = first_replica(folder)
-    weights, manifest = read(parts), parts[0].manifest
+    _write(config, folder, read(parts), parts[0].manifest["step"], form, out)
+    return 0
+
+
+def check_targets(config: Config) -> None:
+    """Raise ConfigError if ``--export-to`` or ``--push`` would fail at the end of a run."""
+    if config.export_to is not None:
+        out = Path(config.export_to).absolute()
+        if os.path.lexists(out) or Path(config.out or "runs").absolute().is_relative_to(out):
+            raise ConfigError(
+                f"--export-to {config.export_to} is taken; name a new folder, or none"
+            )
+        parent = next(path for path in out.parents if os.path.lexists(path))
+        if not parent.is_dir() or not os.access(parent, os.W_OK):
+            raise ConfigError(f"--export-to {config.export_to}: can't make a folder in {parent}")
+    if config.push is not None:
+        publish.check_push(config.push)
+
+
+def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
+    """Bring the model of a complete run to rank 0, which writes it to ``export_to``
+    (collective)."""
+    choice, _ = choose(home, place.rank, place.world_size)
+    assert choice is not None
+    parts = resume.first_replica(home, choice)
+    holders = ranks.gather_json([*parts])
+    weights = read([*parts.values()]) if place.rank == 0 else {}
+    for writer in sorted({writer for held in holders for writer in held} - {*holders[0]}):
+        sender = next(rank for rank, held in enumerate(holders) if writer in held)
+        if place.rank == sender:
+            ranks.send_bytes((parts[writer].folder / MODEL_FILE).read_bytes(), 0)
+        elif place.rank == 0:
+            weights |= load(ranks.receive_bytes(sender))
+    if place.rank == 0:
+        whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
+        form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
+        alone = resumed_settings.evaluated(home.folder, {"push": config.push, "json": config.json})
+        _write(alone, home.folder, weights, choice.key.step, form, out)
+
+
+def _write(
+    config: Config, folder: Path, weights: dict[str, Tensor], step: int, form: str, out: Path
+) -> None:
     with writing(out) as temporary:
         if form == "safetensors":
             save_file(weights, temporary / MODEL_FILE, metadata={"format": "pt"})
         else:
             task_of(config).export(config, weights, form, folder, temporary)
-    values = sum(tensor.numel() for tensor in weights.values())
-    contents = f"{values:,} values in {len(weights)} tensors"
-    print(f"step {manifest['step']} of {folder}: {contents}, in {out}")
-    return 0
+        as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+        publish.write_card(as_trained, form, step, temporary)
+    values, screen = sum(tensor.numel() for tensor in weights.values()), console(config.json)
+    say(
+        screen,
+        f"step {step} of {folder}: {values:,} values in {len(weights)} tensors, in {out}",
+        whole=True,
+    )
+    if config.push is not None:
+        say(screen, f"uploaded to {publish.push(out, config.push)}", whole=True)
 
 
 def read(parts: list[checkpoint_part.CheckpointPart]) -> dict[str, Tensor]:

@@ -30,7 +30,7 @@ def generate(
     Raises ConfigError if the run has no complete checkpoint, or its model can't generate text.
     """
     speech = task_of(config).speech(config, home.folder)
-    choice, _ = choose(home, place.rank, place.world_size, lambda manifest: False)
+    choice, _ = choose(home, place.rank, place.world_size)
     if choice is None:
         raise ConfigError(f"{home.folder} has no complete checkpoint to generate with")
     (stage,) = speech.model.stages([place.rank])

@@ -183,11 +183,13 @@ def _newest_complete(
 
 
 def newest_parts(folder: Path) -> list[checkpoint_part.CheckpointPart]:
-    """Return the intact parts, in rank order, of the newest checkpoint that is complete on this
-    machine; empty if there is none. Raises ConfigError if ``folder`` is not a run folder."""
+    """Return the intact parts, in rank order, of the run's best checkpoint, else the newest that is
+    complete on this machine; empty if there is none. Raises ConfigError for other folders."""
     identity = run_folder.read(folder)
     parts = dict.fromkeys([folder, *map(Path, identity.get("parts", []))])
-    return _newest_complete(_parts(parts, identity["run"])[1])
+    intact = _parts(parts, identity["run"])[1]
+    best = [part for part in intact if part.manifest["step"] == identity.get("best")]
+    return _newest_complete(best) or _newest_complete(intact)
 
 
 def _exchanges(parts: Sequence[checkpoint_part.CheckpointPart]) -> list[dict[str, Any]]:

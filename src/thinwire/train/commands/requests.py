@@ -13,7 +13,7 @@ from typing import Any
 from thinwire.console.parser import Parser, within
 from thinwire.train.folder.new_folder import unused
 from thinwire.train.settings import by_name, resumed_settings, spelling
-from thinwire.train.settings.config import PLUGIN_HELP, Config, ConfigError
+from thinwire.train.settings.config import PLUGIN_HELP, PUSH_HELP, Config, ConfigError
 
 OFF, AS_TRAINED = "off", "as-trained"
 SPLITS = ("val", "test")
@@ -206,11 +206,17 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path]:
     )
     parser.add_argument("--out", help="a new folder (default: one in the run's)")
     parser.add_argument("--model.path", dest="model", help=_settings_by_name()["model.path"].help)
+    parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
     options = parser.read(arguments)
     folder = Path(options.run)
     out = unused(options.out, folder / f"export-{options.to}")
     moved = {} if options.model is None else {"model.path": options.model}
-    return resumed_settings.evaluated(folder, moved), folder, options.to, out
+    return (
+        resumed_settings.evaluated(folder, moved | {"push": options.push}),
+        folder,
+        options.to,
+        out,
+    )
 
 
 def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Namespace]:

@@ -59,6 +59,7 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
     config = _with_schedule(_with_stages(config, world_size, task), requested_pipeline, task)
     replication.check_replicas(config)
     _check_pipeline(config, task)
+    _check_result(config)
     link_rate(config.link)
     link_latency(config.link)
     for name, size in (("--ref.budget", config.ref.budget), ("--ref.disk", config.ref.disk)):
@@ -186,6 +187,8 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
     "plan.dense_steps": (0, _INT64),
     "plan.dense_epochs": (0, _INT64),
     "train.weight_decay": (0, math.inf),
+    "train.early_stopping_threshold": (0, math.inf),
+    "train.neftune_noise_alpha": (0, math.inf),
     "train.clip": (0, math.inf),
     "model.context": (0, _INT64),
     "data.size": (1, 4096),
@@ -195,6 +198,7 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
 _ABOVE_ZERO = {
     "parallel.outer_lr": math.inf,
     "parallel.sync_seconds": _DAY,
+    "train.adam_epsilon": math.inf,
     "train.lr": math.inf,
     "lora.alpha": math.inf,
     "pipeline.deadline": _DAY,
@@ -203,6 +207,8 @@ _ABOVE_ZERO = {
 _FRACTIONS = (
     "data.validation",
     "train.warmup",
+    "train.adam_beta1",
+    "train.adam_beta2",
     "model.dropout",
     "lora.dropout",
     "parallel.outer_momentum",
@@ -236,6 +242,19 @@ def _check_numbers(config: Config, task: Task) -> None:
         raise ConfigError(f"data.validation is 0; keep some {task.noun} for validation, as 0.05")
 
 
+def _check_result(config: Config) -> None:
+    every, train = config.parallel.sync_every, config.train
+    if every and (train.keeps_best or train.eval_steps) and (train.eval_steps or 1) % every:
+        raise ConfigError(
+            f"replicas have one model every {every} steps only; set --train.eval-steps to a "
+            "multiple"
+        )
+    if config.push is not None and config.export_to is None:
+        raise ConfigError("--push uploads the folder of --export-to; name one")
+    if config.compare and config.export_to is not None:
+        raise ConfigError("--compare trains three models; leave --export-to out")
+
+
 def _check_task(config: Config) -> None:
     """Raise ConfigError for settings that don't apply to the model's kind."""
     kind = config.model.kind
@@ -254,6 +273,7 @@ def _check_paths(config: Config, task: Task) -> None:
     for name, value, expected in (
         ("data.path", config.data.path, task.path),
         ("data.validation", config.data.validation_path, "a file, or a fraction as 0.05"),
+        ("export_to", config.export_to, "a new folder"),
         ("out", config.out, "a new folder"),
         ("checkpoint.dir", config.checkpoint.dir, "a folder"),
         *[("plugin", file, "a Python file") for file in config.plugin],

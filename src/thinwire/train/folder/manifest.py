@@ -67,6 +67,7 @@ _MANIFEST: dict[str, Any] = {
     "journal": {
         "tokens": whole,
         "loss": number,
+        "best": Sometimes({"step": whole, "loss": number, "stale": whole}),
         "clock": dict.fromkeys(_CLOCK, number)
         | {"steps": whole, "tokens": whole, "exchange_s": Sometimes(number)}
         | {"hidden_s": Sometimes(number)},

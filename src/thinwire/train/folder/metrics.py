@@ -75,7 +75,10 @@ def write_json(path: Path, document: dict[str, Any]) -> None:
 def write_config(folder: Path, config: Config) -> None:
     """Write the resolved settings; ``thinwire train folder/config.toml`` repeats the run, from
     wherever it is called."""
-    data = dataclasses.replace(config.data, path=_absolute(config.data.path))
+    mix = tuple(f"{_absolute(path)}:{weight}" for path, weight in config.data.weights.items())
+    data = dataclasses.replace(
+        config.data, path=_absolute(config.data.path), mix=mix if config.data.mix else ()
+    )
     model = dataclasses.replace(config.model, path=_absolute(config.model.path))
     write_atomically(
         folder / CONFIG_FILE, to_toml(dataclasses.replace(config, data=data, model=model))

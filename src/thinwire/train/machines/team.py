@@ -30,6 +30,7 @@ from thinwire.train.settings.quantities import link_rate
 _OWN = (
     "address",
     "checkpoint.dir",
+    "data.mix",
     "data.path",
     "data.validation",
     "device",

@@ -23,7 +23,7 @@ from thinwire.train.report.progress import Progress, interval
 from thinwire.train.report.traffic import Traffic, traffic
 from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
-from thinwire.train.run.evaluation import Evaluation
+from thinwire.train.run.evaluation import Best, Evaluation
 from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.settings.config import PlanConfig
 
@@ -115,7 +115,7 @@ class Journal:
         done: int = 0,
     ) -> None:
         self.clock = Clock()
-        self.checkpoints = Saved()
+        self.checkpoints, self.best, self.step = Saved(), Best(), done
         self.tokens = 0
         self.loss = math.nan  # of the last step that had anything to predict
         self._run, self._busy_s, self._unit = run, run.busy_s, run.task.unit
@@ -180,7 +180,7 @@ class Journal:
     ) -> None:
         """Note step number ``step``; ``logged`` also reads the links' counters, on every rank, and
         ``measured`` what coding has lost."""
-        ended = time.perf_counter()
+        ended, self.step = time.perf_counter(), step
         step_s, cpu_s = ended - self._began, time.process_time() - self._cpu_began
         timers = self._timers(ended - self._stepped)
         link_s = self._busy_s() - self._link_s if self._busy_s else 0.0
@@ -248,11 +248,14 @@ class Journal:
                 timers["compute_s"] -= seconds
         return timers
 
-    def end_epoch(self, step: int, epoch: int, validated: Evaluation) -> None:
-        """Note what validation, codec on, gave at the end of an epoch."""
+    def note_validation(self, step: int, epoch: int, validated: Evaluation) -> None:
+        """Note what validation, codec on, gave after an epoch or ``train.eval_steps``."""
         apart = self._run.replicas.apart
         more = "" if apart is None else f"; replicas were {100 * apart:.2g} % apart"
-        self._screen.print(f"epoch {epoch}/{self._epochs}: validation loss {validated}{more}")
+        when = (
+            f"step {step}" if self._run.config.train.eval_steps else f"epoch {epoch}/{self._epochs}"
+        )
+        self._screen.print(f"{when}: validation loss {validated}{more}")
         record: dict[str, Any] = {"step": step, "epoch": epoch, "val_loss_codec": validated.loss}
         if apart is not None:
             record["replicas_apart"] = apart
@@ -290,6 +293,7 @@ class Journal:
             "tokens": self.tokens,
             "loss": self.loss,
             "clock": {**self.clock.sums(), "steps": self.clock.steps, "tokens": self.clock.tokens},
+            **({"best": vars(self.best)} if self.best.step else {}),
         }
 
     @property
@@ -300,6 +304,7 @@ class Journal:
     def restore(self, state: Mapping[str, Any], steps_ms: Sequence[float]) -> None:
         """Go on from ``state`` and ``steps_ms``."""
         self.tokens, self.loss = state["tokens"], state["loss"]
+        self.best = Best(**state.get("best", {}))
         self.clock = Clock(**state["clock"], steps_ms=list(steps_ms))
         self._logged = (self.tokens, self.clock.step_s)
 

@@ -175,6 +175,11 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
     adapted = part_of_the_model(summary["config"]["plan"]["forward"]) or relies_on(summary)
     found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
     found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
+    if best := summary.get("best_step"):
+        early = f"; stopped early after {summary['steps']}" * (
+            summary["steps"] < summary["planned_steps"]
+        )
+        found.append(f"the model is that of step {best}, the best in validation{early}")
     if merged := summary["config"]["plan"].get("merge"):
         found.append(
             f"note: all figures, 'uncompressed' too, are with {merged} tokens merged away before "

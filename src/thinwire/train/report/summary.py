@@ -40,8 +40,13 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         f"{unit}_per_s": journal.clock.tokens / train_s,
         "step_ms_median": journal.clock.median_ms,
         "train_s": train_s,
-        "steps": run.steps,
-        "epochs": run.epochs,
+        "steps": journal.step,
+        "epochs": -(-journal.step // run.steps_per_epoch),
+        **(
+            {"best_step": journal.best.step, "planned_steps": run.steps}
+            if journal.best.step
+            else {}
+        ),
         unit: journal.tokens,
         "links": links,
         "exchanges": sent.exchanges,

@@ -17,6 +17,7 @@ import thinwire as tw
 from thinwire import optimizers
 from thinwire.console.words import counted, listed
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
+from thinwire.optimizers.registry import OptimizerSpec
 from thinwire.train.feasibility import step_time, storage
 from thinwire.train.feasibility.placement import TILE_ON_A_V, V, placed
 from thinwire.train.feasibility.replication import unused_settings
@@ -435,7 +436,19 @@ def build_optimizer(
         {"params": matrices, "weight_decay": config.weight_decay},
         {"params": vectors, "weight_decay": 0.0},
     ]
-    chosen = optimizers.optimizer(config.optimizer)
+    chosen = _with_adam_settings(optimizers.optimizer(config.optimizer), config)
     if not parameters and not chosen.takes_closures:  # a frozen stage, which some optimizers refuse
         return torch.optim.SGD(groups, config.lr)
     return chosen.over(groups, config.lr, seed=config.seed, **given)
+
+
+def _with_adam_settings(spec: OptimizerSpec, config: TrainConfig) -> OptimizerSpec:
+    given = config.adam_beta1, config.adam_beta2, config.adam_epsilon
+    if given == (None, None, None):
+        return spec
+    own = vars(spec)
+    if not {"betas", "eps"} <= own.keys():
+        raise ConfigError(f"{config.optimizer} has no betas and epsilon; leave --train.adam-… out")
+    pairs = zip(given, (*own["betas"], own["eps"]), strict=True)
+    *betas, eps = (old if new is None else new for new, old in pairs)
+    return type(spec)(**own | {"betas": tuple(betas), "eps": eps})

@@ -65,7 +65,7 @@ def agree(config: Config, data: Data | None) -> None:
         config,
         device="cpu",
         model=dataclasses.replace(config.model, path=None),
-        data=dataclasses.replace(config.data, path=None, validation=DataConfig.validation),
+        data=dataclasses.replace(config.data, path=None, mix=(), validation=DataConfig.validation),
         checkpoint=CheckpointConfig(config.checkpoint.every),
         ref=RefConfig(),
         plugin=(),

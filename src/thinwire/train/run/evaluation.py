@@ -109,3 +109,21 @@ def final_numbers(run: Run) -> dict[str, float]:
         for ending, numbers in (("", off), ("_codec", on)):
             found |= {f"{name}_{key}{ending}": value for key, value in numbers.items()}
     return found
+
+
+@dataclass
+class Best:
+    """The lowest validation ``loss`` so far, after which ``step``, 0 before the first validation,
+    and how many validations in a row were ``stale``."""
+
+    step: int = 0
+    loss: float = 0.0
+    stale: int = 0
+
+    def judge(self, step: int, loss: float, threshold: float) -> None:
+        """Take in a validation; all ranks go by the loss of the first (collective)."""
+        loss = ranks.gather_json(loss)[0]
+        lowest = self.loss if self.step else math.inf
+        self.stale = 0 if loss < lowest - threshold else self.stale + 1
+        if loss < lowest:
+            self.step, self.loss = step, loss

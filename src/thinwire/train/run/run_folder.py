@@ -121,6 +121,7 @@ def _is_sound(content: Any) -> bool:
         and isinstance(content.get("parts", []), list)
         and all(isinstance(path, str) and "\0" not in path for path in content.get("parts", []))
         and type(content.get("committed", 0)) is int
+        and type(content.get("best", 0)) is int
         and type(content.get("steps", 0)) is int
         and type(content.get("threads", 1)) is int
         and content.get("threads", 1) > 0

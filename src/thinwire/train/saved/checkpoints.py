@@ -97,7 +97,8 @@ class Checkpoints:
         for rank, report in enumerate(reports):
             if report["problem"] is not None:
                 raise tw.LinkError(f"rank {rank}: {report['problem']}")
-        self._home.note(committed=step)
+        best = self._journal.best.step
+        self._home.note(committed=step, **({"best": best} if best else {}))
         saved_parts = [(w, Key(*key)) for report in reports for w, key in report["held"]]
         # parts of this or a later step from an earlier attempt were skipped on resume as damaged
         attempt = self._home.attempt
@@ -129,14 +130,17 @@ class Checkpoints:
     def _prune(
         self, parts: Sequence[checkpoint_part.CheckpointPart], complete: Iterable[Key]
     ) -> None:
-        """Delete all ``parts`` except those of the last two complete checkpoints."""
+        """Delete all ``parts`` except those of the last two complete checkpoints, and the best."""
         kept_keys = sorted(complete)[-KEPT:]
         kept_folders = {part.folder for part in parts if key_of(part) in kept_keys}
         all_folders = {part.folder for part in parts} | set(
             checkpoint_part.step_folders(self._rank_folder).values()
         )
+        best = {p.folder for p in parts if key_of(p).step == self._journal.best.step}
         for folder in sorted(all_folders - kept_folders):
             self._run.pipeline.release(folder)
+            if folder in best:  # kept for its weights, without its references
+                continue
             with contextlib.suppress(FileNotFoundError):  # another machine may share this disk
                 checkpoint_part.delete(folder)
         for folder in self._folders():

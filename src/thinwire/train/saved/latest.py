@@ -53,16 +53,18 @@ class _VisibleParts:
 
 
 def choose(
-    home: RunFolder, rank: int, world_size: int, fits: Fits
+    home: RunFolder, rank: int, world_size: int, fits: Fits | None = None
 ) -> tuple[LatestCheckpoint | None, list[str]]:
     """Return the newest complete checkpoint, and notes on newer incomplete ones (collective).
 
-    ``fits``: returns whether a manifest matches this rank's stages. Returns None if the run never
-    saved a checkpoint; raises ConfigError if it did, but none is complete.
+    ``fits``: returns whether a manifest matches this rank's stages; None where only the model is
+    wanted, which is the best one if the run keeps that. Returns None if the run never saved a
+    checkpoint; raises ConfigError if it did, but none is complete.
     """
-    own_view = look(home)
+    own_view, facts = look(home), read(home.folder)
     views = ranks.gather_json(
-        {**own_view.told(rank, fits), "committed": read(home.folder).get("committed", 0)}
+        own_view.told(rank, fits or (lambda manifest: False))
+        | {"committed": facts.get("committed", 0), "best": None if fits else facts.get("best")}
     )
     lines = [f"{line}, so it is skipped" for line in _unique_lines(views, "damaged")]
     viewers: dict[Key, dict[int, set[int]]] = {}  # by checkpoint and writer, the ranks that see it
@@ -72,7 +74,7 @@ def choose(
             fitting[Key(*key)] = fitting.get(Key(*key), 0) + does_fit
             for writer in writers:
                 viewers.setdefault(Key(*key), {}).setdefault(writer, set()).add(viewer)
-    for key in sorted(viewers, reverse=True):
+    for key in sorted(viewers, key=lambda k: (k.step == views[0]["best"], k), reverse=True):
         if len(viewers[key]) < key.parts:
             lacking = sorted(set(range(key.world_size)) - set(viewers[key]))
             missing = ", ".join(f"rank-{writer}" for writer in lacking)

@@ -119,6 +119,11 @@ def build(values: Mapping[str, Any]) -> Config:
     config = _left_open(Config(**top))
     if "pipeline.microbatches" not in given:
         config = _with_fitting_parts(config)
+    if config.train.accumulate > 1:
+        config = _accumulated(config)
+    if config.data.mix and config.data.path is None:
+        first = next(iter(config.data.weights))
+        config = dataclasses.replace(config, data=dataclasses.replace(config.data, path=first))
     if config.address is not None and "checkpoint.every" not in given:
         together = config.parallel.sync_every or 1
         every = -(-STEPS_AT_RISK // together) * together
@@ -137,6 +142,17 @@ def _with_fitting_parts(config: Config) -> Config:
     return dataclasses.replace(
         config, pipeline=dataclasses.replace(config.pipeline, microbatches=parts)
     )
+
+
+def _accumulated(config: Config) -> Config:
+    """``config`` with the batches of a step as one, in as many more micro-batches: these take the
+    same memory, and leave the pipeline no gap between two batches."""
+    times = config.train.accumulate
+    train = dataclasses.replace(config.train, batch=times * config.train.batch, accumulate=1)
+    rows = max(1, train.batch // max(1, config.parallel.data))
+    parts = min(times * config.pipeline.microbatches, rows)
+    pipeline = dataclasses.replace(config.pipeline, microbatches=parts)
+    return dataclasses.replace(config, train=train, pipeline=pipeline)
 
 
 def _with_policy(plan: PlanConfig) -> PlanConfig:

@@ -6,42 +6,37 @@ instead.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Collection
 from dataclasses import dataclass
 
 from thinwire.console.errors import ConfigError as ConfigError
 from thinwire.train.settings.field import setting as setting
+from thinwire.train.settings.kinds import CAUSAL as CAUSAL
+from thinwire.train.settings.kinds import CLASSIFIER as CLASSIFIER
+from thinwire.train.settings.kinds import IMAGE_CLASSIFIER as IMAGE_CLASSIFIER
+from thinwire.train.settings.kinds import KINDS as KINDS
+from thinwire.train.settings.kinds import LANGUAGE as LANGUAGE
+from thinwire.train.settings.kinds import PRETRAINED as PRETRAINED
+from thinwire.train.settings.kinds import SEQ2SEQ as SEQ2SEQ
+from thinwire.train.settings.kinds import TEXTS as TEXTS
+from thinwire.train.settings.kinds import TOKEN_CLASSIFIER as TOKEN_CLASSIFIER
+from thinwire.train.settings.kinds import VISION as VISION
 from thinwire.train.settings.traffic import TrafficConfig
+from thinwire.train.settings.training import TrainConfig as TrainConfig
 
 BY_EPOCHS = "default"  # the forward scheme that suits the number of epochs
 BY_REPLICAS = "default"  # what suits what replicas average
 AUTO = "auto"  # what suits links and stages, as they are measured
 LAYERS = "layers"  # noted of gradients that are left open and may differ from layer to layer
-LANGUAGE, VISION = "language", "vision"  # tasks, each with its kinds of models
-CAUSAL, CLASSIFIER = "causal", "classifier"  # those of pretrained models on texts
-TOKEN_CLASSIFIER = "token classifier"
-SEQ2SEQ = "seq2seq"
-TEXTS = (CAUSAL, CLASSIFIER, TOKEN_CLASSIFIER, SEQ2SEQ)
-IMAGE_CLASSIFIER = "image classifier"
-PRETRAINED = (*TEXTS, IMAGE_CLASSIFIER)
-KINDS = {
-    "gpt": LANGUAGE,
-    "causal-lm": CAUSAL,
-    "classifier": CLASSIFIER,
-    "token-classifier": TOKEN_CLASSIFIER,
-    "seq2seq": SEQ2SEQ,
-    "image-classifier": IMAGE_CLASSIFIER,
-    "resnet8": VISION,
-    "resnet10": VISION,
-    "resnet20": VISION,
-    "resnet18": VISION,
-}
+QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
 RULES = 2  # by which files become samples; 1: those of runs whose settings do not tell
 PLUGIN_HELP = "a Python file that registers codecs, optimizers, …; may be given several times"
+PUSH_HELP = "upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
 SCHEDULES = (
     "GPipe",
@@ -78,8 +73,9 @@ class ModelConfig:
     )
     dtype: str = setting(
         "float32",
-        "of the weights; with lora, whose own are always float32, bfloat16 takes half the memory",
-        ("float32", "bfloat16"),
+        "of the weights; with lora, whose own are always float32, bfloat16 takes half the memory, "
+        "and of the blocks int8 a quarter, nf4 a seventh",
+        ("float32", "bfloat16", *QUANTIZED),
         tasks=PRETRAINED,
     )
     layers: int = setting(4, "transformer blocks, over all stages", tasks=(LANGUAGE,))
@@ -116,6 +112,14 @@ class LoraConfig:
         "layers to adapt, as q_proj,v_proj; none: those that PEFT takes for the architecture",
         tasks=PRETRAINED,
     )
+
+
+def _weighted(entry: str) -> tuple[str, float]:
+    path, _, weight = entry.rpartition(":")
+    with contextlib.suppress(ValueError):
+        if path and 0 < float(weight) < 1e12:
+            return path, float(weight)
+    raise ConfigError(f"--data.mix {entry}: write a path and a weight above 0, as chats.jsonl:3")
 
 
 @dataclass(frozen=True)
@@ -190,9 +194,21 @@ class DataConfig:
         "by which files become samples; runs of earlier versions go on with 1, which cuts packed "
         "conversations anywhere, and takes labels and the names of folders as they are",
     )
+    mix: tuple[str, ...] = setting(
+        (),
+        "a data set and its weight among the records of an epoch, as chats.jsonl:3; to be given "
+        "for each",
+        tasks=TEXTS,
+    )
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists
+        for name in ("classes", "mix"):
+            object.__setattr__(self, name, tuple(getattr(self, name)))  # JSON has lists
+
+    @property
+    def weights(self) -> dict[str, float]:
+        """The weight of each data set; 1 of ``path``, unless it is in the mix."""
+        return ({self.path: 1.0} if self.path else {}) | dict(map(_weighted, self.mix))
 
     @property
     def held_out(self) -> float:
@@ -203,74 +219,6 @@ class DataConfig:
     def validation_path(self) -> str | None:
         """The other path that is validated on, if there is one."""
         return self.validation if isinstance(self.validation, str) else None
-
-
-@dataclass(frozen=True)
-class TrainConfig:
-    epochs: int = setting(3, "passes over the training data")
-    steps: int | None = setting(None, "optimizer steps; replaces epochs")
-    samples: int | None = setting(
-        None, "train on so many samples only: a text's first, images spread evenly; none: all"
-    )
-    quick: bool = setting(False, "train on 256 samples only, validate on 64")
-    batch: int = setting(16, "samples in a step", otherwise={VISION: 128})
-    shuffle: str = setting(
-        "samples",
-        "what each epoch has in an order of its own: all samples, or batches that stay the same",
-        ("samples", "batches"),
-    )
-    optimizer: str = setting(
-        "adamw",
-        "adamw, sgd with Nesterov momentum of 0.9, quantized-adam, onebit-adam, halp or your own, "
-        "with its options, as adamw(betas=0.9/0.999); default: that of the model's kind",
-        otherwise={VISION: "sgd"},
-    )
-    lr: float = setting(
-        1e-3,
-        "peak learning rate",
-        otherwise={**dict.fromkeys(PRETRAINED, 5e-5), "sgd": 0.1, "halp": 0.05, "lora": 2e-4},
-    )
-    schedule: str = setting(
-        "cosine",
-        "how the learning rate goes down to nothing after the warm-up, if at all",
-        ("cosine", "linear", "constant"),
-    )
-    warmup: float = setting(0.1, "fraction of the steps in which the learning rate rises")
-    weight_decay: float = setting(
-        0.1,
-        "weight decay, on matrices and convolutions only",
-        otherwise={**dict.fromkeys(PRETRAINED, 0.01), "sgd": 5e-4, "halp": 5e-4},
-    )
-    frozen: int = setting(
-        0, "so many blocks from the first on, and what is before them, are not trained"
-    )
-    clip: float = setting(
-        1.0,
-        "largest gradient norm over all stages; 0: no clipping",
-        otherwise={VISION: 0.0, "halp": 0.0},
-    )
-    recompute: bool = setting(
-        False,
-        "keep no activations within blocks, and compute them again in the backward pass",
-        tasks=PRETRAINED,
-    )
-    precision: str = setting(
-        "fp32",
-        "what a stage multiplies in, its weights in fp32; fp16 scales the loss, and leaves out "
-        "steps whose gradient overflows",
-        ("fp32", "bf16", "fp16"),
-    )
-    compile: str | None = setting(
-        None, "compile stages with this backend of torch.compile, as inductor; none: run as written"
-    )
-    seed: int = setting(0, "of the weights, the order of the samples, dropout and augmentation")
-    log_every: int | None = setting(
-        None, "steps between two progress lines; none: ten to twenty of them in a run"
-    )
-    measure_every: int = setting(
-        50,
-        "steps between two measurements of what coding loses on each link, and the last; 0: none",
-    )
 
 
 @dataclass(frozen=True)
@@ -432,7 +380,7 @@ class Config:
     model: ModelConfig = ModelConfig()
     lora: LoraConfig = LoraConfig()
     data: DataConfig = DataConfig()
-    train: TrainConfig = TrainConfig()
+    train: TrainConfig = dataclasses.field(default=TrainConfig())
     link: LinkConfig = LinkConfig()
     plan: PlanConfig = PlanConfig()
     traffic: TrafficConfig = dataclasses.field(default=TrafficConfig(), kw_only=True)
@@ -464,6 +412,10 @@ class Config:
     plugin: tuple[str, ...] = setting((), PLUGIN_HELP)
     compare: bool = setting(False, "run uncompressed fp32 and bf16 as well, and compare")
     json: bool = setting(False, "print the summary as one JSON document on stdout")
+    export_to: str | None = setting(
+        None, "a new folder for the trained model, or with lora its adapter, and a model card"
+    )
+    push: str | None = setting(None, PUSH_HELP)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "plugin", tuple(self.plugin))  # JSON has lists

@@ -28,14 +28,19 @@ _SINGLE = (
     "train.steps",
     "train.log_every",
     "train.measure_every",
+    "train.eval_steps",
+    "train.early_stopping_patience",
+    "data.mix",
+    "export_to",
+    "push",
 )
 
 
 _MEETING = ("machines", "address")
 _OF_REPLICAS = ("parallel.sync_every", "parallel.sync_seconds", "parallel.keep_going")
-_OF_TRAINING = (*_OF_REPLICAS, "pipeline.ahead", "parallel.tensor")
+_OF_TRAINING = (*_OF_REPLICAS, "pipeline.ahead", "parallel.tensor", "export_to", "push")
 _SIDE_BY_SIDE = {"parallel.data", "parallel.tensor"}
-_OF_DATA = ("train.samples", "train.quick", "data.rules")  # do not hold for others
+_OF_DATA = ("train.samples", "train.quick", "data.rules", "data.mix")  # do not hold for others
 
 
 def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Config:

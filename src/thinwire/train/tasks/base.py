@@ -119,6 +119,11 @@ class Model(ABC):
         """What of it is frozen, in words."""
 
     @property
+    def trained(self) -> int:
+        """How many parameters learn, at most."""
+        return self.parameters
+
+    @property
     def learning(self) -> str:
         """What to say of its parameters where adapters learn alone."""
         return ""

@@ -49,11 +49,16 @@ def _lora(model: Any, config: LoraConfig, targets: list[str] | None) -> Any:
     kind = next((kind for end, kind in _KINDS.items() if name.endswith(end)), usual)
     if kind is None:  # PEFT does not know which layers are the head
         heads = [n for n, _ in model.named_children() if n != model.base_model_prefix]
+    frozen = [
+        n.removesuffix(".weight")
+        for n, p in model.named_parameters()
+        if p.dim() > 1 and not p.requires_grad
+    ]
     settings: dict[str, Any] = {"lora_alpha": alpha, "lora_dropout": config.dropout}
     return peft.LoraConfig(
         r=config.rank or 0,
         target_modules=_ALL if targets == [_ALL] else targets,
-        exclude_modules=heads,
+        exclude_modules=[*(heads or ()), *frozen] or None,
         modules_to_save=heads,
         task_type=kind,
         **settings,

@@ -26,6 +26,7 @@ from thinwire.train.settings.config import (
     CLASSIFIER,
     IMAGE_CLASSIFIER,
     KINDS,
+    QUANTIZED,
     SEQ2SEQ,
     TOKEN_CLASSIFIER,
     Config,
@@ -83,7 +84,8 @@ def bare(
     source = source or str(config.model.path)
     with _told(source):
         _check_kind(config.model.kind, found)
-        model = skeleton(source, auto_class, found, getattr(torch, config.model.dtype))
+        dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
+        model = skeleton(source, auto_class, found, dtype)
         adapter_of(model, example)
     return model
 
@@ -147,6 +149,12 @@ def _told(source: str) -> Iterator[None]:
         raise ConfigError(f"--model.path {source}: {one_line(error)}") from None
 
 
+def _noisy(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
+    """NEFTune (arXiv 2310.05914): uniform noise of one norm, whatever the length and the width."""
+    bound = alpha / x[0].numel() ** 0.5
+    return x + torch.empty_like(x).uniform_(-bound, bound) if embedding.training else x
+
+
 class Pretrained(Model):
     """The model of a run in the stages of its configuration; nothing has memory before ``stages``
     is called. ``source``: where its configuration is, unless with its weights."""
@@ -159,12 +167,15 @@ class Pretrained(Model):
         self._freeze(model)
         if config.train.recompute:
             model.gradient_checkpointing_enable()
+        if alpha := config.train.neftune_noise_alpha:
+            reader = model.get_encoder() if model.config.is_encoder_decoder else model
+            reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
         self.whole = adapted(model, config.lora)
         try:
             self._stages = split(self.whole, config.num_stages, self._balance(config))
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
-        self.draws = config.model.dropout > 0 or config.lora.dropout > 0
+        self.draws = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         if averages_parameters(config) and ties_across_ranks(config, self.ties):
             every = config.parallel.sync_every
             setting = "--gradients" if every is None else "--parallel.sync-every"
@@ -225,10 +236,10 @@ class Pretrained(Model):
 
     @property
     def frozen(self) -> str:
-        return f"all but {counted(self._learning, 'parameter')}"
+        return f"all but {counted(self.trained, 'parameter')}"
 
     @property
-    def _learning(self) -> int:
+    def trained(self) -> int:
         """How many parameters learn."""
         return sum(size for size, learns in self._sizes.values() if learns)
 
@@ -236,7 +247,7 @@ class Pretrained(Model):
     def learning(self) -> str:
         if self.config.lora.rank is None:
             return ""
-        return f", of which LoRA trains {self._learning:,},"
+        return f", of which LoRA trains {self.trained:,},"
 
     def stages(self, indices: Sequence[int]) -> list[Any]:
         own = [self._stages[index] for index in indices]
@@ -245,7 +256,8 @@ class Pretrained(Model):
             return self.allocated(indices)
         with _told(self.config.model.path):
             files = Files(self.config.model.path)
-            materialise(own, base_of(self.whole), files, seed=self.config.train.seed)
+            form = self.config.model.dtype if self.config.model.dtype in QUANTIZED else None
+            materialise(own, base_of(self.whole), files, seed=self.config.train.seed, form=form)
         for stage in own:
             stage.train()
         return own

@@ -20,9 +20,10 @@ from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.tasks import batches
 from thinwire.train.tasks.base import Data
 from thinwire.train.tasks.batches import Batch
+from thinwire.train.tasks.pretrained.mix import held_out, mixed
 from thinwire.train.tasks.pretrained.parts import count_cut
 from thinwire.train.tasks.pretrained.samples import Samples, in_buckets
-from thinwire.train.tasks.pretrained.texts import held_out, of_setting
+from thinwire.train.tasks.pretrained.texts import of_setting
 from thinwire.train.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
 
@@ -102,8 +103,12 @@ def load(config: Config, model: Any, limit: int) -> Pairs:
     data, limit = config.data, min(limit, config.model.context or limit)
     assert data.path is not None
     wanted = Wanted(data.text, None, False, answers=True, pairs=True)
+
+    def read(path: str) -> records.Records:
+        return records.load(path, wanted, data.format, data.validation_path)
+
     try:
-        found = records.load(data.path, wanted, data.format, data.validation_path)
+        found = mixed(data, read) if data.mix else read(data.path)
     except DataError as error:
         raise of_setting(error, data.validation_path) from None
     both: Sequence[Sequence[Record]] = (found.train, found.validation or ())

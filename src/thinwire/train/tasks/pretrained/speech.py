@@ -16,7 +16,7 @@ from thinwire.console.words import one_line
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.train.settings.config import IMAGE_CLASSIFIER, KINDS, Config, ConfigError
+from thinwire.train.settings.config import IMAGE_CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.base import Speech
 from thinwire.train.tasks.pretrained.image_model import PROCESSOR
@@ -60,6 +60,10 @@ def export(
     """
     if form == "adapter" and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
+    if config.model.dtype in QUANTIZED:  # adapters are merged into the weights of the source
+        config = dataclasses.replace(
+            config, model=dataclasses.replace(config.model, dtype="float32")
+        )
     model = _model(config, folder, 1)
     merges = form == "hf" and config.lora.rank is not None
     own = model.stages([0]) if merges else model.allocated([0])
@@ -116,7 +120,7 @@ def _source(config: Config, folder: Path) -> str:
 
 
 def _model(config: Config, folder: Path, stages: int) -> Pretrained:
-    pipeline = dataclasses.replace(config.pipeline, stages=stages)
+    pipeline = dataclasses.replace(config.pipeline, stages=stages, cuts=None)
     try:
         return Pretrained(
             dataclasses.replace(config, pipeline=pipeline), 1, (), _source(config, folder)

@@ -63,8 +63,6 @@ class Causal(Task):
                 f"in model.dtype {config.model.dtype} small changes of weights would be lost; take "
                 "--train.precision bf16, or train adapters beside them with --lora.rank"
             )
-        if config.lora.rank is not None and config.train.frozen:
-            raise ConfigError("with lora.rank all blocks are frozen; leave --train.frozen out")
         from thinwire.models.releases import outdated  # last: it imports torch
 
         if (old := outdated()) is not None:

@@ -22,6 +22,7 @@ from thinwire.errors import DataError
 from thinwire.train.settings.config import CAUSAL, KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.train.tasks.base import Data
 from thinwire.train.tasks.pretrained.large import LargePart, large_part
+from thinwire.train.tasks.pretrained.mix import held_out, mixed
 from thinwire.train.tasks.pretrained.parts import Maker, Part
 from thinwire.train.tasks.pretrained.tags import ordered
 from thinwire.train.tasks.pretrained.tokens import Tokenizer, Tokens
@@ -115,7 +116,7 @@ def load(
         classes,
         maker.cut,
         _digest([*parts.values()], context, classes),
-        data.path,
+        ",".join(data.weights),
         found.skipped,
         whole,
         found.notes,
@@ -151,6 +152,9 @@ def _records(config: Config, known: Sequence[str] | None, shared: Path | None) -
         data.path, wanted, form, validation, tuple(known or ()), data.held_out, data.seed
     )
     try:
+        if data.mix:
+            packed = kind == CAUSAL and data.pack
+            return mixed(data, lambda path: dataclasses.replace(request, path=path).read(), packed)
         return request.read() if is_tagged else large.load(request, shared)
     except DataError as error:
         raise of_setting(error, validation) from None
@@ -192,30 +196,6 @@ def _divided(
     if found.validation is not None or (len(found.train) < _MANY and not is_by_text):
         return found.train, found.validation
     return held_out(found.train, config.data.held_out, config.data.seed)
-
-
-def held_out(
-    found: Sequence[Record], fraction: float, seed: int
-) -> tuple[list[Record], list[Record]]:
-    """Texts to train on and to validate on; equal ones are always in the same part."""
-
-    def place(record: Record) -> bytes:
-        content = json.dumps(record.content, sort_keys=True)
-        return hashlib.sha256(f"{seed}:{content}".encode()).digest()
-
-    places = [place(record) for record in found]
-    distinct = sorted(set(places))
-    held = set(distinct[: min(max(1, round(fraction * len(distinct))), len(distinct) - 1)])
-    if not held:
-        often = f", {len(found)} times" if len(found) > 1 else ""
-        raise ConfigError(
-            f"{found[0].where}: there is one text only{often}; give more, so that some can be kept "
-            "for validation, or others with --data.validation"
-        )
-    return (
-        [record for record, at in zip(found, places, strict=True) if at not in held],
-        [record for record, at in zip(found, places, strict=True) if at in held],
-    )
 
 
 def _ended(part: Part, fraction: float) -> tuple[Part, Part]:

@@ -1,0 +1,149 @@
+"""Frozen linear layers in eight bits, or in QLoRA's NormalFloat of four (arXiv 2305.14314).
+
+A weight is wide only while it is multiplied, some rows at a time, in the backward pass too.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import re
+import threading
+from collections.abc import Iterator
+from statistics import NormalDist
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from thinwire.models.shrinking.layers import is_transposed
+
+#: How many values share a scale of 16 bits, by format: 8.25 and 4.5 bits a value.
+GROUPS = {"int8": 64, "nf4": 32}
+_CODED, _WIDENED = 1 << 16, 1 << 22  # values at a time
+_OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
+
+
+@functools.cache
+def nf4_levels() -> Tensor:
+    """Return the 16 levels from -1 to 1: quantiles of a normal distribution, 0 among them."""
+    steps = [k / 7 for k in range(-7, 0)] + [k / 8 for k in range(9)]
+    levels = [NormalDist().inv_cdf(0.5 + (_OUTERMOST - 0.5) * step) for step in steps]
+    return torch.tensor([level / levels[-1] for level in levels], dtype=torch.float32)
+
+
+@functools.cache
+def _pairs(device: torch.device) -> Tensor:
+    """The two levels of each byte as one int64, which is looked up twice as fast."""
+    return torch.cartesian_prod(nf4_levels(), nf4_levels()).view(torch.int64).flatten().to(device)
+
+
+@functools.lru_cache(maxsize=8)
+@torch.inference_mode(False)
+def _room(device: torch.device, thread: int) -> Tensor:
+    """Where all layers widen their rows: new pages would take longer than the arithmetic."""
+    return torch.empty(3 * _WIDENED // 2, dtype=torch.float32, device=device)
+
+
+class QuantizedLinear(nn.Module):
+    """What ``quantize`` makes of a layer: ``codes`` [outputs, groups, …] and their ``scales``."""
+
+    codes: Tensor
+    scales: Tensor
+    bias: Tensor | None
+    in_features: int
+
+    @property
+    def weight(self) -> Tensor:
+        """All values in float32, for models that read them."""
+        return torch.cat([rows.clone() for rows in self.rows()])
+
+    def rows(self) -> Iterator[Tensor]:
+        """Yield the weight in float32, some rows at a time, each valid until the next."""
+        count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
+        for codes, scales in zip(self.codes.split(count), self.scales.split(count), strict=True):
+            size, room = codes.numel(), _room(codes.device, threading.get_ident())
+            if codes.dtype == torch.uint8:
+                places, wide = room[2 * size : 3 * size].view(torch.int32), room[: 2 * size]
+                places.copy_(codes.flatten())
+                torch.index_select(_pairs(codes.device), 0, places, out=wide.view(torch.int64))
+            else:
+                wide = room[:size].copy_(codes.flatten())
+            wide.view(scales.numel(), -1).mul_(scales.view(-1, 1).float())
+            yield wide.view(len(codes), -1)[:, : self.in_features]
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(self, x: Tensor) -> Tensor:
+        y: Tensor = _Product.apply(x, self)  # type: ignore[no-untyped-call]
+        return y if self.bias is None else y + self.bias.to(y.dtype)
+
+
+class _Product(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, layer: QuantizedLinear) -> Tensor:
+        ctx.layer = layer
+        parts = [functional.linear(x, rows.to(x.dtype)) for rows in layer.rows()]
+        return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, None]:
+        total, first = None, 0
+        for rows in ctx.layer.rows():
+            part = gradient[..., first : first + len(rows)] @ rows.to(gradient.dtype)
+            total, first = part if total is None else total.add_(part), first + len(rows)
+        return total, None
+
+
+def quantize(layer: Any, weight: Tensor, form: str) -> None:
+    """Turn a linear layer into a ``QuantizedLinear`` with this weight, where it stands; raises
+    ValueError if a value is not finite."""
+    weight, group = weight.T if is_transposed(layer) else weight, GROUPS[form]
+    outputs, inputs = weight.shape
+    shape = outputs, -(-inputs // group)
+    width, dtype = (group, torch.int8) if form == "int8" else (group // 2, torch.uint8)
+    codes = torch.empty(*shape, width, dtype=dtype)
+    scales = torch.empty(*shape, 1, dtype=torch.bfloat16)
+    for first in range(0, outputs, count := max(1, _CODED // inputs)):
+        rows = slice(first, first + count)
+        values = functional.pad(weight[rows].float(), (0, -inputs % group)).unflatten(
+            1, (-1, group)
+        )
+        codes[rows], scales[rows] = _coded(values.contiguous(), form)
+    if not scales.isfinite().all():
+        raise ValueError("a weight has values that are not finite")
+    del layer.weight
+    layer.__class__, layer.in_features, layer.out_features = QuantizedLinear, inputs, outputs
+    layer.register_buffer("codes", codes, persistent=False)
+    layer.register_buffer("scales", scales, persistent=False)
+
+
+def _coded(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
+    largest = groups.abs().amax(-1, keepdim=True).clamp(min=1e-30)
+    if form == "int8":
+        scales = (largest / 127).bfloat16()
+        return (groups / scales).round_().clamp_(-127, 127), scales
+    levels, scales = nf4_levels(), largest.bfloat16()
+    values, nearest = groups / scales, torch.zeros_like(groups, dtype=torch.uint8)
+    for border in ((levels[1:] + levels[:-1]) / 2).tolist():
+        nearest += (values > border).view(torch.uint8)
+    return nearest[..., ::2] << 4 | nearest[..., 1::2], scales
+
+
+def quantizable(model: nn.Module) -> set[str]:
+    """Return the names of the weights of linear layers in blocks, but shared ones and adapters'."""
+    owners = collections.Counter(p for _, p in model.named_parameters(remove_duplicate=False))
+    return {
+        f"{name}.weight"
+        for name, layer in model.named_modules()
+        if (type(layer) is nn.Linear or is_transposed(layer)) and owners[layer.weight] == 1
+        if re.search(r"\.\d+\.", name) and not re.search("lora_|modules_to_save", name)
+    }
+
+
+def parameters_of(model: nn.Module) -> int:
+    """Return how many parameters a model has, the quantized ones too."""
+    layers = [layer for layer in model.modules() if isinstance(layer, QuantizedLinear)]
+    return sum(p.numel() for p in model.parameters()) + sum(
+        len(q.codes) * q.in_features for q in layers
+    )

@@ -1,0 +1,95 @@
+"""``[train]``: steps, optimizer and validation; the later ones are named as Trainer has them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from thinwire.train.settings.field import setting
+from thinwire.train.settings.kinds import PRETRAINED, TEXTS, VISION
+
+
+@dataclass(frozen=True)
+class TrainConfig:
+    epochs: int = setting(3, "passes over the training data")
+    steps: int | None = setting(None, "optimizer steps; replaces epochs")
+    samples: int | None = setting(
+        None, "train on so many samples only: a text's first, images spread evenly; none: all"
+    )
+    quick: bool = setting(False, "train on 256 samples only, validate on 64")
+    batch: int = setting(16, "samples in a step", otherwise={VISION: 128})
+    shuffle: str = setting(
+        "samples",
+        "what each epoch has in an order of its own: all samples, or batches that stay the same",
+        ("samples", "batches"),
+    )
+    optimizer: str = setting(
+        "adamw",
+        "adamw, sgd with Nesterov momentum of 0.9, quantized-adam, onebit-adam, halp or your own, "
+        "with its options, as adamw(betas=0.9/0.999); default: that of the model's kind",
+        otherwise={VISION: "sgd"},
+    )
+    lr: float = setting(
+        1e-3,
+        "peak learning rate",
+        otherwise={**dict.fromkeys(PRETRAINED, 5e-5), "sgd": 0.1, "halp": 0.05, "lora": 2e-4},
+    )
+    schedule: str = setting(
+        "cosine",
+        "how the learning rate goes down to nothing after the warm-up, if at all",
+        ("cosine", "linear", "constant"),
+    )
+    warmup: float = setting(0.1, "fraction of the steps in which the learning rate rises")
+    weight_decay: float = setting(
+        0.1,
+        "weight decay, on matrices and convolutions only",
+        otherwise={**dict.fromkeys(PRETRAINED, 0.01), "sgd": 5e-4, "halp": 5e-4},
+    )
+    frozen: int = setting(
+        0, "so many blocks from the first on, and what is before them, are not trained"
+    )
+    clip: float = setting(
+        1.0,
+        "largest gradient norm over all stages; 0: no clipping",
+        otherwise={VISION: 0.0, "halp": 0.0},
+    )
+    recompute: bool = setting(
+        False,
+        "keep no activations within blocks, and compute them again in the backward pass",
+        tasks=PRETRAINED,
+    )
+    precision: str = setting(
+        "fp32",
+        "what a stage multiplies in, its weights in fp32; fp16 scales the loss, and leaves out "
+        "steps whose gradient overflows",
+        ("fp32", "bf16", "fp16"),
+    )
+    compile: str | None = setting(
+        None, "compile stages with this backend of torch.compile, as inductor; none: run as written"
+    )
+    seed: int = setting(0, "of the weights, the order of the samples, dropout and augmentation")
+    log_every: int | None = setting(
+        None, "steps between two progress lines; none: ten to twenty of them in a run"
+    )
+    measure_every: int = setting(
+        50,
+        "steps between two measurements of what coding loses on each link, and the last; 0: none",
+    )
+    accumulate: int = setting(1, "batches in a step: multiplies batch and pipeline.microbatches")
+    adam_beta1: float | None = setting(None, "none: the optimizer's, of adamw 0.9")
+    adam_beta2: float | None = setting(None, "none: the optimizer's, of adamw 0.95")
+    adam_epsilon: float | None = setting(None, "none: the optimizer's, of adamw 1e-8")
+    eval_steps: int | None = setting(None, "steps between two validations; none: an epoch")
+    load_best_model_at_end: bool = setting(
+        False, "keep the checkpoint of the lowest validation loss, as the run's model"
+    )
+    early_stopping_patience: int | None = setting(
+        None, "end after so many validations in a row without a lower loss, and keep the best"
+    )
+    early_stopping_threshold: float = setting(0.0, "by how much it has to be lower for that")
+    neftune_noise_alpha: float | None = setting(
+        None, "add noise of this strength to embeddings in training (NEFTune), as 5", tasks=TEXTS
+    )
+
+    @property
+    def keeps_best(self) -> bool:
+        return self.load_best_model_at_end or self.early_stopping_patience is not None

@@ -1,0 +1,33 @@
+"""Frozen layers in int8 and NF4."""
+
+import pytest
+import torch
+from torch import nn
+
+import thinwire as tw
+from tests.models import families, saved
+from thinwire.models import quantized
+
+
+@pytest.mark.parametrize(("form", "error", "share"), [("int8", 0.007, 0.52), ("nf4", 0.09, 0.3)])
+def test_a_layer_is_small_and_computes_with_its_rounded_weight(form, error, share):
+    torch.manual_seed(0)
+    layer, weight = nn.Linear(255, 14000), torch.randn(14000, 255)  # widened in two parts
+    weight[0] = 0
+    quantized.quantize(layer, weight, form)
+    assert (layer.weight - weight).norm() < error * weight.norm()
+    assert layer.codes.nbytes + layer.scales.nbytes <= share * 2 * weight.numel()
+    x = torch.randn(2, 3, 255, dtype=torch.float64, requires_grad=True)
+    found, expected = layer(x), x @ layer.weight.double().T + layer.bias
+    torch.testing.assert_close(found, expected)
+    torch.testing.assert_close(
+        *(torch.autograd.grad(y.square().sum(), x) for y in (found, expected))
+    )
+
+
+@pytest.mark.parametrize("name", ["LlamaForCausalLM", "GPT2LMHeadModel"])
+def test_quantized_stages_answer_nearly_as_the_model(name, tmp_path):
+    folder, ids = saved.save(tmp_path, name), families.tokens(2)
+    first, last = tw.load(folder, [0, 1], 2, dtype="int8")
+    exact = tw.load(folder, 0, 1)(ids)
+    assert 0 < (last(first(ids)) - exact).norm() < 0.01 * exact.norm()
