@@ -57,9 +57,16 @@ class Command(NamedTuple):
 
 
 _RUNS = "thinwire.train.arguments"
+_MEETING = "thinwire.train.meeting_arguments"
 COMMANDS = {
     "train": Command(
         "train a model in pipeline stages whose links are compressed", f"{_RUNS}:train", True
+    ),
+    "start": Command(
+        "train on machines that join this one, over one port", f"{_MEETING}:start", True
+    ),
+    "join": Command(
+        "take part in the run that another machine has started", f"{_MEETING}:join", True
     ),
     "eval": Command(
         "evaluate a run with its codecs on the links, without, or with others",

@@ -13,6 +13,9 @@ from typing import Any
 import torch.distributed as dist
 
 from thinwire.network import EmulatedTransport, GlooTransport, MemoryTransport
+from thinwire.network.sealed.key import Key
+from thinwire.network.sealed.node import Node
+from thinwire.network.sealed.transport import SealedTransport
 
 distributed: Any = dist  # which does not declare all that it exports
 
@@ -43,6 +46,21 @@ def gloo(size: int = 2) -> list[Any]:
     return [GlooTransport(groups[rank]) for rank in range(size)]
 
 
+NODES: list[Node] = []  # to be closed after a test
+
+
+def sealed(size: int = 2, relayed: bool = False, via: Any = lambda address: address) -> list[Any]:
+    """Endpoints behind TLS; ``relayed``: none listens. ``via`` gives the way to the relay."""
+    key = Key()
+    relay = Node(key, ("127.0.0.1", 0), "127.0.0.1")
+    address = via(relay.card[1:])
+    nodes = [Node(key, address, "127.0.0.1", () if relayed else (0,)) for _ in range(size)]
+    NODES.extend([relay, *nodes])
+    for node in nodes:
+        node.run(node.meet([other.card for other in nodes]))
+    return [SealedTransport(node, [other.card.name for other in nodes]) for node in nodes]
+
+
 def emulated(inner: list[Any], rate: float = FAST, latency: float = 0.0) -> list[Any]:
     """Each endpoint behind a slow link of its own."""
     if inner[0].in_process:
@@ -54,6 +72,8 @@ def emulated(inner: list[Any], rate: float = FAST, latency: float = 0.0) -> list
 KINDS: dict[str, Callable[..., list[Any]]] = {
     "memory": memory,
     "gloo": gloo,
+    "sealed": sealed,
+    "relayed": lambda size=2: sealed(size, relayed=True),
     "emulated memory": lambda size=2: emulated(memory(size)),
     "emulated gloo": lambda size=2: emulated(gloo(size)),
 }

@@ -165,7 +165,7 @@ def test_a_deadline_of_zero_does_not_wait(pair):
     assert time.monotonic() - begun < SLACK
 
 
-@pytest.mark.parametrize("kind", ["memory", "emulated memory"])
+@pytest.mark.parametrize("kind", ["memory", "emulated memory", "sealed"])
 def test_a_message_larger_than_announced_is_refused(pair):
     # never over gloo: it writes past no buffer, it aborts the process
     a, b = pair
@@ -184,7 +184,7 @@ def test_gloo_refuses_a_length_beyond_what_was_announced():
         b.wait(handle, 5)
 
 
-@pytest.mark.parametrize("kind", ["gloo", "emulated gloo"])
+@pytest.mark.parametrize("kind", ["gloo", "emulated gloo", "sealed", "relayed"])
 @pytest.mark.parametrize("posted", [True, False])
 def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
     pair = KINDS[kind]()
@@ -197,13 +197,12 @@ def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
     assert time.monotonic() - begun < 8
 
 
-@pytest.mark.parametrize("kind", ["gloo", "emulated gloo"])
+@pytest.mark.parametrize("kind", ["gloo", "emulated gloo", "sealed"])
 def test_sending_to_a_peer_that_is_gone_is_an_error(kind):
     pair = KINDS[kind]()
     a, b = pair
     handle = b.post_receive(0, 1, 10)
-    del pair, a
-    gc.collect()
+    close(a)
     with pytest.raises(TransportError):
         b.wait(handle, 5)
     with pytest.raises(TransportError, match="a message to 0 could not be sent"):
@@ -213,6 +212,8 @@ def test_sending_to_a_peer_that_is_gone_is_an_error(kind):
 def close(endpoint: Any) -> None:
     """End an endpoint as a process that ends would."""
     inner = getattr(endpoint, "inner", endpoint)
+    if hasattr(inner, "node"):
+        inner.node.close()
     inner._group = None
     gc.collect()
 

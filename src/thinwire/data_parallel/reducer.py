@@ -20,7 +20,8 @@ from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradients
 from thinwire.data_parallel.synchronize import begin_alike, local, module_of
 from thinwire.errors import LinkError
-from thinwire.network import GlooTransport, Transport, TransportError
+from thinwire.network import Transport, TransportError
+from thinwire.network.sealed.group import transport_of
 
 #: For gradients. No error feedback: the errors that it returns later would inflate Adam's variance.
 DEFAULT = "int4:symmetric,round=stochastic"
@@ -175,7 +176,7 @@ def peers_of(
             )
         ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         try:
-            transport = GlooTransport(ranks=ranks, deadline=deadline)
+            transport = transport_of(ranks, deadline)
         except TransportError as error:
             raise LinkError(f"rank {dist.get_rank()}: {error}") from error
     return Peers(transport, deadline=deadline, what=what)

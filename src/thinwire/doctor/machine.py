@@ -32,6 +32,11 @@ def machine(folder: Path) -> dict[str, Any]:
         "host": socket.gethostname(),
         "named": host_address,
         **_interface(host_address),
+        "addresses": [
+            f"{address} ({name}), {interfaces.kind_of(name, address)}"
+            for name, address in interfaces.addresses()
+            if not address.startswith(("fe80", "::1"))
+        ],
         "tcp": {name: _sysctl(path) for name, path in _TCP.items()},
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None,
         "threads": torch.get_num_threads(),

@@ -19,7 +19,8 @@ from torch import Tensor
 
 from thinwire.codecs import codec
 from thinwire.errors import FrameError, LinkError
-from thinwire.network import GlooTransport, Handle, MemoryTransport, Transport, TransportError
+from thinwire.network import Handle, MemoryTransport, Transport, TransportError
+from thinwire.network.sealed.group import transport_of
 
 _HEADER = struct.Struct("<BBHIII")  # version, kind, dtype, position, microseconds, checksum
 _VERSION = 1
@@ -100,7 +101,7 @@ class TextGenerator:
         self._last = stage.num_stages - 1
         self._own = transport is None
         if transport is None:
-            transport = GlooTransport() if self._last else MemoryTransport()
+            transport = transport_of() if self._last else MemoryTransport()
         self._transport = transport
         self._cache: Any = None
         self._dtype, self._width, self._position = 0, 0, 0

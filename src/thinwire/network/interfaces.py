@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import ipaddress
 import os
 import socket
 import sys
@@ -15,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 GLOO = "GLOO_SOCKET_IFNAME"
+_ANYWHERE = "192.0.2.1"  # reserved for examples, so it has the default route; nothing is sent
 _DISCARD = 9  # a port number that getaddrinfo needs; nothing is sent
 
 
@@ -94,3 +96,26 @@ def ports() -> str:
         first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text("ascii").split()
         return f"{first} to {last}"
     return "49152 to 65535"
+
+
+def outward() -> str:
+    """Return the address by which others most likely reach this machine."""
+    others = (a for _, a in addresses() if ":" not in a and not a.startswith("127."))
+    return address_towards(_ANYWHERE) or next(others, "127.0.0.1")
+
+
+def kind_of(interface: str, address: str) -> str:
+    """Return who can reach an address, as far as it and its interface tell."""
+    number = ipaddress.ip_address(address)
+    if number.is_loopback:
+        return "loopback: only this machine reaches it"
+    if interface.startswith(("tun", "tap", "wg", "tailscale", "zt", "utun", "ppp")):
+        return "VPN: for machines in the same one"
+    if number.is_global:
+        return "public"
+    is_inside = any(Path(mark).exists() for mark in ("/.dockerenv", "/run/.containerenv"))
+    if interface.startswith(("docker", "br-", "veth", "cni", "podman")) or (
+        is_inside and interface == "eth0"
+    ):
+        return "container: others need a published port"
+    return "private: for other networks behind NAT"

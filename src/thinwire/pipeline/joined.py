@@ -13,7 +13,8 @@ from torch import nn
 
 from thinwire.counters import LinkCounters, Timers
 from thinwire.errors import LinkError
-from thinwire.network import GlooTransport, Transport
+from thinwire.network import Transport
+from thinwire.network.sealed.group import transport_of
 from thinwire.pipeline import engine, reports
 from thinwire.pipeline import state as link_state
 from thinwire.pipeline.agreement import Agreement, Limits, check_deadline, check_numbers
@@ -65,7 +66,7 @@ class JoinedStages:
         first = self.stages[0]
         self.rank: int = first.group_rank
         rank_of: dict[int, int] = dict(first.stage_index_to_group_rank)
-        self.transport = transport or GlooTransport(None, group_ranks(first.group), first_deadline)
+        self.transport = transport or transport_of(group_ranks(first.group), first_deadline)
         self.timers = Timers()
         self._first = next((s for s in self.stages if s.is_first), None)
         self._last = next((s for s in self.stages if s.is_last), None)

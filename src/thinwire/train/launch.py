@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pkgutil
 import shutil
 import signal
 import sys
@@ -86,7 +87,7 @@ def train(config: Config, resume_from: Path | None = None, words: Sequence[str] 
         if resume_from is not None:
             home.read(resume_from)
         with _standing_by(config) as (scratch, workers):
-            config = _planned(config, team, scratch, resume_from)
+            config = with_plan(config, team, scratch, resume_from)
             folder = resume_from
             if folder is None and team.index == 0:
                 folder = home.create(config)
@@ -103,9 +104,7 @@ def _standing_by(config: Config) -> Iterator[tuple[Path, list[Worker]]]:
     They start before the data is read: tokenizers and downloads leave threads behind, with which
     this process could not fork, and workers that are not forked can import meanwhile.
     """
-    modules = ["thinwire.train.worker"]
-    modules += ["transformers.modeling_utils"] if KINDS[config.model.kind] in PRETRAINED else []
-    modules += ["peft"] if config.lora.rank else []
+    modules = modules_of(config)
     if processes.can_fork():
         with waiting(console(config.json), "loading libraries …"):
             processes.preload(modules)
@@ -114,10 +113,18 @@ def _standing_by(config: Config) -> Iterator[tuple[Path, list[Worker]]]:
         try:
             with held():
                 for _ in range(config.nproc or 1):  # one by one: a failure stops the earlier ones
-                    workers.append(_start(Path(name), modules, workers))
+                    workers.append(start_worker(Path(name), modules, workers))
             yield Path(name), workers
         finally:
             stop_all(workers)
+
+
+def modules_of(config: Config) -> list[str]:
+    """Return what workers take long to import."""
+    modules = ["thinwire.train.worker"]
+    modules += ["transformers.modeling_utils"] if KINDS[config.model.kind] in PRETRAINED else []
+    modules += ["peft"] if config.lora.rank else []
+    return modules
 
 
 def _resolved(config: Config) -> Config:
@@ -128,7 +135,7 @@ def _resolved(config: Config) -> Config:
     return bare(config)
 
 
-def _planned(config: Config, team: Team, scratch: Path, folder: Path | None = None) -> Config:
+def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = None) -> Config:
     """Choose the plan by the data, on machines whose ranks read them, and wait until all machines
     are ready. ``folder``: of a resumed run."""
     from thinwire.train.report import overview as report
@@ -213,7 +220,7 @@ def examine(config: Config, words: Sequence[str] = ()) -> int:
     with gathered(config, words) as team:
         config = spec_checks.check_plan(config)
         with _standing_by(config) as (scratch, workers):
-            config = _planned(config, team, scratch)
+            config = with_plan(config, team, scratch)
             return _launch(config, Path(), False, as_json(DoctorRequest()), team, scratch, workers)
 
 
@@ -248,7 +255,7 @@ def _launch(
     store = team.share_store()
     with _Signals(scratch) as signals:
         job = {
-            "settings": {entry.name: entry.of(config) for entry in by_name.settings()},
+            "settings": by_name.values_of(config),
             "folder": None if folder is None else str(folder),
             "resumed": resumed,
             "asked": request_json,
@@ -279,7 +286,7 @@ def _run_workers(
         _wait(workers, signals, config.parallel, scratch, team)
     finally:
         stop_all(workers)
-        _show_cursor()
+        show_cursor()
     failed = [worker for worker in workers if worker.failed]
     if config.parallel.keep_going and any(not w.failed and not w.stopped for w in workers):
         failed = [worker for worker in failed if worker.rank == 0]  # the run has done without them
@@ -294,7 +301,7 @@ def _run_workers(
     return max(stop_codes, default=0)
 
 
-def _start(scratch: Path, modules: Sequence[str], started: Sequence[Worker]) -> Worker:
+def start_worker(scratch: Path, modules: Sequence[str], started: Sequence[Worker]) -> Worker:
     """Start a worker. Its stdin is a pipe that closes when this process ends for any reason.
 
     Only the first worker of a machine writes to the terminal; the stderr of the others goes to
@@ -346,7 +353,7 @@ class _Signals:
         self.number = number
 
 
-def _show_cursor() -> None:
+def show_cursor() -> None:
     """Show the terminal's cursor again, which a killed worker may have left hidden."""
     for stream in (sys.stdout, sys.stderr):
         if stream.isatty():
@@ -366,7 +373,7 @@ def _wait(
         if signals.number is not None and not asked:
             asked = True
             running = next(worker for worker in workers if worker.ended_at is None)
-            _ask_to_stop(running, signals.number, parallel.sync_every)
+            ask_to_stop(running, signals.number, parallel.sync_every)
         for worker in workers:
             if worker.ended_at is None and worker.process.poll() is not None:
                 worker.ended_at = now
@@ -383,7 +390,7 @@ def _wait(
         time.sleep(_POLL_S)
 
 
-def _ask_to_stop(worker: Worker, number: int, sync_every: int | None) -> None:
+def ask_to_stop(worker: Worker, number: int, sync_every: int | None) -> None:
     """Pass a signal on to one worker. The others learn of it with the result of the step, other
     replicas at their next exchange."""
     when = (
@@ -422,7 +429,7 @@ def _resume_hint(config: Config, phase: tuple[str, Path] | None) -> str:
 
 
 def worker_main(arguments: list[str]) -> int:
-    """Run ``thinwire _worker SCRATCH LOCAL_RANK MODULE…``, as started by ``_start``."""
+    """Run ``thinwire _worker SCRATCH LOCAL_RANK MODULE…``, as started by ``start_worker``."""
     scratch = Path(arguments[0])
     # a signal ends the starter where it stands, until there is a job
     processes.stand_by(arguments[2:], partial(shutil.rmtree, scratch, ignore_errors=True))
@@ -431,6 +438,8 @@ def worker_main(arguments: list[str]) -> int:
     job = json.loads((scratch / "job.json").read_text(encoding="utf-8"))
     os.environ.update(job["environment"])
     rank = job["first_rank"] + int(arguments[1])
+    if "entry" in job:  # of thinwire start and join, which know this module
+        return int(pkgutil.resolve_name(job["entry"])(job, scratch, rank))
     config = by_name.build(job["settings"])
     return run_launched(
         config,

@@ -81,10 +81,10 @@ def _train(
     rank_folder = checkpoint_part.rank_folder(home.parts, place.rank)
     with waiting(screen, "building the model …"):
         run = build(config, data, place, rank_folder, _has_rows(home, place.rank))
-    own_folder = home.folder if place.rank == 0 else None
     # for dropout; it differs between replicas, so nothing that they share may depend on it
-    torch.manual_seed(config.train.seed + place.replica)
+    torch.manual_seed(config.train.seed + place.shard)
     progress = resume(run, home, screen) if home.resumed else ResumedProgress()
+    progress = dataclasses.replace(progress, step=run.replicas.enter(progress.step))
     if opens:
         say(screen, opening(config, data, run.samples, run.model, run.steps))
         if run.remembered is not None:
@@ -105,6 +105,15 @@ def _train(
             checkpoints.save(replan.step, references=True)
             run.close()
             raise
+    summary = _conclude(run, journal, home, screen)
+    stop.complete(home.folder)
+    return summary
+
+
+def _conclude(run: Run, journal: Journal, home: RunFolder, screen: Console) -> dict[str, Any]:
+    """Evaluate the run's model, release what the run holds, and write its summary."""
+    place = run.place
+    rank_folder = checkpoint_part.rank_folder(home.parts, place.rank)
     if 0 < journal.best.step < journal.step and (
         best := choose(home, place.rank, place.world_size)[0]
     ):
@@ -115,9 +124,8 @@ def _train(
     last = next(reversed(list(checkpoint_part.parts(rank_folder))), None)
     if last is None or not last.manifest["pipeline"]["references"]:
         storage.discard(rank_folder / checkpoint_part.REFERENCES)
-    if own_folder is not None:
-        write_json(own_folder / SUMMARY, summary)
-    stop.complete(home.folder)
+    if place.rank == 0:
+        write_json(home.folder / SUMMARY, summary)
     return summary
 
 
@@ -169,11 +177,11 @@ def fit(
         if is_last:  # as the closing evaluation needs them
             run.replicas.unite()
             run.replicas.share_buffers()
+        checkpoints.settle(step)
         if result.stop or is_last or checkpoints.due(step) or journal.best.step == step:
             # after the last step nothing more is sent, unless the run is made longer
-            checkpoints.save(
-                step, result.stop or not is_last or config.checkpoint.every is not None
-            )
+            references = result.stop or not is_last or config.checkpoint.every is not None
+            checkpoints.save(step, references, beside=not (result.stop or is_last))
         if result.stop:
             raise Stopped(step, run.steps)
         if automatic is not None and measured and not is_last:

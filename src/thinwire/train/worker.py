@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import json
 import logging
@@ -54,6 +55,7 @@ from thinwire.train.run import data_ranks as sharing
 from thinwire.train.run import ranks, threads
 from thinwire.train.run import run_folder as home
 from thinwire.train.run.build import RankPlace, planned
+from thinwire.train.run.elastic import Seat
 from thinwire.train.run.widening import widening
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.tasks.registry import task_of
@@ -63,20 +65,24 @@ from thinwire.train.tasks.registry import task_of
 class Start:
     """How this process was started.
 
-    ``meet``: returns the rendezvous options of ``init_process_group``, given a timeout. ``fail``:
-    reports why this process fails. ``resume_command``: returns the command that resumes a run.
-    ``to_lower``: the settings to lower when memory runs out.
+    ``meet``: returns the rendezvous options of ``init_process_group``, given a timeout; None if the
+    group is there. ``fail``: reports why this process fails. ``resume_command``: returns the
+    command that resumes a run. ``to_lower``: the settings to lower when memory runs out.
+    ``is_new``: the run begins, though each machine has its folder. ``seat``: of a replica that may
+    come and go.
     """
 
     rank: int
     world_size: int
     local_rank: int
     local_world_size: int
-    meet: Callable[[datetime.timedelta], dict[str, Any]]
+    meet: Callable[[datetime.timedelta], dict[str, Any]] | None
     fail: Callable[[dict[str, Any]], None]
     resume_command: Callable[[Path], str]
     stop: Stop
     to_lower: str
+    is_new: bool = False
+    seat: Seat | None = None
 
 
 @lasting()
@@ -96,6 +102,25 @@ def run_launched(
     ``request_json``: a request as ``as_json`` returns it; None to train. ``first_rank``: the lowest
     rank on this machine. ``store``: host and port of torch's store, if there are several machines.
     """
+    start = launched(config, scratch, rank, world_size, first_rank, store)
+    request = None if request_json is None else from_json(request_json)
+
+    def run() -> None:
+        extend.load(config.plugin, quiet=True)  # the starter has said what is not loaded
+        work(config, folder, resumed, start, request, scratch)
+
+    return guarded(start, run)
+
+
+def launched(
+    config: Config,
+    scratch: Path,
+    rank: int,
+    world_size: int,
+    first_rank: int,
+    store: Sequence[Any] | None = None,
+) -> Start:
+    """Begin to heed the process that has started this one; the arguments are ``run_launched``'s."""
     note = phase_writer(scratch) if rank == first_rank else None
     start = Start(
         rank,
@@ -112,13 +137,7 @@ def run_launched(
     # the starter passes an interrupt on; some supervisors send SIGTERM to all processes at once
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda number, frame: start.stop.ask(number))
-    request = None if request_json is None else from_json(request_json)
-
-    def run() -> None:
-        extend.load(config.plugin, quiet=True)  # the starter has said what is not loaded
-        _run(config, folder, resumed, start, request, scratch)
-
-    return _guarded(start, run)
+    return start
 
 
 def _file_options(scratch: Path, timeout: datetime.timedelta) -> dict[str, Any]:
@@ -168,7 +187,7 @@ def run_under_torchrun(
             meetings.append(Ranks(start.rank, world_size, start.local_rank == 0))
         _checked_run(config, resume_from, start, request)
 
-    return _guarded(start, run)
+    return guarded(start, run)
 
 
 def _checked_run(
@@ -187,7 +206,7 @@ def _checked_run(
     complete = check.resolved(config, start.world_size)
     complete = spec_checks.check_plan(complete, quiet=start.rank != 0)
     if isinstance(request, GenerateRequest):
-        _run(complete, resume_from, True, start, request)
+        work(complete, resume_from, True, start, request)
         return
     if sharing.reads(complete, start.rank, start.world_size):
         data = task_of(complete).load(complete)
@@ -196,10 +215,10 @@ def _checked_run(
     if folder is None and start.rank == 0 and request is None:
         check.check_out(complete)
         folder = home.create(complete)
-    _run(complete, folder, resume_from is not None, start, request)
+    work(complete, folder, resume_from is not None, start, request)
 
 
-def _guarded(start: Start, run: Callable[[], None]) -> int:
+def guarded(start: Start, run: Callable[[], None]) -> int:
     """Call ``run``; on a failure, report it in one line and exit without waiting for peers."""
     stop = start.stop
     try:
@@ -274,7 +293,7 @@ def _listen(stop: Stop) -> None:
     os._exit(1)
 
 
-def _run(
+def work(
     config: Config,
     folder: Path | None,
     resumed: bool,
@@ -296,8 +315,9 @@ def _run(
         start.world_size,
         device,
         start.local_world_size,
-        config.parallel.data,
+        1 if start.seat else config.parallel.data,
         config.parallel.tensor,
+        start.seat,
     )
     needs_data = not isinstance(request, GenerateRequest)
     reads = needs_data and sharing.reads(config, start.rank, start.world_size)
@@ -305,13 +325,9 @@ def _run(
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
     screen = report.console(to_stderr=config.json, quiet=start.rank != 0)
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
-    dist.init_process_group(
-        "gloo",
-        **start.meet(timeout),
-        rank=start.rank,
-        world_size=start.world_size,
-        timeout=timeout,
-    )
+    if start.meet is not None:
+        options = start.meet(timeout) | {"rank": start.rank, "world_size": start.world_size}
+        dist.init_process_group("gloo", timeout=timeout, **options)
     if needs_data:
         config, data = sharing.share(config, data, start.rank, start.world_size)
     sharing.agree(config, data)
@@ -347,6 +363,7 @@ def _document(
     if resumed:
         assert folder is not None
         run_folder = home.resume(config, folder, start.rank, start.local_rank)
+        run_folder = dataclasses.replace(run_folder, resumed=not start.is_new)
     else:
         run_folder = home.begin(config, folder, start.rank, start.local_rank)
     _settle_threads(config, run_folder, start, screen)

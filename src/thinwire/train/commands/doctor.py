@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from rich import box
 from rich.console import Console
 from rich.table import Table
@@ -18,6 +19,7 @@ from rich.table import Table
 import thinwire as tw
 from thinwire import doctor
 from thinwire.models.quantized import parameters_of
+from thinwire.network.sealed.group import SealedGroup, transport_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.train.run import ranks
 from thinwire.train.run.build import RankPlace
@@ -34,6 +36,8 @@ _LANES = 4
 def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> dict[str, Any]:
     """Measure and print the results (collective); returns them as JSON values on all ranks."""
     facts = doctor.machine(Path(config.checkpoint.dir or "."))
+    if isinstance(world := dist.group.WORLD, SealedGroup):  # where gloo would listen is no matter
+        facts |= dict.fromkeys(("address", "named"), world.transport.node.card.host)
     ranks.barrier()
     facts |= {"time": time.time(), "thinwire": tw.__version__}
     links = _measure_links(config, place, screen)
@@ -75,7 +79,7 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
     """Measure the links one after the other; each is reported by its first rank."""
     rate, latency = link_rate(config.link), link_latency(config.link)
     transports: list[tw.Transport] = [
-        tw.GlooTransport() for _ in range(1 if rate is not None else _LANES)
+        transport_of() for _ in range(1 if rate is not None else _LANES)
     ]
     if rate is not None:
         transports = [tw.EmulatedTransport(transports[0], rate, latency)]
@@ -150,6 +154,8 @@ def _show(screen: Console, document: dict[str, Any]) -> None:
         cells = number, row["host"], row["cores"], row["threads"], row["kernels"], disk, stages
         machines.add_row(*map(str, cells))
     screen.print(machines)
+    for line in dict.fromkeys(f"{r['host']}: {one}" for r in rank_rows for one in r["addresses"]):
+        screen.print(line, soft_wrap=True, markup=False)
     if document["links"]:
         table = _table(
             "link", "latency", "jitter", "Mbit/s there", "back", "both at once", "a message"

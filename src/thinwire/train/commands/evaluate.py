@@ -148,7 +148,7 @@ def _load_predictors(run: Run, home: RunFolder, choice: LatestCheckpoint) -> lis
     cut = run.task.cut_at(run.config)
     parts = {
         part.folder: part.manifest["pipeline"]
-        for part in first_replica(home, choice).values()
+        for part in first_replica(choice).values()
         if run.task.cut_at(settings_of(part.manifest, home.folder)) == cut
     }
     return run.pipeline.expect(parts)

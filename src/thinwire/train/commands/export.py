@@ -21,8 +21,7 @@ from thinwire.train.run import ranks
 from thinwire.train.run.build import RankPlace
 from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.saved import resume
-from thinwire.train.saved.latest import choose
-from thinwire.train.saved.resume import settings_of
+from thinwire.train.saved.latest import choose, replica_size
 from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings.config import KINDS, VISION, Config, ConfigError
 from thinwire.train.tasks.registry import task_of
@@ -60,7 +59,7 @@ def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
     (collective)."""
     choice, _ = choose(home, place.rank, place.world_size)
     assert choice is not None
-    parts = resume.first_replica(home, choice)
+    parts = resume.first_replica(choice)
     holders = ranks.gather_json([*parts])
     weights = read([*parts.values()]) if place.rank == 0 else {}
     for writer in sorted({writer for held in holders for writer in held} - {*holders[0]}):
@@ -114,5 +113,4 @@ def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
             f"{folder} has no complete checkpoint on this machine; copy the folders rank-… of the "
             "others here, or let the run save one"
         )
-    manifest = parts[0].manifest
-    return parts[: manifest["world_size"] // settings_of(manifest, folder).parallel.data]
+    return parts[: replica_size(parts[0])]

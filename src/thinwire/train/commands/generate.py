@@ -36,7 +36,7 @@ def generate(
     (stage,) = speech.model.stages([place.rank])
     module: Any = stage.to(place.device).eval()
     tensors = speech.model.named_tensors([stage])
-    weights.fill(fetched(tensors, first_replica(home, choice), place.rank), tensors)
+    weights.fill(fetched(tensors, first_replica(choice), place.rank), tensors)
     transport, _, _ = build_transports(config, place)
     codec = request.codec or _as_trained(config.plan)
     local_generator = speech.generator(request.temperature, request.top_p, request.seed)

@@ -7,7 +7,9 @@ size and the digest of each file, and has a digest of its own, so that damage is
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import functools
 import json
 import os
 import re
@@ -88,12 +90,24 @@ def write(rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]) ->
     """Write the part of ``step``: ``fill`` puts files into a folder, and returns the manifest's
     values. A part of the same step is replaced.
     """
+    return begin(rank_path, step, fill)()
+
+
+def begin(
+    rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]
+) -> Callable[[], CheckpointPart]:
+    """Do as much of ``write`` as needs the run to stand still; returns what does the rest."""
     for left in unfinished(rank_path):
         _remove(left)
     name = _name_of(step)
     temporary, target = rank_path / f".{name}", rank_path / name
     temporary.mkdir()
-    values = fill(temporary)
+    return functools.partial(
+        _finish, temporary, target, {"step": step, **copy.deepcopy(fill(temporary))}
+    )
+
+
+def _finish(temporary: Path, target: Path, values: dict[str, Any]) -> CheckpointPart:
     files = sorted(path for path in temporary.rglob("*") if path.is_file())
     described = {
         path.relative_to(temporary).as_posix(): {
@@ -102,7 +116,7 @@ def write(rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]) ->
         }
         for path in files
     }
-    manifest = {"format": FORMAT, "step": step, **values, "files": described}
+    manifest = {"format": FORMAT, **values, "files": described}
     text = json.dumps({"xxh3": _digest_of(manifest), "manifest": manifest}, allow_nan=False)
     (temporary / MANIFEST).write_text(text + "\n", encoding="utf-8")
     for path in [*files, temporary / MANIFEST, *{path.parent for path in files}, temporary]:
@@ -110,7 +124,7 @@ def write(rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]) ->
     if os.path.lexists(target):
         delete(target)
     temporary.rename(target)
-    flush(rank_path)
+    flush(target.parent)
     return CheckpointPart(target, manifest)
 
 

@@ -65,7 +65,8 @@ def _closed(machines: Sequence[Machine]) -> Iterator[str]:
                 yield (
                     f"{source} can't reach {target} at {other.address} port {other.door} "
                     f"({reason}); "
-                    f"open TCP ports {other.ports} of {target} for {machine.address}"
+                    f"open TCP ports {other.ports} of {target} for {machine.address}, or take "
+                    "thinwire start and join, which need one port"
                 )
 
 

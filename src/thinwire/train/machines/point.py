@@ -22,7 +22,7 @@ class MeetingPoint:
         return f"{self.host} port {self.port}"
 
 
-def parse(address: str) -> MeetingPoint:
+def parse(address: str, option: str = "--address", may_be_here: bool = False) -> MeetingPoint:
     """``office``, ``office:29600``, ``192.168.1.5``, ``fd00::5`` or ``[fd00::5]:29600``. Raises
     ConfigError."""
     text = address.strip()
@@ -33,10 +33,10 @@ def parse(address: str) -> MeetingPoint:
     elif text.count(":") == 1:
         host, _, port = text.partition(":")
     if not host or any(c.isspace() or c in "/@" for c in host) or len(host) > 253:
-        raise ConfigError(f"--address '{address}' is no machine; write office or 192.168.1.5:29600")
+        raise ConfigError(f"{option} '{address}' is no machine; write office or 192.168.1.5:29600")
     if not port.isascii() or not port.isdecimal() or not 0 < int(port[:6]) < 2**16:
-        raise ConfigError(f"--address {address}: '{port}' is no port; write {host}:{PORT}")
-    if _is_loopback(host) or host == "localhost":
+        raise ConfigError(f"{option} {address}: '{port}' is no port; write {host}:{PORT}")
+    if not may_be_here and (_is_loopback(host) or host == "localhost"):
         raise ConfigError(
             f"--address {host} is each machine itself; write the name or the IP address by which "
             "the others reach one of them"

@@ -141,6 +141,7 @@ def _run_alone(
                 os.dup2(stderr_file.fileno(), 2)
                 os.dup2(devnull.fileno(), 1)
         sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
+        _let_go_of_sockets()
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -156,6 +157,15 @@ def _run_alone(
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code)
+
+
+def _let_go_of_sockets() -> None:
+    """Let connections end with the process whose they are; their numbers stay taken here."""
+    signal.set_wakeup_fd(-1)
+    with Path(os.devnull).open("rb") as nothing:
+        for path in [*Path("/proc/self/fd").iterdir()]:
+            if int(path.name) > 2 and path.is_socket():
+                os.dup2(nothing.fileno(), int(path.name))
 
 
 Process = subprocess.Popen[bytes] | Forked

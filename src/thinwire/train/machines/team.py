@@ -35,6 +35,7 @@ _OWN = (
     "data.validation",
     "device",
     "json",
+    "link.interface",
     "model.path",
     "out",
     "plugin",
@@ -170,10 +171,11 @@ def gathered(config: Config, words: Sequence[str]) -> Iterator[Team]:
 
 def describe(config: Config) -> Machine:
     """This machine, and what the others have to have in common with it."""
-    interface = os.environ.get(interfaces.GLOO)
-    if interface and interfaces.address_of(interface) is None:
-        names = ", ".join(dict.fromkeys(name for name, _ in interfaces.addresses()))
-        raise ConfigError(f"{interfaces.GLOO} is {interface}, but there are {names}")
+    if address_of(config.link.interface):
+        os.environ[interfaces.GLOO] = str(config.link.interface)
+    address_of(os.environ.get(interfaces.GLOO), interfaces.GLOO)
+    if config.link.ports is not None:
+        raise ConfigError("gloo takes any ports; --link.ports is for thinwire start and join")
     settings = {
         entry.name: typed(entry.of(config))
         for entry in by_name.settings()
@@ -187,6 +189,15 @@ def describe(config: Config) -> Machine:
     with contextlib.suppress(metadata.PackageNotFoundError):  # built where it lies
         versions["torch"] = metadata.version("torch")
     return Machine(socket.gethostname(), versions=versions, settings=settings, plugins=digest)
+
+
+def address_of(interface: str | None, setting: str = "--link.interface") -> str:
+    """Return the address of an interface, "" of none; raises ConfigError if there is no such."""
+    address = interfaces.address_of(interface) if interface else ""
+    if address is None:
+        names = ", ".join(dict.fromkeys(name for name, _ in interfaces.addresses()))
+        raise ConfigError(f"{setting} is {interface}, but there are {names}")
+    return address
 
 
 def bare(config: Config) -> Config:

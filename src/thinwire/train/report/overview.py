@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from rich.console import Console
 from rich.table import Table
 
@@ -16,6 +17,7 @@ from thinwire.console.screen import console as console
 from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted, listed
 from thinwire.data_parallel.exchanges import exchange
+from thinwire.network.sealed.group import SealedGroup
 from thinwire.train.feasibility.storage import no_room, remembers, slow_disk
 from thinwire.train.feasibility.traffic import tensor_codecs
 from thinwire.train.report.details import shares_text
@@ -53,10 +55,11 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
         emulated = "not emulated"
     edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
     schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
+    carrier = "sealed" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
     shown = (
         f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}\n"
         f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}\n"
-        f"links: {link.transport}, {emulated}{schemes if config.num_stages > 1 else ''}\n"
+        f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}\n"
         f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
         f"{config.device}"
     )

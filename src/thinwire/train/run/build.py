@@ -17,6 +17,7 @@ import thinwire as tw
 from thinwire import optimizers
 from thinwire.console.words import counted, listed
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
+from thinwire.network.sealed.group import transport_of
 from thinwire.optimizers.registry import OptimizerSpec
 from thinwire.train.feasibility import step_time, storage
 from thinwire.train.feasibility.placement import TILE_ON_A_V, V, placed
@@ -24,6 +25,7 @@ from thinwire.train.feasibility.replication import unused_settings
 from thinwire.train.feasibility.traffic import small_ones_raw
 from thinwire.train.folder import checkpoint_part, weights
 from thinwire.train.run import precision, ranks
+from thinwire.train.run.elastic import Seat
 from thinwire.train.run.replicas import Groups, Replicas, groups_of
 from thinwire.train.run.slices import Slices
 from thinwire.train.settings.config import BY_EPOCHS, BY_REPLICAS, Config, ConfigError, TrainConfig
@@ -50,6 +52,12 @@ class RankPlace:
     local_world_size: int = 1
     replicas: int = 1
     slices: int = 1
+    seat: Seat | None = None  # among replicas that come and go, each in a world of its own
+
+    @property
+    def shard(self) -> int:
+        """The share of the samples that it trains on."""
+        return self.seat.number if self.seat else self.replica
 
     @property
     def replica(self) -> int:
@@ -145,7 +153,7 @@ class Run:
         """What this replica trains on after the first ``done`` steps, for ever."""
         for epoch, numbers in self.course.steps(done):
             every = self.samples.training.targets(torch.cat(numbers))
-            yield ReplicaBatch(epoch, numbers[self.place.replica], every)
+            yield ReplicaBatch(epoch, numbers[self.place.shard], every)
 
     @property
     def steps_per_epoch(self) -> int:
@@ -310,7 +318,9 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         deadline=config.pipeline.first_deadline,
         steps_of_epoch=course_of(config, task, samples.training).steps_per_epoch,
     )
-    others = Replicas(config, model.named_tensors(stages), among, optimizer, groups.pipeline)
+    others = Replicas(
+        config, model.named_tensors(stages), among, optimizer, groups.pipeline, place.seat
+    )
     pipeline = build_pipeline(
         config, place, task, model, stages, transport, kept, others, groups, slices
     )
@@ -341,9 +351,7 @@ def build_transports(
     emulated how long this process was busy sending, in seconds."""
     memory = config.link.transport == "memory"
     deadline = config.pipeline.first_deadline
-    inner: tw.Transport = (
-        tw.MemoryTransport() if memory else tw.GlooTransport(None, place.own, deadline)
-    )
+    inner: tw.Transport = tw.MemoryTransport() if memory else transport_of(place.own, deadline)
     rate, latency = link_rate(config.link), link_latency(config.link)
     emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
     among = _beside(emulated or inner, config, place.alike) if place.replicas > 1 else None
@@ -357,7 +365,7 @@ def build_transports(
 
 def _beside(first: tw.Transport, config: Config, members: list[int]) -> tw.Transport:
     """Another transport of this process, over the emulated link of ``first`` if that has one."""
-    transport = tw.GlooTransport(None, members, config.pipeline.first_deadline)
+    transport = transport_of(members, config.pipeline.first_deadline)
     if not isinstance(first, tw.EmulatedTransport):
         return transport
     return tw.EmulatedTransport(transport, first.rate, first.latency, beside=first)

@@ -69,6 +69,9 @@ def agree(config: Config, data: Data | None) -> None:
         checkpoint=CheckpointConfig(config.checkpoint.every),
         ref=RefConfig(),
         plugin=(),
+        threads=None,
+        json=False,
+        link=dataclasses.replace(config.link, interface=None, ports=None),
     )
     digests = {
         "settings": hashlib.sha256(to_toml(shared).encode()).digest(),

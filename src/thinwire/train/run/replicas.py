@@ -24,6 +24,7 @@ from thinwire.data_parallel.exchanges import Exchange, Local, exchange
 from thinwire.data_parallel.synchronize import average_buffers
 from thinwire.optimizers.exchanging import OptimizerExchange, exchanges
 from thinwire.train.run import ranks
+from thinwire.train.run.elastic import ElasticSteps, Seat
 from thinwire.train.run.rounds import Effort, TimedRounds
 from thinwire.train.settings.config import Config
 
@@ -45,7 +46,7 @@ class Groups:
 
 def groups_of(config: Config) -> Groups:
     """Create this rank's groups (collective); consecutive ranks belong to one replica."""
-    if config.pipelines == 1:
+    if config.pipelines == 1 or dist.get_world_size() == 1:
         return Groups()
     shape = config.parallel.data, config.ranks, config.parallel.tensor
     mesh = init_device_mesh("cpu", shape, mesh_dim_names=("data", "pipeline", "tensor"))
@@ -73,7 +74,7 @@ class Replicas:
 
     tensors: its parameters and buffers by name. transport: among these ranks, None for one replica.
     optimizer: that of the run, which may exchange by itself. pipeline: the ranks of this replica.
-    Collective.
+    seat: instead of a transport, where replicas come and go. Collective.
     """
 
     def __init__(
@@ -83,6 +84,7 @@ class Replicas:
         transport: tw.Transport | None,
         optimizer: torch.optim.Optimizer,
         pipeline: dist.ProcessGroup | None = None,
+        seat: Seat | None = None,
     ) -> None:
         self._averages: Replicating | None = None
         self._deadline, self._exchanged = config.pipeline.first_deadline, time.monotonic()
@@ -101,7 +103,10 @@ class Replicas:
         options = {"keep_going": True} if config.parallel.keep_going else {}
         if config.parallel.sync_seconds is not None:
             self._rounds, options["weighted"] = TimedRounds(config.parallel, pipeline), True
-        if transport is not None and exchanges(optimizer):
+        if seat is not None and isinstance(local := exchange_of(config), Local):
+            self._averages = ElasticSteps(tensors, local, seat, config.train.seed, self._deadline)
+            self._buffers = {}  # which its exchanges average
+        elif transport is not None and exchanges(optimizer):
             self._averages = OptimizerExchange(optimizer, self._parameters)
         elif transport is not None:
             self._averages = averages_of(
@@ -137,6 +142,11 @@ class Replicas:
     def lost(self) -> list[int]:
         """The replicas without which the run goes on."""
         return getattr(self._averages, "lost", [])
+
+    def enter(self, done: int) -> int:
+        """Return the step to go on after: ``done``, or that of the replicas which this one
+        joins."""
+        return self._averages.enter(done) if isinstance(self._averages, ElasticSteps) else done
 
     def begin_step(self, step: int, last: int) -> int:
         """Return how many steps this replica leaves out after ``step``, of those up to ``last``."""

@@ -144,9 +144,9 @@ def discard_unbegun(folder: Path) -> None:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
-def found(folder: Path) -> None:
-    """Write ``run.json`` with a new run id to ``folder``."""
-    metrics.write_json(folder / _RUN, {"run": secrets.token_hex(8), "parts": []})
+def found(folder: Path, run: str | None = None) -> None:
+    """Write ``run.json`` with this run id, or a new one, to ``folder``."""
+    metrics.write_json(folder / _RUN, {"run": run or secrets.token_hex(8), "parts": []})
 
 
 def sub_folder(home: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
@@ -227,7 +227,7 @@ def _join(config: Config, home: RunFolder) -> None:
         pass
     consistency.check_out(dataclasses.replace(config, out=str(home.folder)))
     metrics.create_folder(dataclasses.replace(config, out=str(home.folder)))
-    metrics.write_json(home.folder / _RUN, {"run": home.run, "parts": []})
+    found(home.folder, home.run)
 
 
 def _prepare_parts(home: RunFolder, rank: int) -> None:

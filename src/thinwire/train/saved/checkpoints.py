@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import math
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,6 +22,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 
 import thinwire as tw
+from thinwire.data_parallel.background import Background
 from thinwire.pipeline.references import rows_of
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.feasibility import storage
@@ -33,6 +35,7 @@ from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.settings.spelling import to_toml
 
 PROGRESS_FILE = "progress.safetensors"
+_LAG = 10  # steps that are taken while a checkpoint goes to the disk
 KEPT = 2  # the last one may turn out damaged
 
 
@@ -66,27 +69,48 @@ class Checkpoints:
         self._run, self._home, self._journal = run, home, journal
         self._rank_folder = checkpoint_part.rank_folder(home.parts, run.place.rank)
         self._saved = done
+        together = run.config.parallel.sync_every or 1  # replicas meet no more often
+        self._lag = -(-_LAG // together) * together
+        self._pending: tuple[int, int, float, Any] | None = None
 
     def due(self, step: int) -> bool:
         """Return whether a checkpoint is due after ``step`` steps."""
         interval = self._run.config.checkpoint.every
         return interval is not None and step % interval == 0
 
-    def save(self, step: int, references: bool) -> None:
+    def save(self, step: int, references: bool, beside: bool = False) -> None:
         """Save the state after ``step`` steps (collective); ``references``: those of links too.
+        ``beside``: the disk may catch up during the next steps, until ``settle``.
 
         Raises OSError on a rank that can't write, and LinkError on the others.
         """
+        self.settle()
         if step == self._saved:
             return
-        start = time.perf_counter()
-        self._journal.sync()
-        problem, nbytes = None, 0
+        start, config = time.perf_counter(), self._run.config
+        work: Background[checkpoint_part.CheckpointPart] | Exception
         try:
+            self._journal.sync()
             with self._run.replicas.united():
                 write = functools.partial(self._write_files, self._run.entries(), references)
-                part = checkpoint_part.write(self._rank_folder, step, write)
-            nbytes = part.nbytes
+                work = Background(checkpoint_part.begin(self._rank_folder, step, write))
+        except (OSError, SafetensorError) as error:
+            work = error
+        self._pending = step, self._journal.best.step, time.perf_counter() - start, work
+        if not beside or 2 * self._lag > (config.checkpoint.every or 0):
+            self.settle()
+
+    def settle(self, now: float = math.inf) -> None:
+        """Complete the checkpoint that is under way, if it is due after step ``now``
+        (collective)."""
+        if self._pending is None or now < self._pending[0] + self._lag:
+            return
+        (step, best, spent, work), self._pending = self._pending, None
+        start, problem, nbytes = time.perf_counter() - spent, None, 0
+        try:
+            if isinstance(work, Exception):
+                raise work
+            nbytes = work.result().nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
         parts = list(self._parts())
@@ -97,7 +121,6 @@ class Checkpoints:
         for rank, report in enumerate(reports):
             if report["problem"] is not None:
                 raise tw.LinkError(f"rank {rank}: {report['problem']}")
-        best = self._journal.best.step
         self._home.note(committed=step, **({"best": best} if best else {}))
         saved_parts = [(w, Key(*key)) for report in reports for w, key in report["held"]]
         # parts of this or a later step from an earlier attempt were skipped on resume as damaged
@@ -105,7 +128,7 @@ class Checkpoints:
         complete = _complete(
             (w, k) for w, k in saved_parts if k.step < step or k.attempt == attempt
         )
-        self._prune(parts, complete)
+        self._prune(parts, complete, best)
         self._saved = step
         seconds = time.perf_counter() - start
         self._journal.end_checkpoint(step, sum(report["bytes"] for report in reports), seconds)
@@ -128,7 +151,10 @@ class Checkpoints:
             )
 
     def _prune(
-        self, parts: Sequence[checkpoint_part.CheckpointPart], complete: Iterable[Key]
+        self,
+        parts: Sequence[checkpoint_part.CheckpointPart],
+        complete: Iterable[Key],
+        best_step: int,
     ) -> None:
         """Delete all ``parts`` except those of the last two complete checkpoints, and the best."""
         kept_keys = sorted(complete)[-KEPT:]
@@ -136,7 +162,7 @@ class Checkpoints:
         all_folders = {part.folder for part in parts} | set(
             checkpoint_part.step_folders(self._rank_folder).values()
         )
-        best = {p.folder for p in parts if key_of(p).step == self._journal.best.step}
+        best = {p.folder for p in parts if key_of(p).step == best_step}
         for folder in sorted(all_folders - kept_folders):
             self._run.pipeline.release(folder)
             if folder in best:  # kept for its weights, without its references

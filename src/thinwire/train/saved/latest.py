@@ -15,6 +15,7 @@ from thinwire.train.run import ranks
 from thinwire.train.run.run_folder import RunFolder, read
 from thinwire.train.saved.checkpoints import Key, key_of
 from thinwire.train.settings.config import ConfigError
+from thinwire.train.settings.spelling import from_toml
 
 Fits = Callable[[Mapping[str, Any]], bool]
 
@@ -25,12 +26,13 @@ class LatestCheckpoint:
 
     ``same``: every rank has its own part, with the stages that it has now; ``parts`` then has only
     that part. Otherwise ``parts`` has all intact parts on this machine, by the rank that wrote
-    them.
+    them. ``replica``: the first of which all parts are there.
     """
 
     key: Key
     same: bool
     parts: dict[int, checkpoint_part.CheckpointPart]
+    replica: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -86,12 +88,34 @@ def choose(
         if is_complete:
             return LatestCheckpoint(key, same, parts), lines
     committed = max(view["committed"] for view in views)
+    for key in sorted(viewers if committed else (), reverse=True):
+        if (choice := _of_one_replica(own_view.parts.get(key, {}), key, rank)) is not None:
+            return choice, [f"step {key.step} lacks parts; replica {choice.replica} has the model"]
     if committed:
         raise ConfigError(
             f"{home.folder}: no checkpoint is complete on the machines of this run, "
             f"though step {committed} was; {'; '.join(lines) or 'no part is here'}"
         )
     return None, lines
+
+
+def _of_one_replica(
+    seen: dict[int, checkpoint_part.CheckpointPart], key: Key, rank: int
+) -> LatestCheckpoint | None:
+    """Return a checkpoint that was complete once, if a replica still has all its parts."""
+    parts, _, _ = _verify_parts(seen, key, rank, same=False)
+    sizes = ranks.gather_json([[writer, replica_size(part)] for writer, part in parts.items()])
+    size_of = {writer: size for of_rank in sizes for writer, size in of_rank}
+    for first, size in sorted(size_of.items()):
+        if first % size == 0 and size_of.keys() >= {*range(first, first + size)}:
+            return LatestCheckpoint(key, False, parts, first // size)
+    return None
+
+
+def replica_size(part: checkpoint_part.CheckpointPart) -> int:
+    """Return how many parts of a checkpoint make one model."""
+    replicas = from_toml(part.manifest["config"], part.folder).get("parallel.data", 1)
+    return max(1, int(part.manifest["world_size"] // replicas))
 
 
 def look(home: RunFolder) -> _VisibleParts:

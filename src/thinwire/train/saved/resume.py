@@ -31,7 +31,7 @@ from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
 from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.saved.checkpoints import PROGRESS_FILE, set_generator_states
-from thinwire.train.saved.latest import LatestCheckpoint, choose
+from thinwire.train.saved.latest import LatestCheckpoint, choose, replica_size
 from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings.config import BY_REPLICAS, Config, ConfigError
 
@@ -304,17 +304,15 @@ def fetch_weights(run: Run, home: RunFolder, choice: LatestCheckpoint) -> None:
     """Load the weights and optimizer state of this rank's stages from the checkpoint's first
     replica, whose parts may be on any machine (collective)."""
     tensors = run.model.named_tensors(run.stages)
-    run.adopt(fetched(tensors, first_replica(home, choice), run.place.rank))
+    run.adopt(fetched(tensors, first_replica(choice), run.place.rank))
 
 
-def first_replica(
-    home: RunFolder, choice: LatestCheckpoint
-) -> dict[int, checkpoint_part.CheckpointPart]:
+def first_replica(choice: LatestCheckpoint) -> dict[int, checkpoint_part.CheckpointPart]:
     """Return the parts of a checkpoint's first replica that this rank can read."""
     return {
         writer: part
         for writer, part in choice.parts.items()
-        if writer < choice.key.world_size // settings_of(part.manifest, home.folder).parallel.data
+        if writer // replica_size(part) == choice.replica
     }
 
 

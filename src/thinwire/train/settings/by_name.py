@@ -98,6 +98,11 @@ def settings() -> Iterator[Setting]:
                 )
 
 
+def values_of(config: Config) -> dict[str, Any]:
+    """All settings by their dotted names, as ``build`` takes them."""
+    return {entry.name: entry.of(config) for entry in settings()}
+
+
 def build(values: Mapping[str, Any]) -> Config:
     """The configuration with the given dotted settings, and the others as they suit these."""
     given = spelled_out(values)

@@ -232,6 +232,10 @@ class LinkConfig:
     transport: str = setting(
         "gloo", "what carries the bytes; memory: all stages in one process", ("gloo", "memory")
     )
+    interface: str | None = setting(None, "this machine's, as wg0; none: by the route")
+    ports: str | None = setting(
+        None, "where start and join listen, as 29500-29510; none: start at 29500, ranks anywhere"
+    )
 
 
 @dataclass(frozen=True)
@@ -371,6 +375,7 @@ class CheckpointConfig:
     dir: str | None = setting(
         None, "where this machine keeps the parts of its ranks; none: the run folder"
     )
+    copy: bool = setting(True, "with start, copy the others' parts to the starting machine")
 
 
 @dataclass(frozen=True)

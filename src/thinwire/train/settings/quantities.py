@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.train.settings.config import Config, LinkConfig
@@ -40,3 +42,13 @@ def min_bytes(config: Config) -> int:
     """The size below which messages are not compressed; raises ConfigError."""
     text = config.traffic.min_bytes
     return parse_size(f"{text}b" if text.isdecimal() else text, "--plan.traffic.min_bytes")
+
+
+def link_ports(link: LinkConfig) -> range | None:
+    """The ports that may be listened at; None: any."""
+    if link.ports is None:
+        return None
+    match = re.fullmatch(r"([0-9]{1,5})(?: *[-–:] *([0-9]{1,5}))?", link.ports.strip())
+    if match and 0 < int(match[1]) <= int(match[2] or match[1]) < 1 << 16:
+        return range(int(match[1]), int(match[2] or match[1]) + 1)
+    raise ConfigError(f"--link.ports {link.ports}: write a port or a range, as 29500-29510")

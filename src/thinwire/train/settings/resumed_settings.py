@@ -249,7 +249,7 @@ def _outdated(
     nproc, stages, per_rank = "nproc", "pipeline.stages", "pipeline.stages_per_rank"
     cuts, schedule = "pipeline.cuts", "pipeline.schedule"
     outdated: set[str] = set()
-    if given.get("address", "") is None:
+    if given.get("address", values.get("address")) is None:
         outdated |= {"machines"}
     if _SIDE_BY_SIDE & set(given):
         outdated |= {nproc}
@@ -259,7 +259,8 @@ def _outdated(
         outdated |= {nproc, per_rank}
     if given.get("parallel.pipeline", before := _ranks(values)) != before:
         outdated |= {nproc, stages, per_rank, cuts}
-    before, now = (_machines(v) * (v.get(nproc) or 1) for v in (values, {**values, **given}))
+    before = by_name.build(values).processes
+    now = _machines({**values, **given}) * ({**values, **given}.get(nproc) or 1)
     if (world_size or now) != before:
         outdated |= {nproc, stages, per_rank, cuts}
         if values.get(schedule) == "V1F1B":  # which other processes may have no stages for

@@ -24,7 +24,14 @@ from thinwire.units import parse_duration
 CONFIG_FILE = "config.toml"  # in a run folder: the settings of the run
 
 #: Settings that a file may also give as a number, as the command line does.
-_QUANTITIES = ("link.rate", "link.latency", "ref.budget", "ref.disk", f"{TRAFFIC}.min_bytes")
+_QUANTITIES = (
+    "link.ports",
+    "link.rate",
+    "link.latency",
+    "ref.budget",
+    "ref.disk",
+    f"{TRAFFIC}.min_bytes",
+)
 _TIMES = ("pipeline.deadline", "pipeline.first_deadline", "parallel.sync_seconds")
 
 

@@ -1,0 +1,185 @@
+"""All links of one process, served by a thread of their own, and the messages that have come."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import functools
+import hashlib
+import math
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, NamedTuple
+
+from thinwire.network.sealed import dialling
+from thinwire.network.sealed.dialling import Address, spawn
+from thinwire.network.sealed.key import Key
+from thinwire.network.sealed.link import MOST_BYTES, Link
+from thinwire.network.transport import ConnectionLost, TransportError
+
+_DIRECT_S = 2.0  # for another node to answer, before the relay is tried
+_LOOK_S = 0.05  # between two looks at a link that is waited for
+_LINGER_S = 8.0
+#: Where a message is put when it comes.
+Slot = list[bytearray]
+
+
+class Card(NamedTuple):
+    """A node's name, and where it listens; port 0: nowhere."""
+
+    name: str
+    host: str
+    port: int
+
+
+class Node:
+    """Listens at ``host`` on one of ``ports``, and meets at ``relay`` whom it can't reach.
+
+    ``patience``: by name, seconds without a connection after which a node counts as gone.
+    ``on_relay`` is told of each node that is reached through the relay.
+    """
+
+    def __init__(
+        self, key: Key, relay: Address, host: str, ports: Iterable[int] = (0,), source: str = ""
+    ) -> None:
+        self._key, self._relay, self._source = key, relay, source
+        self.links: dict[str, Link] = {}
+        self.patience: dict[str, float] = {}
+        self.on_relay: Callable[[str], None] = lambda name: None
+        self.groups = collections.Counter[str]()
+        # of each node and channel, slots that either all wait for messages or all for receivers
+        self._slots: dict[tuple[str, int], collections.deque[Slot]] = {}
+        self._unclaimed_bytes = 0
+        self._changed = threading.Condition()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(
+            target=self._loop.run_forever, name="thinwire-links", daemon=True
+        )
+        self._thread.start()
+        self.card = Card(secrets.token_hex(8), host, 0)
+        with contextlib.suppress(OSError):  # then it only dials
+            listener = dialling.listening(host, ports)
+            self.card = self.card._replace(port=listener.getsockname()[1])
+            self._loop.call_soon_threadsafe(dialling.Door, listener, key, self._enter)
+
+    def run(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Do something in the links' thread, and wait for it."""
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+    async def meet(self, cards: Iterable[Card]) -> None:
+        """Begin to connect to the nodes that are new; they have to do the same."""
+        for card in cards:
+            if card.name not in (*self.links, self.card.name):
+                both = "".join(sorted((card.name, self.card.name))).encode()
+                link = Link(
+                    hashlib.sha256(both).digest()[:16], functools.partial(self._put, card.name)
+                )
+                self.links[card.name] = link
+                spawn(self._connect(card, link))
+
+    async def _connect(self, card: Card, link: Link) -> None:
+        calls, is_relayed = self.card.name > card.name, False
+        way = dialling.CALLING if calls else dialling.ANSWERING
+        while not link.ended:
+            if link.connection:
+                await link.connection.closed.wait()
+                continue
+            plain = None
+            with contextlib.suppress(OSError):
+                if card.port and not is_relayed:
+                    plain = await dialling.dial(
+                        card[1:], self._key, link.name, dialling.DIRECT, self._source, _DIRECT_S
+                    )
+            is_relayed = False
+            with contextlib.suppress(OSError):
+                if plain is None and not link.connection:
+                    plain = await dialling.dial(
+                        self._relay, self._key, link.name, way, self._source
+                    )
+                    is_relayed = True
+                    self.on_relay(card.name)
+            if plain is not None:
+                await dialling.carry(plain, self._key, link.name, calls, lambda: link)
+            await dialling.pause(link)
+
+    def _enter(self, plain: socket.socket, name: bytes) -> None:
+        other = next((other for other, link in self.links.items() if link.name == name), None)
+        if other is None:  # its card is still on the way
+            plain.close()
+        else:
+            spawn(
+                dialling.carry(
+                    plain, self._key, name, self.card.name > other, lambda: self.links[other]
+                )
+            )
+
+    def _put(self, source: str, channel: int, data: bytearray) -> None:
+        with self._changed:
+            self._slot(source, channel, is_message=True).append(data)
+            self._unclaimed_bytes += len(data)
+            self._changed.notify_all()
+        if self._unclaimed_bytes > MOST_BYTES:
+            raise ValueError("it sends more than is received")
+
+    def _slot(self, source: str, channel: int, is_message: bool) -> Slot:
+        slots = self._slots.setdefault((source, channel), collections.deque())
+        if slots and bool(slots[0]) != is_message:
+            return slots.popleft()
+        slots.append([])
+        return slots[-1]
+
+    def expect(self, source: str, channel: int) -> Slot:
+        """Return the slot of a channel's next message."""
+        with self._changed:
+            return self._slot(source, channel, is_message=False)
+
+    def wait(self, source: str, slot: Slot, timeout: float, what: str) -> bytearray:
+        """Return the message of a slot; raises TransportError, which begins with ``what``."""
+        end = time.monotonic() + timeout
+        with self._changed:
+            while not slot:
+                self.check(source, what)
+                if (left := end - time.monotonic()) <= 0:
+                    raise TransportError(f"{what} within {timeout:g} s")
+                self._changed.wait(min(left, _LOOK_S))
+            self._unclaimed_bytes -= len(slot[0])
+        return slot[0]
+
+    def gone(self, name: str) -> str:
+        """Return why a node counts as gone; empty if it does not."""
+        if (link := self.links.get(name)) is None:
+            return "it is not known"
+        return link.ended or (
+            "it does not answer" if link.down > self.patience.get(name, math.inf) else ""
+        )
+
+    def check(self, name: str, what: str) -> None:
+        """Raise ConnectionLost, which begins with ``what``, if a node is gone."""
+        if why := self.gone(name):
+            raise ConnectionLost(f"{what} (the connection is gone: {why})")
+
+    def send(self, target: str, channel: int, data: bytes) -> None:
+        """Send a message; never waits."""
+        self._loop.call_soon_threadsafe(self.links[target].send, channel, data)
+
+    def drop(self, name: str) -> None:
+        """End the link to a node at once."""
+        self._loop.call_soon_threadsafe(self.links[name].end, "it was left out")
+
+    def close(self) -> None:
+        """Leave all links, once what was sent has arrived."""
+        if not self._loop.is_closed():
+            self.run(self._leave())
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            self._loop.close()
+
+    async def _leave(self) -> None:
+        await asyncio.gather(*(link.leave(_LINGER_S) for link in self.links.values()))
+        for task in (others := asyncio.all_tasks() - {asyncio.current_task()}):
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)

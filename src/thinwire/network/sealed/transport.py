@@ -1,0 +1,67 @@
+"""The transport over sealed links. Messages travel at once, whether or not they are expected."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+import xxhash
+
+from thinwire.network.sealed.link import HEAD
+from thinwire.network.sealed.node import Node, Slot
+from thinwire.network.transport import Handle, Message, Transport, TransportError
+
+_TLS_BYTES = 22  # of a record of up to 16 kB
+_UNDERWAY_BYTES = 1 << 26  # that a flush leaves to a link: to wait for all would cost a round trip
+
+
+class _SealedHandle(Handle):
+    slot: Slot
+
+
+class SealedTransport(Transport):
+    """Messages among the nodes with these ``names``, which are the addresses in their order.
+
+    Transports of the same nodes and ``purpose`` belong together in the order of their making.
+    """
+
+    overhead_bytes = HEAD.size + _TLS_BYTES
+
+    def __init__(self, node: Node, names: Sequence[str], purpose: str = "") -> None:
+        super().__init__()
+        self.node, self.names = node, list(names)
+        self.address, self.size = self.names.index(node.card.name), len(names)
+        node.groups[group := " ".join([purpose, *names])] += 1
+        self._first = xxhash.xxh3_64_intdigest(group.encode(), node.groups[group]) >> 1
+
+    def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
+        handle = _SealedHandle(source, channel, max_bytes)
+        handle.slot = self.node.expect(self.names[source], self._first + channel)
+        return handle
+
+    def wait(self, handle: Handle, timeout: float) -> memoryview:
+        assert isinstance(handle, _SealedHandle)
+        source, most = handle.source, handle.max_bytes
+        data = self.node.wait(
+            self.names[source], handle.slot, timeout, f"nothing arrived from {source}"
+        )
+        if len(data) > most:
+            raise TransportError(f"{len(data)} bytes came from {source}, at most {most} expected")
+        return memoryview(data)
+
+    def _send(self, target: int, channel: int, message: Message) -> None:
+        self.node.check(self.names[target], f"a message to {target} could not be sent")
+        self.node.send(self.names[target], self._first + channel, bytes(message.data))
+        self.recycle(message)
+
+    def flush(self, timeout: float) -> None:
+        super().flush(timeout)
+        end = time.monotonic() + timeout
+        for name in self.names:
+            while (
+                not self.node.gone(name)
+                and self.node.links[name].unconfirmed_bytes > _UNDERWAY_BYTES
+            ):
+                if time.monotonic() > end:
+                    raise TransportError(f"a message was not taken within {timeout:g} s")
+                time.sleep(0.005)

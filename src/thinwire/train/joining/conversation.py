@@ -1,0 +1,123 @@
+"""What the hub and another process say over their link: JSON on channel 0, files on the others."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import secrets
+from collections.abc import Callable, Generator, Mapping
+from pathlib import Path
+from typing import Any
+
+from thinwire.network.sealed.dialling import spawn
+from thinwire.network.sealed.link import RECORD_BYTES, Link
+
+TICK_S = 0.05
+SILENT_S = 5.0  # after which somebody is named
+_WINDOW = 8 * RECORD_BYTES  # of files under way, behind which other messages wait
+_HELD_OPEN = 200
+
+
+class Conversation:
+    """A message of the kind ``x`` calls the method ``on_x`` at the other end. ``offered``: the
+    files that this end hands out, by name."""
+
+    def __init__(self, name: bytes | None = None) -> None:
+        self.link = Link(name or secrets.token_bytes(16), self._hear)
+        self.offered: dict[str, Path] = {}
+        self._numbers = itertools.count(1)
+        self._answers: dict[int, Any] = {}
+        self._downloads: dict[int, Generator[None, bytearray, None]] = {}
+
+    def tell(self, kind: str, **values: Any) -> None:
+        self.link.send(0, json.dumps([kind, values]).encode())
+
+    async def ask(self, kind: str, **values: Any) -> Any:
+        """Return what the other end's method does. Raises OSError if the link ends."""
+        self.tell("question", number=(number := next(self._numbers)), about=kind, values=values)
+        return await self._answer(number)
+
+    async def fetch(
+        self, files: Mapping[str, Path], advance: Callable[[int], object] = int
+    ) -> None:
+        """Write offered files to these paths, each whole or not at all. Raises OSError."""
+        if not files:
+            return
+        number = next(self._numbers)
+        with contextlib.closing(_writing([*files.values()], advance)) as download:
+            next(download)
+            self._downloads[number] = download
+            self.tell("fetch", number=number, names=[*files])
+            if problem := await self._answer(number):
+                raise OSError(problem)
+
+    async def _answer(self, number: int) -> Any:
+        while number not in self._answers:
+            if self.link.ended:
+                raise OSError(self.link.ended)
+            await asyncio.sleep(TICK_S)
+        return self._answers.pop(number)
+
+    def _hear(self, channel: int, data: bytearray) -> None:
+        if channel in self._downloads:
+            try:
+                self._downloads[channel].send(data)
+            except (StopIteration, OSError) as end:
+                del self._downloads[channel]
+                self._answers[channel] = getattr(end, "strerror", "")
+        elif not channel:
+            try:
+                kind, values = json.loads(data)
+                getattr(self, f"on_{kind}")(**values)
+            except (AttributeError, LookupError, TypeError, RecursionError) as error:
+                raise ValueError(f"what it says is not understood ({error})") from None
+
+    def on_question(self, number: int, about: str, values: dict[str, Any]) -> None:
+        self.tell("answer", number=number, value=getattr(self, f"on_{about}")(**values))
+
+    def on_answer(self, number: int, value: Any) -> None:
+        self._answers[number] = value
+
+    def on_fetch(self, number: int, names: list[str]) -> None:
+        spawn(self._upload(number, [self.offered[name] for name in names]))
+
+    async def _upload(self, number: int, paths: list[Path]) -> None:
+        try:
+            with contextlib.ExitStack() as stack:  # a checkpoint may be deleted meanwhile
+                held = [stack.enter_context(path.open("rb")) for path in paths[:_HELD_OPEN]]
+                for opened, path in itertools.zip_longest(held, paths):
+                    with opened or path.open("rb") as file:
+                        while not self.link.ended and (data := file.read(RECORD_BYTES)):
+                            self.link.send(number, data)
+                            while self.link.unconfirmed_bytes > _WINDOW:
+                                await asyncio.sleep(0.005)
+                    self.link.send(number, b"")
+        except OSError as error:
+            self.tell("answer", number=number, value=f"the other machine: {error}")
+
+
+def _writing(
+    paths: list[Path], advance: Callable[[int], object]
+) -> Generator[None, bytearray, None]:
+    """Write what is sent in; nothing marks the end of a file."""
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        temporary = path.with_name(f".part-{os.getpid()}")
+        try:
+            with temporary.open("wb") as file:
+                while data := (yield):
+                    advance(file.write(data))
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+
+def below(folder: Path, name: str) -> Path:
+    """Return the place of a file that another machine has named; raises OSError if that is outside
+    ``folder``."""
+    if Path(name).is_absolute() or ".." in Path(name).parts or "\0" in name:
+        raise OSError(f"the other machine names a file {name!r}")
+    return folder / name

@@ -1,0 +1,135 @@
+"""``thinwire start`` and ``thinwire join``; tests/chaos.py has the faults of whole machines."""
+
+import functools
+import os
+import random
+import re
+import shutil
+import signal
+import statistics
+import time
+
+import pytest
+
+import thinwire
+from tests import forks
+from tests.chaos import KEY, Cluster
+from tests.distributed.runs import TINY, Ending, digests, run, text_in
+from tests.machines.hosts import hosts
+from thinwire.train.folder.metrics import read_metrics
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with Cluster(tmp_path) as made:
+        yield made
+
+
+def test_a_run_cut_a_hundred_times_equals_one_over_gloo(cluster, pool, tmp_path):
+    words = ["--forward=raw", "--backward=raw", "--steps=130", "--checkpoint.every=20"]
+    machines, draw, cuts = (cluster.train(*words), cluster.join()), random.Random(0), 0
+    cluster.until(cluster.losses)
+    while cuts < 100 and machines[0].poll() is None:
+        time.sleep(draw.uniform(0, 0.05))
+        cuts += cluster.proxy.cut()
+    cluster.completes(*machines)
+    plain = tmp_path / "plain"
+    pool.run(run, [*TINY, *words[:3], f"--data.path={text_in(tmp_path)}"], str(plain), world_size=2)
+    assert (cuts, cluster.result()[1]) == (100, digests(plain, ("model", "optimizer")))
+
+
+def test_three_machines_of_which_two_cannot_reach_each_other(tmp_path):
+    with hosts(tmp_path, "office", "cloud", "home") as (office, cloud, home):
+        cloud.port.run(f"ip route add blackhole {home.port.address}")
+        text_in(office.folder)
+        words = [
+            "--data.path=text.txt",
+            "--send=data",
+            "--nodes=3",
+            "--forward=off",
+            "--backward=off",
+        ]
+        first = office.start("start", *TINY, *words)
+        office.shows("--key")
+        line = re.search("thinwire (join .*)", office.shown)[1].split()
+        codes = [p.wait(100) for p in (first, cloud.start(*line), home.start(*line))]
+        assert codes == [0, 0, 0], office.shown
+        assert all("can't reach each other" in host.shown for host in (office, cloud, home))
+
+
+def test_replicas_come_and_go(cluster):
+    words = ["--nodes=3", "--parallel.data=3", "--parallel.sync-every=20", "--train.batch=12"]
+    first = cluster.train(*words, "--steps=100000", "--train.warmup=0", "--pipeline.microbatches=1")
+    second, third = cluster.join(), cluster.join("third")
+    cluster.until(lambda: len(cluster.losses()) > 50)
+    os.killpg(third.pid, signal.SIGKILL)
+    cluster.until(lambda: len(cluster.losses()) > 100)
+    fourth, late = cluster.join("fourth"), cluster.folder / "fourth/runs/run-joined"
+    cluster.until(lambda: len(read_metrics(late)) > 40)
+    first.send_signal(signal.SIGINT)
+    assert [machine.wait(60) for machine in (first, second, fourth)] == [130] * 3, cluster.shown()
+    assert read_metrics(late)[0]["step"] > 100
+    assert digests(late, ("model",)) == digests(cluster.run, ("model",))
+    assert statistics.fmean(cluster.losses()[-20:]) < statistics.fmean(cluster.losses()[80:100])
+
+
+def _otherwise(words, version, ahead):
+    now, thinwire.__version__ = time.time, version
+    time.time = lambda: now() + ahead
+    return forks.command(words)
+
+
+def test_a_mistake_is_one_line_where_it_was_made_and_the_run_waits(cluster, tmp_path):
+    first = cluster.train()
+
+    def joining(*words, version=thinwire.__version__, ahead=0):
+        words = ("join", f"127.0.0.1:{cluster.port}", f"--key={KEY}", *words)
+        run = functools.partial(_otherwise, words, version, ahead)
+        return cluster.enter_context(forks.Fork(run, tmp_path))
+
+    cluster.until(lambda: "--key" in cluster.shown())
+    (tmp_path / "other.txt").write_text("another text")
+    for process, why in (
+        (joining("--key=" + "b" * 24), "another key"),
+        (joining(version="0.0.1"), "thinwire is 0.0.1 here"),
+        (joining("--data.path=lost.txt"), "there is no lost.txt here"),
+        (joining("--data.path=other.txt"), "other.txt differs here"),
+    ):
+        (line,) = process.communicate(60)[1].splitlines()
+        assert (process.returncode, why in line) == (2, True), line
+    cluster.completes(first, late := joining(ahead=3600))
+    assert "this clock is +60 minutes" in late.err.read_text()
+
+
+SCRIPT = """
+import torch, torch.distributed as dist, thinwire as tw
+dist.init_process_group("gloo")
+model, total = torch.nn.Linear(1, 1), torch.tensor(dist.get_rank() + 1.0)
+steps = tw.LocalSteps(model, 1)
+steps.step()
+dist.all_reduce(total)
+dist.all_gather_object(both := [None, None], model.weight.item())
+print(total.item(), both[0] == both[1], flush=True)
+dist.barrier()
+torch.nn.parallel.DistributedDataParallel(model)
+"""
+
+
+def test_a_script_comes_over_and_ddp_is_refused(cluster, tmp_path):
+    (tmp_path / "first").mkdir()
+    (tmp_path / "first/own.py").write_text(SCRIPT)
+    for machine in (cluster.start("own.py"), cluster.join()):
+        out, err = machine.communicate(60)
+        assert (machine.returncode, "3.0 True" in out) == (2, True), err
+        assert "DDP and FSDP need" in err.splitlines()[-1]
+
+
+def test_a_run_resumes_without_the_folder_of_a_replica(pool, tmp_path):
+    words, folder = (
+        [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"],
+        tmp_path / "run",
+    )
+    pool.run(run, words, str(folder), False, Ending(stop_at=3), world_size=2)
+    shutil.rmtree(folder / "rank-0")
+    outcome = pool.run(run, [], str(folder), True, world_size=2)[0]
+    assert (outcome.how, "replica 1 has the model" in outcome.shown) == ("complete", True)
