@@ -97,6 +97,8 @@ COMMANDS = {
     "inspect": Command(
         "show what a run folder tells: progress, checkpoints, traffic", f"{_RUNS}:inspect"
     ),
+    "report": Command("write one web page on runs", "thinwire.page.report:run"),
+    "watch": Command("show that page while they go on", "thinwire.page.watch:run"),
     "check": Command(
         "check codecs, schemes, exchanges and optimizers, your own too",
         "thinwire.check.check_command:run",

@@ -7,6 +7,7 @@ from torch import nn
 import thinwire as tw
 from tests.models import families, saved
 from thinwire.models import quantized
+from thinwire.native import library
 
 
 @pytest.mark.parametrize(("form", "error", "share"), [("int8", 0.007, 0.52), ("nf4", 0.09, 0.3)])
@@ -17,6 +18,9 @@ def test_a_layer_is_small_and_computes_with_its_rounded_weight(form, error, shar
     quantized.quantize(layer, weight, form)
     assert (layer.weight - weight).norm() < error * weight.norm()
     assert layer.codes.nbytes + layer.scales.nbytes <= share * 2 * weight.numel()
+    with library.forced(library.EAGER):
+        twin = layer.weight
+    assert torch.equal(twin, layer.weight)
     x = torch.randn(2, 3, 255, dtype=torch.float64, requires_grad=True)
     found, expected = layer(x), x @ layer.weight.double().T + layer.bias
     torch.testing.assert_close(found, expected)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
@@ -12,7 +14,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.console.screen import say
+from thinwire.console.screen import STATUS, say
 
 T = TypeVar("T")
 _SILENT_S = 2.0  # what is done by then needs no word
@@ -20,44 +22,74 @@ _REFRESH_S, _PLAIN_S = 0.2, 10.0  # between two showings on a terminal, and else
 
 
 class Bar:
-    """Shows how much of ``total`` is done; without a thread, which would keep a process from
-    forking."""
+    """Shows how much of ``total`` is done, in the status line; without one on ``screen``, if any.
+    It has no thread, which would keep a process from forking."""
 
-    def __init__(self, screen: Console, what: str, total: float) -> None:
-        self._screen, self._what, self._total, self._done = screen, what, total, 0.0
+    def __init__(self, what: str, total: float, screen: Console | None = None) -> None:
+        self._what, self._total, self._done = what, total, 0.0
+        self._live, self._undo = STATUS[-1] if STATUS else None, contextlib.ExitStack()
+        self._screen = self._live.console if self._live else screen
         self._began = time.monotonic()
-        self._due = self._began + (_SILENT_S if screen.is_terminal else _PLAIN_S)
-        self._live = Live(console=screen, auto_refresh=False, transient=True, redirect_stderr=False)
+        self._due, self._is_shown = self._began + _SILENT_S, False
 
     def __enter__(self) -> Bar:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._live.stop()
+        self._undo.close()
 
     def advance(self, amount: float = 1) -> None:
         self._done, now = self._done + amount, time.monotonic()
-        if now < self._due or not 0 < self._done < self._total:
+        if self._screen is None or now < self._due or not 0 < self._done < self._total:
             return
         share = self._done / self._total
-        state = f"{100 * share:.0f} %  {clock_text((now - self._began) * (1 / share - 1))} left"
-        if not self._screen.is_terminal:
+        left = (now - self._began) * (1 / share - 1)
+        state = f"{100 * share:.0f} %  {clock_text(left)} left"
+        if self._screen.is_terminal:
+            self._due = now + _REFRESH_S
+            line = Table.grid(padding=(0, 2, 0, 0))
+            line.add_row(Text(self._what), ProgressBar(1, share, 24, complete_style="cyan"), state)
+            self._status(self._screen).update(line, refresh=True)
+        elif left > _SILENT_S:
             self._due = now + max(_PLAIN_S, (now - self._began) / share / 20)
             say(self._screen, f"{self._what}: {state}")
-            return
-        line = Table.grid(padding=(0, 2, 0, 0))
-        line.add_row(Text(self._what), ProgressBar(1, share, 24, complete_style="cyan"), state)
-        self._due = now + _REFRESH_S
-        self._live.start()
-        self._live.update(line, refresh=True)
+
+    def _status(self, screen: Console) -> Live:
+        if self._live is None:
+            own = Live(console=screen, auto_refresh=False, transient=True, redirect_stderr=False)
+            self._live = self._undo.enter_context(own)
+        elif not self._is_shown:
+            self._undo.callback(self._live.update, self._live.get_renderable(), refresh=True)
+        self._is_shown = True
+        return self._live
 
 
-def tracked(screen: Console, what: str, items: Iterable[T], total: int) -> Iterator[T]:
+def tracked(
+    what: str, items: Iterable[T], total: float, screen: Console | None = None
+) -> Iterator[T]:
     """Yield ``items``, of which there are ``total``, beside a bar."""
-    with Bar(screen, what, total) as bar:
+    with Bar(what, total, screen) as bar:
         for item in items:
             yield item
             bar.advance()
+
+
+@contextlib.contextmanager
+def expected(what: str, seconds: float) -> Iterator[None]:
+    """Show a bar by the clock, for a block that tells nothing and may take about so long."""
+    ended = threading.Event()
+
+    def show() -> None:
+        with Bar(what, seconds) as bar:
+            while not ended.wait(_REFRESH_S):
+                bar.advance(_REFRESH_S)
+
+    (thread := threading.Thread(target=show, daemon=True)).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
 
 
 def clock_text(seconds: float) -> str:

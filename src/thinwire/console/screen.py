@@ -16,6 +16,8 @@ from rich.text import Text
 
 _PLAIN_WIDTH = 80  # of tables in a file or a pipe
 _REFRESH_S = 0.2
+#: The status lines of this process; work at any depth shows its progress in the last one.
+STATUS: list[Live] = []
 
 
 class _Console(Console):
@@ -41,12 +43,14 @@ def say(screen: Console, text: str, whole: bool = False) -> None:
 def waiting(screen: Console, text: str) -> Iterator[None]:
     """Show ``text`` on a terminal until the block ends; without a thread, which would keep this
     process from forking."""
-    if not screen.is_terminal:
-        yield
-        return
     line = Text(text, style="dim", overflow="ellipsis", no_wrap=True)
-    with Live(line, console=screen, auto_refresh=False, transient=True, redirect_stderr=False):
-        yield
+    live = Live(line, console=screen, auto_refresh=False, transient=True, redirect_stderr=False)
+    with live if screen.is_terminal else contextlib.nullcontext():
+        STATUS.append(live)
+        try:
+            yield
+        finally:
+            STATUS.pop()
 
 
 class LiveLine:
@@ -60,6 +64,7 @@ class LiveLine:
     def __enter__(self) -> LiveLine:
         if self._live is not None:
             self._live.start()
+        STATUS.append(self._live or Live(console=self._screen))
         return self
 
     def __exit__(
@@ -68,6 +73,7 @@ class LiveLine:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        STATUS.pop()
         if self._live is not None:
             self._live.stop()
 

@@ -6,6 +6,10 @@ import difflib
 import errno
 import re
 from pathlib import Path
+from typing import Any
+
+from thinwire.console.bar import Bar
+from thinwire.console.screen import STATUS
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 _ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -25,7 +29,7 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
     from huggingface_hub.errors import EntryNotFoundError, LocalEntryNotFoundError
 
     try:
-        return Path(hf_hub_download(model, name, revision=revision))
+        return Path(hf_hub_download(model, name, revision=revision, **_with_bar(name)))
     except LocalEntryNotFoundError as error:  # an EntryNotFoundError too, but of the cache alone
         cause = error.__cause__ or error
         if _status(cause) == 404:  # a mirror's, which doesn't say what is not there
@@ -35,6 +39,27 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
         return None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         raise HubError(_why(model, name, revision, error)) from None
+
+
+def _with_bar(name: str) -> dict[str, Any]:
+    """Return the options that show a download in a command's status line; a program of somebody
+    else's keeps the client's own bar."""
+    from huggingface_hub.utils.tqdm import tqdm
+
+    class Shown(tqdm):
+        def __init__(self, **options: Any) -> None:
+            self._bar = Bar(
+                f"fetching {name}", (options.get("total") or 0) - options.get("initial", 0)
+            )
+            super().__init__(**options | {"disable": True})  # type: ignore[no-untyped-call]
+
+        def update(self, n: float | None = 1) -> None:
+            self._bar.advance(n or 0)
+
+        def close(self) -> None:
+            self._bar.__exit__()
+
+    return {"tqdm_class": Shown} if STATUS else {}
 
 
 def has(model: str, name: str, revision: str | None = None) -> bool:

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models.shrinking.layers import is_transposed
+from thinwire.native import nibbles
 
 #: How many values share a scale of 16 bits, by format: 8.25 and 4.5 bits a value.
 GROUPS = {"int8": 64, "nf4": 32}
@@ -43,7 +44,7 @@ def _pairs(device: torch.device) -> Tensor:
 @torch.inference_mode(False)
 def _room(device: torch.device, thread: int) -> Tensor:
     """Where all layers widen their rows: new pages would take longer than the arithmetic."""
-    return torch.empty(3 * _WIDENED // 2, dtype=torch.float32, device=device)
+    return torch.empty(_WIDENED, dtype=torch.float32, device=device)
 
 
 class QuantizedLinear(nn.Module):
@@ -63,14 +64,13 @@ class QuantizedLinear(nn.Module):
         """Yield the weight in float32, some rows at a time, each valid until the next."""
         count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
         for codes, scales in zip(self.codes.split(count), self.scales.split(count), strict=True):
-            size, room = codes.numel(), _room(codes.device, threading.get_ident())
+            group = GROUPS["nf4" if codes.dtype == torch.uint8 else "int8"]
+            room = _room(codes.device, threading.get_ident())
+            wide, scales = room[: group * scales.numel()].view(-1, group), scales.view(-1, 1)
             if codes.dtype == torch.uint8:
-                places, wide = room[2 * size : 3 * size].view(torch.int32), room[: 2 * size]
-                places.copy_(codes.flatten())
-                torch.index_select(_pairs(codes.device), 0, places, out=wide.view(torch.int64))
+                nibbles.widen(codes.flatten(0, 1), scales, _pairs(codes.device), wide)
             else:
-                wide = room[:size].copy_(codes.flatten())
-            wide.view(scales.numel(), -1).mul_(scales.view(-1, 1).float())
+                wide.copy_(codes.flatten(0, 1)).mul_(scales.float())
             yield wide.view(len(codes), -1)[:, : self.in_features]
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, Any
 
+from thinwire.console.bar import Bar
 from thinwire.console.errors import ConfigError
 from thinwire.study.grid import StudyCase
 from thinwire.study.results import Result, append, load, of_failure, of_run, split_of
@@ -86,12 +87,14 @@ class Runner:
         Raises ConfigError with the run's own message if one is refused or fails, and
         ``StudyStopped`` once runs that were asked to stop have saved their state.
         """
-        with self._heeding():
-            return self._run(cases)
-
-    def _run(self, cases: Iterable[StudyCase]) -> dict[str, Result]:
         done = load(self._folder)
         waiting = [case for key, case in {c.key: c for c in cases}.items() if key not in done]
+        with self._heeding(), Bar("study", len(waiting)) as bar:
+            return self._run(waiting, done, bar)
+
+    def _run(
+        self, waiting: list[StudyCase], done: dict[str, Result], bar: Bar
+    ) -> dict[str, Result]:
         total = len(waiting)
         try:
             while waiting or self._running:
@@ -103,6 +106,7 @@ class Runner:
                     done[running.case.key] = result
                     remaining = len(waiting) + len(self._running)
                     self._say(f"{total - remaining}/{total}  {_described(running.case, result)}")
+                    bar.advance()
                 if self._signal is not None:
                     raise StudyStopped(self._signal)
                 while waiting and len(self._running) < self._jobs:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import sys
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.console import plugins
 from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser
+from thinwire.console.screen import console, waiting
 from thinwire.console.words import one_line
 from thinwire.store.lock import FolderInUseError, FolderLock
 from thinwire.study import tables
@@ -57,8 +59,10 @@ def run(arguments: Sequence[str]) -> int:
             raise ConfigError(f"--report: there is no study in {folder}; run it first")
         folder.mkdir(parents=True, exist_ok=True)
         lock = None if options.report else FolderLock(folder)
-        runner = Runner(folder, options.jobs, say, options.keep)
-        document = _findings(options, runner)
+        status = console(to_stderr=True)
+        tell = functools.partial(status.print, soft_wrap=True, markup=False)
+        with waiting(status, "training …"):
+            document = _findings(options, Runner(folder, options.jobs, tell, options.keep))
         if lock is not None:
             lock.release()
     except FolderInUseError:

@@ -6,6 +6,7 @@ torchrun --nproc-per-node 2 -m thinwire train     the same under torchrun
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import math
@@ -22,7 +23,7 @@ from thinwire.train.folder import checkpoint_part
 from thinwire.train.folder.metrics import SUMMARY, write_json
 from thinwire.train.machines.stop import Stop, Stopped
 from thinwire.train.report.journal import Journal
-from thinwire.train.report.overview import closing, opening
+from thinwire.train.report.overview import closing, opening, write_report
 from thinwire.train.report.summary import summarise
 from thinwire.train.run.build import RankPlace, Run, build
 from thinwire.train.run.evaluation import evaluate, final_numbers
@@ -57,6 +58,10 @@ def train(
             try:
                 summary = _train(config, data, place, home, screen, stop, restarts, opens)
                 break
+            except Stopped:
+                if place.rank == 0:
+                    write_report(home.folder, screen)
+                raise
             except Replan:
                 home, restarts = dataclasses.replace(home, resumed=True), restarts + 1
     if closes:
@@ -118,14 +123,17 @@ def _conclude(run: Run, journal: Journal, home: RunFolder, screen: Console) -> d
         best := choose(home, place.rank, place.world_size)[0]
     ):
         fetch_weights(run, home, best)
-    with screen.status("validating"):
-        summary = summarise(run, journal, final_numbers(run))
+    with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
+        reached = final_numbers(run)
+        summary = summarise(run, journal, reached)
+        journal.loggers.log(reached | {"step": journal.step})
     run.close()
     last = next(reversed(list(checkpoint_part.parts(rank_folder))), None)
     if last is None or not last.manifest["pipeline"]["references"]:
         storage.discard(rank_folder / checkpoint_part.REFERENCES)
     if place.rank == 0:
         write_json(home.folder / SUMMARY, summary)
+        write_report(home.folder, screen)
     return summary
 
 
@@ -163,7 +171,7 @@ def fit(
             group["lr"] = lr
 
         measured = _is_measured(run, step, automatic)
-        journal.begin_step()
+        journal.begin_step(step)
         ahead = None if is_last else following
         result = take_step(run, step, part, ahead, measured, journal.begin_optimizer)
         result = run.replicas.end_step(result, part.targets, is_last)

@@ -167,7 +167,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 6; }
+TW_EXPORT int tw_abi_version() { return 7; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -283,6 +283,24 @@ TW_EXPORT int64_t tw_cast(int from, const void* x, int to, void* y, int64_t n, i
     if (!cast({from, at_row(x, first, 1, from), 0}, {to, at_row(y, first, 1, to), 0}, count, streaming)) bad.report(0);
   });
   return bad.get();
+}
+
+// Groups of 16 bytes, each byte two of 16 levels as `pairs` has them, times the group's bfloat16 scale.
+// Loads bound it, so that one loop serves every level of the instruction set.
+TW_EXPORT void tw_widen_nibbles(const uint8_t* codes, const uint16_t* scales, const uint64_t* pairs, float* y,
+                                int64_t groups) {
+  typedef uint64_t Two __attribute__((vector_size(16)));
+  typedef float Four __attribute__((vector_size(16)));
+  for (int64_t g = 0; g < groups; ++g) {
+    const uint32_t bits = uint32_t{scales[g]} << 16;
+    float scale;
+    __builtin_memcpy(&scale, &bits, sizeof scale);
+#pragma GCC unroll 8
+    for (int k = 0; k < 8; ++k, codes += 2, y += 4) {
+      const Four values = (Four)Two{pairs[codes[0]], pairs[codes[1]]} * scale;
+      __builtin_memcpy(y, &values, sizeof values);
+    }
+  }
 }
 
 static const tw::TopKKernels& topk_kernels() { return levels().active->topk(); }

@@ -15,6 +15,7 @@ from thinwire.console.words import counted
 from thinwire.train.folder import metrics
 from thinwire.train.loop import train
 from thinwire.train.machines.stop import Stop
+from thinwire.train.report.overview import write_report
 from thinwire.train.report.progress import clock_text
 from thinwire.train.report.traffic import EVALUATION
 from thinwire.train.run import run_folder
@@ -58,11 +59,12 @@ def compare(
         )
     document = {"runs": runs, "comparison": compared(runs)}
     screen.print()
-    screen.print(table(runs))
     say(screen, sentence(runs))
+    screen.print(table(runs))
     say(screen, f"run folders: {home.folder}", whole=True)
     if place.rank == 0:
         metrics.write_json(home.folder / "comparison.json", document["comparison"])
+        write_report(home.folder, screen)
     return document
 
 

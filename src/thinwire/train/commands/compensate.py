@@ -6,7 +6,6 @@ All stages are in this process. The result is a run folder whose weights have th
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import json
 from argparse import Namespace
 from pathlib import Path
@@ -112,7 +111,7 @@ def _distil(run: Run, trained: PlanConfig, options: Namespace, screen: Console) 
     compensator = Compensator(stages, [*plans], layers, options.rank, run.config.train.seed)
     batches = (run.samples.training.batch(p.numbers, p.epoch) for p in run.upcoming() if p.targets)
     lr = options.lr or (1e-3 if KINDS[run.config.model.kind] in PRETRAINED else 3e-3)
-    shown = tracked(screen, "learning", itertools.islice(batches, options.steps), options.steps)
+    shown = tracked("learning", batches, options.steps, screen)
     compensator.fit(logits, shown, options.steps, "trained", lr)
     compensator.set("trained", "used")
     compensator.merge()

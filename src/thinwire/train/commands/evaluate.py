@@ -15,6 +15,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 import thinwire as tw
+from thinwire.console.screen import waiting
 from thinwire.train.commands.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.train.feasibility import spec_checks
 from thinwire.train.report import overview
@@ -65,7 +66,8 @@ def score(
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         if request.recalibrate:
             _recalibrate(run, home, codec, request, screen)
-        evaluation = evaluate(run, samples, codec=codec != OFF)
+        with waiting(screen, "validating …"):
+            evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()
         scores.append({"codec": codec, "plan": forward_text(plan), **evaluation.numbers})
         with_codec = f"with codec {_codec_text(codec, plan)}{_statistics_note(request)}"

@@ -17,6 +17,7 @@ from thinwire.train.commands import publish
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.folder.weights import MODEL_FILE
+from thinwire.train.report import loggers
 from thinwire.train.run import ranks
 from thinwire.train.run.build import RankPlace
 from thinwire.train.run.run_folder import RunFolder
@@ -40,7 +41,8 @@ def export(config: Config, folder: Path, form: str, out: Path) -> int:
 
 
 def check_targets(config: Config) -> None:
-    """Raise ConfigError if ``--export-to`` or ``--push`` would fail at the end of a run."""
+    """Raise ConfigError if ``--log``, ``--export-to`` or ``--push`` would fail later in a run."""
+    loggers.requested(config)
     if config.export_to is not None:
         out = Path(config.export_to).absolute()
         if os.path.lexists(out) or Path(config.out or "runs").absolute().is_relative_to(out):

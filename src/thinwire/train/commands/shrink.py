@@ -105,7 +105,7 @@ def _write_shrunk(
 
     rows = config.train.batch if KINDS[config.model.kind] == VISION else -(-config.train.batch // 8)
     batches = map(samples.batch, epoch_order(len(samples), config.train.seed, 0).split(rows))
-    with Bar(console(config.json), "shrinking", 1) as bar:
+    with Bar("shrinking", 1, console(config.json)) as bar:
         options: dict[str, Any] = {"method": method, "keep": _HEADS, "advance": bar.advance}
         shrunk = collaborative_compress(whole.to(device), budget, batches, loss=loss, **options)
     tensors = model.named_tensors([shrunk.model])  # type: ignore[list-item]

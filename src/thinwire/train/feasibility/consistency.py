@@ -174,6 +174,7 @@ _DAY = 86400
 _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _INT64
     "nproc": (1, 1024),
     "machines": (1, 1024),
+    "trace": (1, 1000),
     "threads": (1, 1024),
     "parallel.pipeline": (1, 1024),
     "parallel.data": (1, 1024),

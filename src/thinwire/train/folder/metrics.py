@@ -96,9 +96,9 @@ class MetricsWriter:
     ``done``: the steps that a resumed run has done; lines of later ones are taken out.
     """
 
-    def __init__(self, folder: Path, done: int = 0) -> None:
-        path = folder / METRICS
-        kept = [record for record in read_metrics(folder) if record["step"] <= done]
+    def __init__(self, folder: Path, done: int = 0, name: str = METRICS) -> None:
+        path = folder / name
+        kept = [record for record in read_metrics(folder, name) if record["step"] <= done]
         write_atomically(path, "".join(json.dumps(record) + "\n" for record in kept))
         self._file = path.open("a", encoding="utf-8")
 
@@ -123,10 +123,10 @@ def _told(value: Any) -> Any:
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def read_metrics(folder: Path) -> list[dict[str, Any]]:
+def read_metrics(folder: Path, name: str = METRICS) -> list[dict[str, Any]]:
     """Read the records of ``metrics.jsonl``, skipping truncated or damaged lines."""
     try:
-        text = (folder / METRICS).read_text(encoding="utf-8", errors="replace")
+        text = (folder / name).read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, IsADirectoryError):
         return []
     records = (_record(line) for line in text.split("\n"))

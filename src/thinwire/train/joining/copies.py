@@ -46,7 +46,7 @@ class Copies:
                     path.hardlink_to(self._home / name)
                     del sizes[0][name]
             total = sum(sum(files.values()) for files in sizes)
-            with Bar(console(True, not shown), "fetching the others' checkpoint", total) as bar:
+            with Bar("fetching the others' checkpoint", total, console(True, not shown)) as bar:
                 paths = ({name: below(self._coming, name) for name in files} for files in sizes)
                 await asyncio.gather(
                     *(m.fetch(p, bar.advance) for m, p in zip(machines, paths, strict=True))

@@ -75,7 +75,7 @@ def _of_hub(setting: str, text: str, is_sent: bool) -> list[Path]:
 
 def _listing(root: Path, is_model: bool, screen: Console) -> dict[str, list[Any]]:
     files = [p for p in root.iterdir() if p.suffix in _OF_MODELS] if is_model else [*_files(root)]
-    shown = tracked(screen, f"reading {root.name}", sorted(files), len(files))
+    shown = tracked(f"reading {root.name}", sorted(files), len(files), screen)
     return {str(path.relative_to(root)): mark for path in shown if (mark := fingerprint(path))}
 
 
@@ -150,7 +150,7 @@ async def _fetched(source: Source, starter: Conversation, screen: Console) -> st
             if fingerprint(path := below(places[-1], name)) != expected:
                 lacking[str(Path(root, name))], total = path, total + expected[0]
     try:
-        with Bar(screen, f"fetching {Path(source.text).name}", total) as bar:
+        with Bar(f"fetching {Path(source.text).name}", total, screen) as bar:
             await starter.fetch(lacking, bar.advance)
     except OSError as error:
         raise ConfigError(

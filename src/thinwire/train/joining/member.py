@@ -136,7 +136,10 @@ class Member(Conversation):
         self._offer, values = offer, dict(offer["settings"])
         self._config = by_name.build(values)
         if not self._starts:
-            left_out = (*_OF_THE_STARTER, *(("export_to", "push") if offer["elastic"] else ()))
+            left_out = (
+                *_OF_THE_STARTER,
+                *(("export_to", "push", "log") if offer["elastic"] else ()),
+            )
             values = {name: v for name, v in values.items() if name not in left_out} | {**self._own}
             sources = [inputs.Source(*source) for source in offer["sources"]]
             values |= await inputs.localized(sources, self._own, self, console(True))

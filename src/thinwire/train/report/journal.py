@@ -16,10 +16,13 @@ from rich.console import Console
 from torch import Tensor
 
 import thinwire as tw
-from thinwire.console.screen import LiveLine
+from thinwire.console.screen import LiveLine, say
 from thinwire.train.folder.metrics import MetricsWriter, read_metrics
 from thinwire.train.report.details import shares_text
+from thinwire.train.report.loggers import Loggers, requested
 from thinwire.train.report.progress import Progress, interval
+from thinwire.train.report.timeline import Timeline
+from thinwire.train.report.trace import Trace
 from thinwire.train.report.traffic import Traffic, traffic
 from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
@@ -125,6 +128,9 @@ class Journal:
             if "checkpoint" in record:
                 saved = record["checkpoint"]
                 self.checkpoints.add(saved["bytes"], saved["seconds"])
+        self._timeline, self._trace = Timeline(run, folder, done), Trace(run, home.folder, done)
+        logs = run.place.rank == run.place.shard == 0
+        self.loggers = Loggers(requested(run.config) if logs else [], home, run.config, done)
         self._live = LiveLine(screen)
         self._screen = screen
         self._steps, self._epochs = run.steps, run.epochs
@@ -150,6 +156,9 @@ class Journal:
         trace: TracebackType | None,
     ) -> None:
         self._live.__exit__(kind, error, trace)
+        self._timeline.close()
+        if error is not None:  # else the closing evaluation is still to come
+            self.loggers.close()
         if self._writer is not None:
             self._writer.close()
 
@@ -161,7 +170,8 @@ class Journal:
         """Whether there is a line for a step where no terminal rewrites one."""
         return step % self._shown_every == 0 or step in (1, self._steps)
 
-    def begin_step(self) -> None:
+    def begin_step(self, step: int) -> None:
+        self._trace.begin_step(step)
         self._shares, self._lost = self._run.replicas.shares, self._run.replicas.lost
         self._link_s = self._busy_s() if self._busy_s else 0.0
         self._began, self._cpu_began = time.perf_counter(), time.process_time()
@@ -184,7 +194,11 @@ class Journal:
         step_s, cpu_s = ended - self._began, time.process_time() - self._cpu_began
         timers = self._timers(ended - self._stepped)
         link_s = self._busy_s() - self._link_s if self._busy_s else 0.0
+        if traced := self._trace.end_step(step, result.stop or step == self._steps):
+            say(self._screen, f"trace: {traced}; open it at ui.perfetto.dev", whole=True)
+        before = self.clock.sums()
         self.clock.add(result.tokens, step_s, cpu_s, link_s, timers)
+        self._timeline.add(step, before, self.clock.sums())
         self.compute_s, self.exchange_s = timers["compute_s"], timers["exchange_s"]
         self.tokens += result.tokens
         self.loss = result.loss if result.tokens else self.loss
@@ -210,6 +224,7 @@ class Journal:
                 for exchange in self._traffic.exchanges
             ]
             record["traffic"] = self._traffic.total
+            self.loggers.log(record)
             self._logged = (self.tokens, self.clock.step_s)
         if measured:
             record["fidelity"] = self._run.pipeline.fidelity_reports()
@@ -261,6 +276,7 @@ class Journal:
             record["replicas_apart"] = apart
         if validated.accuracy is not None:
             record["val_accuracy_codec"] = validated.accuracy
+        self.loggers.log(record)
         self._write(record)
 
     def note_plan(self, step: int, plan: PlanConfig, text: str | None = None) -> None:
@@ -276,6 +292,7 @@ class Journal:
         if self.depth is None:  # later changes are small, and many
             self._screen.print(f"from step {step + 1} stages run {depth} micro-batches ahead")
         self.depth = depth
+        self._timeline.write({"step": step, "ahead": depth})
 
     def end_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
         """Note a checkpoint: its bytes on all ranks, and the seconds that it took."""

@@ -18,12 +18,13 @@ from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted, listed
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network.sealed.group import SealedGroup
-from thinwire.train.feasibility.storage import no_room, remembers, slow_disk
+from thinwire.page import report as page
+from thinwire.train.feasibility.storage import bytes_text, no_room, remembers, slow_disk
 from thinwire.train.feasibility.traffic import tensor_codecs
 from thinwire.train.report.details import shares_text
 from thinwire.train.run.build import course_of, may_rest
 from thinwire.train.run.evaluation import reached
-from thinwire.train.settings.config import BY_REPLICAS, Config
+from thinwire.train.settings.config import BY_REPLICAS, Config, ConfigError
 from thinwire.train.settings.plans import forward_text
 from thinwire.train.settings.quantities import link_rate, min_bytes
 from thinwire.train.tasks.base import Data, Model
@@ -132,12 +133,25 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     """What a run shows at its end: what it reached, what crossed the links, and what bounds it."""
     screen.print()
     if summary["traffic"]["kinds"]:
+        sent, plain = (summary["traffic"][f"{name}_bytes"] for name in ("sent", "uncompressed"))
+        if plain >= 1.05 * sent:
+            amounts = f"{bytes_text(sent)} instead of {bytes_text(plain)}"
+            screen.print(f"{plain / sent:.1f}x fewer bytes: {amounts}", style="bold")
         screen.print(traffic_table(summary["traffic"]))
     chosen = gradients_sentences(summary)
     for line in (*results(summary), *chosen, *notes(summary), summary["bound"]["brief"]):
         say(screen, line)
+    say(screen, f"report: {folder / page.REPORT}", whole=True)
     details = f"thinwire inspect {shlex.quote(str(folder))}"
     say(screen, f"run folder: {folder}; details: {details}", whole=True)
+
+
+def write_report(folder: Path, screen: Console) -> None:
+    """Write a run's page into its folder; the run is no worse without it."""
+    try:
+        page.write([folder], folder / page.REPORT)
+    except ConfigError as error:
+        say(screen, f"note: no report: {error}")
 
 
 def traffic_table(total: Mapping[str, Any]) -> Table:

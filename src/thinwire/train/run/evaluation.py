@@ -8,6 +8,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from thinwire.console.bar import tracked
 from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
 from thinwire.train.tasks.batches import Samples, evaluation_batches
@@ -72,7 +73,8 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     if shares:
         present = [r for r in range(run.place.replicas) if r not in run.replicas.lost]
         batches = itertools.islice(batches, present.index(run.place.replica), None, len(present))
-    for batch in batches:
+    rows = config.train.batch if shares else config.replica_batch
+    for batch in tracked("validating", batches, len(samples) / rows):
         part = run.sized(batch, samples)
         result = run.pipeline.eval(
             *part.entering(device),

@@ -22,6 +22,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 
 import thinwire as tw
+from thinwire.console.bar import expected
 from thinwire.data_parallel.background import Background
 from thinwire.pipeline.references import rows_of
 from thinwire.store import FolderInUseError, FolderLock
@@ -35,6 +36,7 @@ from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.settings.spelling import to_toml
 
 PROGRESS_FILE = "progress.safetensors"
+_SECONDS_A_PARAMETER = 12 / 200e6  # with Adam's moments, on an ordinary disk
 _LAG = 10  # steps that are taken while a checkpoint goes to the disk
 KEPT = 2  # the last one may turn out damaged
 
@@ -87,7 +89,15 @@ class Checkpoints:
         self.settle()
         if step == self._saved:
             return
-        start, config = time.perf_counter(), self._run.config
+        earlier, run = self._journal.checkpoints, self._run
+        at_first = _SECONDS_A_PARAMETER * run.model.trained / run.config.ranks
+        with expected("saving", earlier.seconds / earlier.count if earlier.count else at_first):
+            self._begin(step, references)
+            if not beside or 2 * self._lag > (run.config.checkpoint.every or 0):
+                self.settle()
+
+    def _begin(self, step: int, references: bool) -> None:
+        start = time.perf_counter()
         work: Background[checkpoint_part.CheckpointPart] | Exception
         try:
             self._journal.sync()
@@ -97,8 +107,6 @@ class Checkpoints:
         except (OSError, SafetensorError) as error:
             work = error
         self._pending = step, self._journal.best.step, time.perf_counter() - start, work
-        if not beside or 2 * self._lag > (config.checkpoint.every or 0):
-            self.settle()
 
     def settle(self, now: float = math.inf) -> None:
         """Complete the checkpoint that is under way, if it is due after step ``now``

@@ -421,6 +421,12 @@ class Config:
         None, "a new folder for the trained model, or with lora its adapter, and a model card"
     )
     push: str | None = setting(None, PUSH_HELP)
+    log: str | None = setting(
+        None, "also log to tensorboard, wandb or trackio, as tensorboard,wandb"
+    )
+    trace: int | None = setting(
+        None, "write so many steps of all ranks to trace.json, for Perfetto"
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "plugin", tuple(self.plugin))  # JSON has lists

@@ -33,12 +33,22 @@ _SINGLE = (
     "data.mix",
     "export_to",
     "push",
+    "log",
+    "trace",
 )
 
 
 _MEETING = ("machines", "address")
 _OF_REPLICAS = ("parallel.sync_every", "parallel.sync_seconds", "parallel.keep_going")
-_OF_TRAINING = (*_OF_REPLICAS, "pipeline.ahead", "parallel.tensor", "export_to", "push")
+_OF_TRAINING = (
+    *_OF_REPLICAS,
+    "pipeline.ahead",
+    "parallel.tensor",
+    "export_to",
+    "push",
+    "log",
+    "trace",
+)
 _SIDE_BY_SIDE = {"parallel.data", "parallel.tensor"}
 _OF_DATA = ("train.samples", "train.quick", "data.rules", "data.mix")  # do not hold for others
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from thinwire.console.bar import tracked
 from thinwire.console.words import one_line
 from thinwire.data.conversations import ASSISTANT, is_learned
 from thinwire.data.record import Record
@@ -238,9 +239,10 @@ class Tokenizer:
         return len(part)
 
 
-def chunks(records: Sequence[Record]) -> list[Sequence[Record]]:
+def chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
     """Some records at a time: what a tokenizer gives takes a hundred times the room of the ids."""
-    return [records[at : at + _CHUNK] for at in range(0, max(1, len(records)), _CHUNK)]
+    starts = range(0, max(1, len(records)), _CHUNK)
+    return (records[at : at + _CHUNK] for at in tracked("tokenizing", starts, len(starts)))
 
 
 def _exchanged(record: Record) -> tuple[str, str]:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.console.bar import tracked
 from thinwire.console.words import one_line
 from thinwire.data.picture_files import Picture, PicturePart, Pictures, opened
 from thinwire.errors import DataError
@@ -34,7 +35,7 @@ def load(path: Path, pictures: Pictures, size: int | None, first: bool = False) 
     parts = pictures.parts
     gray = True
     for part in parts.values():
-        for picture in part.pictures():
+        for picture in tracked("looking at pictures", part.pictures(), len(part.labels)):
             gray = reader.is_gray(picture) and gray
     trained = [parts[name] for name in ("train", "validation") if name in parts]
     numbers = {name: number for number, name in enumerate(pictures.classes)}
@@ -47,7 +48,7 @@ def load(path: Path, pictures: Pictures, size: int | None, first: bool = False) 
         pixels = torch.empty((len(labels), *shape), dtype=torch.uint8)
         row = 0
         for part in some:
-            for picture in part.pictures():
+            for picture in tracked("reading pictures", part.pictures(), len(part.labels)):
                 pixels[row] = reader.read(picture, gray)
                 row += 1
         return Part(pixels, torch.tensor(labels))

@@ -1,0 +1,109 @@
+"""The course of a run, read as its files grow, in as many points as a chart can show."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+_POINTS = 2000
+_DAMAGE = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+
+
+class Tail:
+    """The lines that have been added to a file."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._offset, self._last = path, 0, b""
+
+    @property
+    def is_rewritten(self) -> bool:
+        """Whether lines that were read are gone, as after a resume."""
+        with contextlib.suppress(OSError), self._path.open("rb") as file:
+            file.seek(self._offset - len(self._last))
+            return file.read(len(self._last)) != self._last
+        return self._offset > 0
+
+    def __iter__(self) -> Iterator[bytes]:
+        with contextlib.suppress(FileNotFoundError), self._path.open("rb") as file:
+            file.seek(self._offset)
+            for line in file:
+                if not line.endswith(b"\n"):  # it is being written
+                    return
+                self._offset, self._last = self._offset + len(line), line
+                yield line
+
+
+class History:
+    """``points``: step, seconds, and the mean loss of ``width`` steps. ``sent``: step and bytes.
+    ``events``: step and what was chosen. ``latest``: the last value of each name in the records."""
+
+    def __init__(self, folder: Path) -> None:
+        self._metrics, self._times = Tail(folder / "metrics.jsonl"), Tail(folder / "times.jsonl")
+        self.points: list[list[float]] = []
+        self.sent: list[list[float]] = []
+        self.validation: list[list[float]] = []
+        self.events: list[tuple[int, str]] = []
+        self.times: list[dict[str, Any]] = []
+        self.latest: dict[str, Any] = {}
+        self.width, self._filled, self._seconds, self._bytes = 1, 0, 0.0, 0
+
+    @property
+    def is_rewritten(self) -> bool:
+        return self._metrics.is_rewritten or self._times.is_rewritten
+
+    def update(self) -> None:
+        """Take in what is new; damaged lines are left out."""
+        for tail in (self._metrics, self._times):
+            for line in tail:
+                with contextlib.suppress(*_DAMAGE):
+                    self._take(json.loads(line, parse_constant=lambda name: None))
+        for series, most in ((self.sent, _POINTS), (self.validation, _POINTS), (self.times, 300)):
+            while len(series) > most:
+                del series[-2::-2]
+
+    def _take(self, record: dict[str, Any]) -> None:
+        step = int(record["step"])
+        self.events += [(step, text) for text in _choices(record)]
+        if "ranks" in record:
+            self.times.append(record)
+        if "val_loss_codec" in record:
+            self.validation.append([step, float(record["val_loss_codec"])])
+        if "traffic" in record:  # counters begin anew on other processes
+            now = int(record["traffic"]["sent_bytes"])
+            added, self._bytes = now - self._bytes if now >= self._bytes else now, now
+            self.sent.append([step, added + (self.sent[-1][1] if self.sent else 0)])
+        if "step_ms" in record:
+            self._seconds += record["step_ms"] / 1e3
+            if math.isfinite(record["loss"]) and record.get("tokens") != 0:
+                self._add(step, record["loss"])
+        self.latest |= record
+
+    def _add(self, step: int, loss: float) -> None:
+        if not self._filled and len(self.points) == _POINTS:
+            pairs = zip(self.points[::2], self.points[1::2], strict=True)
+            self.points = [[*second[:2], (first[2] + second[2]) / 2] for first, second in pairs]
+            self.width *= 2
+        before = self.points.pop()[2] * self._filled if self._filled else 0.0
+        self.points.append([step, round(self._seconds, 3), (before + loss) / (self._filled + 1)])
+        self._filled = (self._filled + 1) % self.width
+
+
+def _choices(record: dict[str, Any]) -> Iterator[str]:
+    if plan := record.get("plan"):
+        yield plan_text(plan)
+    if shares := record.get("gradients"):
+        yield "gradients " + ", ".join(
+            f"{100 * share:.0f} % in {spec}" for spec, share in shares.items()
+        )
+    if "ahead" in record:
+        yield f"stages run {record['ahead']} micro-batches ahead"
+    yield from (f"the run goes on without replica {k}" for k in record.get("lost_replicas", ()))
+
+
+def plan_text(plan: dict[str, Any]) -> str:
+    names = ("merge", "forward", "backward", "edges", "gradients")
+    return ", ".join(f"{n} {plan[n]}" for n in names if plan.get(n) not in (None, 0, "default"))

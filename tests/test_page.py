@@ -1,0 +1,138 @@
+"""A run as it is seen: the page, written and live, loggers, the trace and bars."""
+
+import html
+import http.client
+import io
+import json
+import re
+import shutil
+import statistics
+import subprocess
+import threading
+
+import pytest
+from rich.console import Console
+
+from tests import forks
+from tests.distributed.runs import TINY, text_in
+from thinwire.cli import main
+from thinwire.console import bar
+from thinwire.console.screen import waiting
+from thinwire.page import watch
+from thinwire.page.content import Runs
+from thinwire.train.folder.metrics import read_metrics
+
+NAME = "<img src=x onerror=alert(1)><!--<script>"
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("seen")
+    words = [*TINY, f"--data.path={text_in(folder)}", "--log=tensorboard,wandb", "--trace=2"]
+    offline = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HOME": str(folder)}
+    with forks.thinwire(
+        "train", *words, "--json", f"--out={NAME}", cwd=folder, more=offline
+    ) as job:
+        out, err = job.communicate(100)
+    assert json.loads(out)["steps"], err
+    return folder / NAME
+
+
+def summary_of(run):
+    return json.loads((run / "summary.json").read_text())
+
+
+@pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")
+def test_a_browser_draws_the_summarys_numbers_and_names_stay_text(run, tmp_path):
+    words = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--no-first-run"]
+    words += [
+        "--disable-background-networking",
+        "--disable-component-update",
+        "--host-resolver-rules=MAP * ~NOTFOUND",
+    ]
+    words += [f"--user-data-dir={tmp_path}", "--enable-logging=stderr", "--dump-dom"]
+    shown = subprocess.run(
+        [*words, (run / "report.html").as_uri()],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=100,
+    )
+    drawn, summary = re.search("<main.*</main>", shown.stdout, re.DOTALL)[0], summary_of(run)
+    assert ("CONSOLE" in shown.stderr, drawn.count("<canvas")) == (False, 5)
+    assert html.escape(NAME) in drawn
+    assert f"{summary['val_loss']:.4f}" in drawn
+    assert f"{summary['traffic']['sent_bytes'] / 1e3:.2f} kB" in drawn
+
+
+def test_tensorboard_and_wandb_have_the_scalars(run):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    events = EventAccumulator(str(run / "tensorboard")).Reload()
+    losses = [record["loss"] for record in read_metrics(run) if "loss" in record]
+    assert [event.value for event in events.Scalars("train/loss")] == pytest.approx(losses)
+    (offline,) = run.glob("wandb/offline-*/*.wandb")
+    assert repr(summary_of(run)["val_loss"]).encode() in offline.read_bytes()
+
+
+def test_the_trace_has_each_message_after_its_pass(run):
+    events = json.loads((run / "trace.json").read_text())["traceEvents"]
+    passes, sent = (
+        [e for e in events if e["name"] == name and e["ph"] != "e"]
+        for name in ("forward, stage 0", "stage 0 → 1")
+    )
+    assert len(sent) == 2 * 4
+    assert all(p["ts"] + p["dur"] <= s["ts"] for p, s in zip(passes, sent, strict=True))
+
+
+def steps(folder, count):
+    (folder / "config.toml").touch()
+    lines = (json.dumps({"step": k, "loss": k, "step_ms": 1}) + "\n" for k in range(1, count + 1))
+    (folder / "metrics.jsonl").write_text("".join(lines) + '{"step": ')
+
+
+def test_a_long_run_is_averaged_as_it_grows_and_read_anew_after_a_resume(tmp_path):
+    runs = Runs([tmp_path])
+    for count, points in ((7, 7), (10_000, 1250), (500, 500)):
+        steps(tmp_path, count)
+        losses = [loss for *_, loss in runs.content()[0]["points"]]
+        assert (len(losses), statistics.fmean(losses)) == (points, (count + 1) / 2)
+
+
+@pytest.mark.parametrize("host", [None, "127.0.0.1"])
+def test_watch_answers_only_at_its_own_address(host, tmp_path):
+    steps(tmp_path, 3)
+
+    def status(path, name):
+        connection = http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=10)
+        connection.request("GET", path, headers={"Host": name})
+        return connection.getresponse().status
+
+    with watch._listening(Runs([tmp_path]), host, 0) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        found = [
+            status(server.root + name, "localhost") for name in ("", "runs.json", "config.toml")
+        ]
+        found.append(status("/", "other.example"))
+        server.shutdown()
+    assert found == [200, 200, 404, 404]
+
+
+def test_a_damaged_summary_is_one_line(tmp_path, capsys):
+    steps(tmp_path, 3)
+    (tmp_path / "summary.json").write_text("{")
+    assert main(["report", str(tmp_path), "-o", str(tmp_path)]) == 2
+    assert capsys.readouterr().err.endswith("summary.json is damaged\n")
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_slow_work_shows_the_time_left(terminal, monkeypatch):
+    shown, clock = io.StringIO(), [0]
+    monkeypatch.setattr(bar, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
+    with waiting(
+        Console(file=shown, force_terminal=terminal, highlight=False, _environ={}), "reading"
+    ):
+        for _ in bar.tracked("tokenizing", range(4), 4):
+            clock[0] += 30
+    assert "50 %  1:00 left" in shown.getvalue()
+    assert ("\x1b" in shown.getvalue()) == terminal
