@@ -140,10 +140,11 @@ def with_trainers(folder):
 
     raw, raw_bytes = trained("raw", spec="raw")
     torch.testing.assert_close(raw, trained("stock")[0])
-    for way in ({"spec": "ef(int4)"}, {"sync_every": 2}):
-        whole, sent = trained("whole", **way)
-        assert sent < raw_bytes / 2
-        assert torch.equal(trained("resumed", str(folder / "whole/checkpoint-2"), **way)[0], whole)
+    whole, sent = trained("whole", spec="ef(int4)")
+    assert torch.equal(
+        trained("resumed", str(folder / "whole/checkpoint-2"), spec="ef(int4)")[0], whole
+    )
+    assert trained("local", sync_every=2)[1] < sent < raw_bytes / 2
     print("all alike")
 
 

@@ -88,6 +88,16 @@ def test_a_layer_whose_weight_is_read_stays():
     assert (list(shrunk.left), list(shrunk.layout)) == (["3"], ["1"])
 
 
+def test_channels_stay_that_a_head_reads_in_training_alone():
+    class Auxiliary(nn.ModuleList):
+        def forward(self, x):
+            x = self[0](x)
+            return self[1](x) + (self[2](x) if self.training else 0)
+
+    model, data = Auxiliary([mlp()[:3], nn.Linear(128, 5), nn.Linear(128, 5)]), batches()
+    assert tw.collaborative_compress(model, 0.5, data).model(data[0][0]).shape == (8, 5)
+
+
 @pytest.mark.parametrize(("budget", "why"), [(50, "no share"), (1e-4, "out of reach")])
 def test_budgets_that_cannot_be_are_refused(budget, why):
     with pytest.raises(ValueError, match=why):

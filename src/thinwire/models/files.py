@@ -13,6 +13,7 @@ from safetensors import SafetensorError, safe_open
 from thinwire.models.hub import HubError, fetch, has, nowhere
 
 WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers
 _OTHERS = ("pytorch_model.bin", "pytorch_model.bin.index.json", "tf_model.h5", "flax_model.msgpack")
 
 
@@ -69,13 +70,13 @@ class Files:
     def weights(self) -> dict[str, str]:
         """The file of each tensor, by the tensor's name. Raises ValueError where there are no
         safetensors, or they are damaged."""
-        path = self.first(INDEX, WHOLE)
+        path = self.first(INDEX, WHOLE, SHRUNK)
         if path is None:
             raise ValueError(self._why_none())
         if path.name == INDEX:
             return self._indexed(path)
         with opened(path) as file:
-            return dict.fromkeys(file.keys(), WHOLE)
+            return dict.fromkeys(file.keys(), path.name)
 
     def _indexed(self, index: Path) -> dict[str, str]:
         try:

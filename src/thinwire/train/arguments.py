@@ -60,6 +60,16 @@ _SHRINK = {
     "budget": "the share of the FLOPs to keep (default 0.5)",
     "method": "both, prune or decompose (default both)",
 }
+_OF_SHRINK = (
+    "data.",
+    "model.kind",
+    "model.context",
+    "train.batch",
+    "out",
+    "json",
+    "threads",
+    "device",
+)
 _FILE = "a TOML file of settings; options override it"
 _FIRST_WORD = {"data": f"data, or {_FILE}", "shrink": "a run's folder, or a pretrained model"}
 _RESUME = (
@@ -157,7 +167,10 @@ def convert(arguments: Sequence[str]) -> int:
 def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
     values, left = foreign.convert(path)
     if left:
-        print(f"thinwire: note: no counterpart for {'; '.join(left)}", file=sys.stderr)
+        print(
+            f"thinwire: note: defaults stand where there is no counterpart for {'; '.join(left)}",
+            file=sys.stderr,
+        )
     return values, left
 
 
@@ -298,7 +311,9 @@ def _settings_parser(
             dest=name,
             action="append" if entry.repeated else "store",
             metavar="VALUE" if entry.kind is not bool else "true|false",
-            help=_help(entry),
+            help=_help(entry)
+            if command != "shrink" or name.startswith(_OF_SHRINK)
+            else argparse.SUPPRESS,
         )
     return parser
 

@@ -220,7 +220,7 @@ def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:
 def learning_rate(step: int, steps: int, config: TrainConfig) -> float:
     """Return the learning rate: linear warm-up, then decay by ``config.schedule``; ``step`` counts
     from 1."""
-    warmup = max(1, round(config.warmup * steps))
+    warmup = config.warmup_steps or max(1, round(config.warmup * steps))
     if step <= warmup:
         return config.lr * step / warmup
     progress = (step - warmup) / (steps - warmup + 1)

@@ -326,8 +326,10 @@ def work(
     screen = report.console(to_stderr=config.json, quiet=start.rank != 0)
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
     if start.meet is not None:
-        options = start.meet(timeout) | {"rank": start.rank, "world_size": start.world_size}
-        dist.init_process_group("gloo", timeout=timeout, **options)
+        options = start.meet(timeout)
+        dist.init_process_group(
+            "gloo", timeout=timeout, rank=start.rank, world_size=start.world_size, **options
+        )
     if needs_data:
         config, data = sharing.share(config, data, start.rank, start.world_size)
     sharing.agree(config, data)

@@ -37,7 +37,9 @@ class Channels(NamedTuple):
 def refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str, str]:
     """Return why modules with a matrix have to stay as they are, by name."""
     owners = collections.Counter(p for _, p in model.named_parameters(remove_duplicate=False))
-    reasons, plain = {}, {}
+    if is_matrix(model):
+        raise ValueError("the model is a single layer; put it into an nn.Sequential")
+    reasons, plain = dict[str, str](), {}
     for name, module in model.named_modules():
         matrices = [p for p in module.parameters(recurse=False) if p.squeeze().dim() > 1]
         if any(fnmatch.fnmatch(name, pattern) for pattern in keep):
@@ -120,10 +122,15 @@ def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bo
     found = _tried(model, pruned, run, pruned[name])
     expected = found and _tried(model, {name: masked}, run, masked)
     tolerance = max(1e-3, 4 * torch.finfo(masked.weight.dtype).eps)
-    return bool(found and expected) and all(
+    if not (found and expected) or not all(
         x.shape == y.shape and (x - y).norm() <= tolerance * y.norm()
-        for x, y in zip(found or (), expected or (), strict=False)
-    )
+        for x, y in zip(found, expected, strict=False)
+    ):
+        return False
+    # another head may read them in training alone
+    trains = _tried(model.train(), pruned, run) is not None or _tried(model, {}, run) is None
+    model.eval()
+    return trains
 
 
 @torch.no_grad()

@@ -85,7 +85,7 @@ def collaborative_compress(
     check(budget, method)
     if not (sample := list(itertools.islice(loader, batches))):
         raise ValueError("the loader has no batches")
-    work = copy.deepcopy(model).eval()
+    work = _copied(model).eval()
     before = _figures(work, sample, loss)
     advance(0.1)
     run = functools.partial(loss, work.requires_grad_(), sample[0])
@@ -103,14 +103,8 @@ def collaborative_compress(
             _recalibrate(small, sample, loss)
         results.append(Shrunk(small, layout, way, before, _figures(small, sample, loss), left))
         advance(0.15)
-    best = min(
-        results, key=lambda r: (max(abs(r.after.flops / target - 1), TOLERANCE), r.after.loss)
-    )
-    if best.after.flops > (1 + TOLERANCE) * target:
-        least = best.after.flops / before.flops
-        raise ValueError(
-            f"budget {budget:g} is out of reach: {least:.3g} of the FLOPs are left at least"
-        )
+    best = min(results, key=functools.partial(_badness, target))
+    _check_reached(best.after.flops / before.flops, budget)
     for name, module in model.named_modules():
         best.model.get_submodule(name).train(module.training)
     return best
@@ -124,6 +118,26 @@ def check(budget: float, method: str) -> None:
         raise ValueError(f"method {method!r} is none of {', '.join(METHODS)}")
     if importlib.util.find_spec("torch_pruning") is None:
         raise ValueError("shrinking needs torch-pruning; pip install 'thinwire[shrink]'")
+
+
+def _badness(target: float, result: Shrunk) -> tuple[bool, float, float]:
+    excess = result.after.flops / target - 1
+    return excess > TOLERANCE, max(abs(excess), TOLERANCE), result.after.loss
+
+
+def _check_reached(share: float, budget: float) -> None:
+    if share > (1 + TOLERANCE) * budget:
+        raise ValueError(f"budget {budget:g} is out of reach: {share:.3g} of the FLOPs are left")
+    if share < (1 - TOLERANCE) * budget:
+        _LOG.warning("so small layers come no nearer to the budget than %.3g", share)
+
+
+def _copied(model: nn.Module) -> nn.Module:
+    """Copy a model, also where hooks have left computed weights in it."""
+    values = (x for module in model.modules() for x in vars(module).values())
+    return copy.deepcopy(
+        model, {id(x): x.detach() for x in values if isinstance(x, Tensor) and not x.is_leaf}
+    )
 
 
 def _warn(left: Mapping[str, str]) -> None:
@@ -192,7 +206,7 @@ def _flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:
 def _rebuilt(
     model: nn.Module, scored: Mapping[str, Scored], allocation: Allocation
 ) -> tuple[nn.Module, layers.Layout]:
-    small, layout = copy.deepcopy(model), {}
+    small, layout = _copied(model), {}
     kept = {name: one.kept(allocation.chosen(name)[0]) for name, one in scored.items()}
     outputs = {p: kept[name] for name, one in scored.items() for p in one.channels.producers}
     for name in {**scored, **outputs}:

@@ -92,7 +92,7 @@ class Allocation:
 
     def total(self) -> float:
         """Return the FLOPs of the model."""
-        names = self._layers | self._reader
+        names = dict.fromkeys((*self._layers, *self._reader))
         return self._flops[""] + sum(float(self._cost(n)) - self._flops.get(n, 0) for n in names)
 
     def fit(self, budget: float) -> None:

@@ -67,7 +67,7 @@ class SealedGroup(dist.ProcessGroup):
     """The ranks of a transport; each wait lasts ``deadline`` seconds at most."""
 
     def __init__(self, transport: SealedTransport, name: str, deadline: float) -> None:
-        super().__init__(transport.address, transport.size)  # type: ignore[arg-type, call-arg]
+        super().__init__(transport.address, transport.size)  # type: ignore[call-arg]
         self.transport, self._name, self._deadline = transport, name, deadline
         self._others = [rank for rank in range(transport.size) if rank != transport.address]
 
@@ -94,7 +94,7 @@ class SealedGroup(dist.ProcessGroup):
         if data:
             x.data.copy_(torch.frombuffer(data, dtype=x.dtype).view(x.shape))
 
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:  # type: ignore[override]
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         for other in self._others:
             self.send(inputs, other, _COLLECTIVE)
         outputs[0][self.transport.address].data.copy_(inputs[0].data)
@@ -115,5 +115,5 @@ class SealedGroup(dist.ProcessGroup):
             self.send(tensors, other, _COLLECTIVE)
         return _Work()
 
-    def barrier(self, opts: Any = None) -> dist.Work:  # type: ignore[override]
+    def barrier(self, opts: Any = None) -> dist.Work:
         return self.allgather([torch.zeros(self.transport.size, 1)], [torch.zeros(1)])

@@ -10,13 +10,13 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from thinwire.console.bar import clock_text
 from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted
 from thinwire.train.folder import metrics
 from thinwire.train.loop import train
 from thinwire.train.machines.stop import Stop
 from thinwire.train.report.overview import write_report
-from thinwire.train.report.progress import clock_text
 from thinwire.train.report.traffic import EVALUATION
 from thinwire.train.run import run_folder
 from thinwire.train.run.build import RankPlace

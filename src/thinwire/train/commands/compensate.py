@@ -74,7 +74,7 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
         except (ValueError, tw.NonFiniteError) as error:
             raise ConfigError(f"{folder} can't be compensated: {one_line(error)}") from None
         score("compensated", run)
-        _save(run, temporary, parts[0].manifest, screen)
+        _save(run, temporary, parts[0].manifest, screen).note(compensated=forward_text(trained))
     if scores["compensated"]["loss"] > scores["bare"]["loss"]:
         say(screen, "note: the bare model has the lower loss; keep it, or try another --lr")
     say(screen, f"run folder: {options.out}; eval and export take it", whole=True)
@@ -150,15 +150,18 @@ def _received(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
     return y + (x - x.detach())
 
 
-def _save(run: Run, folder: Path, manifest: dict[str, Any], screen: Console) -> None:
+def _save(
+    run: Run, folder: Path, manifest: dict[str, Any], screen: Console
+) -> run_folder.RunFolder:
     """Make ``folder`` that of a run which stands at the step of ``manifest``."""
     run = dataclasses.replace(
         run, config=dataclasses.replace(run.config, checkpoint=Config.checkpoint, json=False)
     )
     run_folder.found(folder)
     home = run_folder.begin(run.config, folder, 0, 0)
-    home.keep(run.config, manifest["steps"], run.config.plan)
+    home.keep(run.config, manifest["step"], run.config.plan)
     run.task.keep(run.config, run.data, folder)
     with Journal(run, home, screen) as journal:
         journal.restore(manifest["journal"] | {"best": {}}, ())
         Checkpoints(run, home, journal, 0).save(manifest["step"], references=False)
+    return home

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from pathlib import Path
 
@@ -10,11 +11,12 @@ from safetensors import safe_open
 from safetensors.torch import load, save_file
 from torch import Tensor
 
+import thinwire as tw
 from thinwire.console import plugins
 from thinwire.console.screen import console, say
 from thinwire.train.commands import inspect as inspection
 from thinwire.train.commands import publish
-from thinwire.train.folder import checkpoint_part
+from thinwire.train.folder import checkpoint_part, metrics
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.folder.weights import MODEL_FILE
 from thinwire.train.report import loggers
@@ -25,6 +27,7 @@ from thinwire.train.saved import resume
 from thinwire.train.saved.latest import choose, replica_size
 from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings.config import KINDS, VISION, Config, ConfigError
+from thinwire.train.settings.plans import OFF, forward_text
 from thinwire.train.tasks.registry import task_of
 
 
@@ -75,6 +78,8 @@ def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
         form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
         alone = resumed_settings.evaluated(home.folder, {"push": config.push, "json": config.json})
         _write(alone, home.folder, weights, choice.key.step, form, out)
+    if home.local_rank == 0:  # which is done: to repeat the run, or make it longer, uploads nothing
+        metrics.write_config(home.folder, dataclasses.replace(config, export_to=None, push=None))
 
 
 def _write(
@@ -93,6 +98,15 @@ def _write(
         f"step {step} of {folder}: {values:,} values in {len(weights)} tensors, in {out}",
         whole=True,
     )
+    plan = config.plan
+    if config.num_stages > 1 and (
+        plan.merge or (plan.forward != OFF and tw.scheme(plan.forward).sparse)
+    ):
+        say(
+            console(True),
+            f"note: it was trained with {forward_text(plan)}, and may do worse without; see "
+            "thinwire compensate",
+        )
     if config.push is not None:
         say(screen, f"uploaded to {publish.push(out, config.push)}", whole=True)
 

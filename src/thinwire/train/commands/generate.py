@@ -93,7 +93,7 @@ def _generate_answer(
     if room < 1 or not len(prompt):
         raise ConfigError(
             f"the prompt has {len(prompt)} tokens, but the model takes 1 to {speech.limit - 1}, "
-            "and the answer's"
+            "to leave room for the answer"
         )
     answer, shown = _Answer(speech, prompt if speech.continues else prompt[:0]), 0
 

@@ -67,7 +67,7 @@ def describe(folder: Path) -> dict[str, Any]:
         "folder": str(folder),
         "run": identity["run"],
         "running": any(map(is_held, [folder, *_rank_folders(parts)])),
-        "complete": (folder / metrics.SUMMARY).exists(),
+        "complete": (folder / metrics.SUMMARY).exists() or "compensated" in identity,
         "step": max([0, *(record["step"] for record in records), *saved]),
         "steps": identity.get("steps"),
         "plan": {

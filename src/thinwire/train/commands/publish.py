@@ -7,7 +7,9 @@ import re
 from pathlib import Path
 
 from thinwire.console.words import one_line
+from thinwire.models.files import SHRUNK
 from thinwire.train.settings.config import KINDS, PRETRAINED, Config, ConfigError
+from thinwire.train.settings.plans import forward_text
 
 _PIPELINES = {
     "causal-lm": "text-generation",
@@ -21,10 +23,13 @@ _ID = r"\w[\w.-]*/\w[\w.-]*"
 def write_card(config: Config, form: str, step: int, folder: Path) -> None:
     """Write ``README.md``; it has no path of this machine."""
     base, train, lora = _base_id(config), config.train, config.lora
+    is_shrunk = (folder / SHRUNK).exists()
     head = {
         "base_model": base,
         "base_model_relation": base and ("adapter" if form == "adapter" else "finetune"),
-        "library_name": {"adapter": "peft", "hf": "transformers"}.get(form),
+        "library_name": {"adapter": "peft", "hf": "thinwire" if is_shrunk else "transformers"}.get(
+            form
+        ),
         "pipeline_tag": _PIPELINES.get(config.model.kind),
         "tags": ["thinwire", *(["lora"] if lora.rank else [])],
     }
@@ -32,7 +37,9 @@ def write_card(config: Config, form: str, step: int, folder: Path) -> None:
         "Steps": f"{step} of {train.batch} samples",
         "Optimizer": f"`{train.optimizer}`, learning rate {train.lr:g}, {train.schedule}",
         "LoRA": lora.rank and f"rank {lora.rank}, alpha {lora.alpha:g}, on {config.model.dtype}",
-        "Links": config.num_stages > 1 and f"`{config.plan.forward}`, `{config.plan.backward}`",
+        "Shrunk": is_shrunk and "`thinwire.load(folder, 0, 1)` reads it",
+        "Links": config.num_stages > 1
+        and f"`{forward_text(config.plan)}`, `{config.plan.backward}`",
     }
     title = base or Path(config.model.path or config.model.kind).name
     lines = ["---", *(f"{name}: {json.dumps(value)}" for name, value in head.items() if value)]

@@ -16,7 +16,7 @@ from torch import Tensor
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console, say, small_table
 from thinwire.console.words import one_line
-from thinwire.models.files import WHOLE
+from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.commands import export
@@ -111,7 +111,7 @@ def _write_shrunk(
     tensors = model.named_tensors([shrunk.model])  # type: ignore[list-item]
     save_file(
         {n: t.detach().cpu().contiguous() for n, t in tensors.items()},
-        folder / WHOLE,
+        folder / SHRUNK,
         {"format": "pt"},
     )
     task.keep(config, data, folder)

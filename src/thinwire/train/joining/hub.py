@@ -130,9 +130,9 @@ class Hub:
         for seat, guest in [*self._seats.items()]:
             if guest.state is not State.ENDED:
                 self._watch_seat(seat, guest)
-        for name, since in self._vacated.values():
+        for who, since in self._vacated.values():
             if now > since + deadline:
-                self._fail(1, f"{name} has not come back within {deadline:g} s")
+                self._fail(1, f"{who} has not come back within {deadline:g} s")
 
     def _watch_seat(self, seat: int, machine: Guest) -> None:
         name, deadline, failure = self._name(seat), self._config.pipeline.deadline, machine.failure

@@ -93,7 +93,7 @@ def fingerprint(path: Path) -> list[Any] | None:
     if not path.is_file():
         return None
     with path.open("rb") as file:
-        return [path.stat().st_size, hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()]  # type: ignore[arg-type]
+        return [path.stat().st_size, hashlib.file_digest(file, xxhash.xxh3_128).hexdigest()]
 
 
 def offered(all_sources: list[Source]) -> dict[str, Path]:

@@ -115,9 +115,10 @@ def _run_script(words: list[str], start: worker.Start) -> None:
             "open; take tw.GradientReducer or tw.LocalSteps, or start with torchrun"
         )
 
-    DistributedDataParallel.__init__ = fsdp.fully_shard = fsdp.FullyShardedDataParallel.__init__ = (
-        refuse  # type: ignore[method-assign, assignment]
-    )
+    wrappers: list[Any] = [DistributedDataParallel, fsdp.FullyShardedDataParallel]
+    for wrapper in wrappers:
+        wrapper.__init__ = refuse
+    fsdp.fully_shard = refuse  # type: ignore[assignment]
     dist.init_process_group = lambda *args, **named: None
     for name in ("rank", "world_size", "local_rank", "local_world_size"):
         os.environ[name.upper()] = str(getattr(start, name))

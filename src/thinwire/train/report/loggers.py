@@ -39,10 +39,12 @@ def _tensorboard(home: RunFolder, config: Config, done: int) -> Logger:
     from torch.utils.tensorboard import SummaryWriter
 
     writer = SummaryWriter(home.folder / "tensorboard", purge_step=done + 1, flush_secs=10)
-    return Logger(
-        lambda values, step: [writer.add_scalar(*item, step) for item in values.items()],
-        writer.close,
-    )
+
+    def log(values: dict[str, float], step: int) -> None:
+        for name, value in values.items():
+            writer.add_scalar(name, value, step)
+
+    return Logger(log, writer.close)
 
 
 def _wandb(home: RunFolder, config: Config, done: int) -> Logger:

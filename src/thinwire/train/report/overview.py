@@ -193,7 +193,7 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
     found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
     found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
     if best := summary.get("best_step"):
-        early = f"; stopped early after {summary['steps']}" * (
+        early = f"; stopped early after {summary['steps']}, by --train.early-stopping-patience" * (
             summary["steps"] < summary["planned_steps"]
         )
         found.append(f"the model is that of step {best}, the best in validation{early}")

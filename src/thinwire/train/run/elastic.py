@@ -54,7 +54,7 @@ class ElasticSteps(LocalSteps):
         super().__init__(
             [(name, x) for name, x in tensors.items() if isinstance(x, nn.Parameter)],
             local.every,
-            spec=local.spec,
+            spec=str(local.spec),
             lr=local.lr,
             momentum=local.momentum,
             seed=seed,

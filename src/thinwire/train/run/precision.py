@@ -3,10 +3,9 @@ underflowing."""
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch
-from torch import Tensor, nn
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from thinwire.train.settings.config import TrainConfig
 from thinwire.train.tasks.stage import BuiltInStage
@@ -21,15 +20,16 @@ def prepared(stage: BuiltInStage, config: TrainConfig) -> BuiltInStage:
     dtype = _DTYPES.get(config.precision)
     if dtype is not None:
         device = next((p.device.type for p in stage.parameters()), "cpu")
-        stage.register_forward_hook(_widened)
-        stage.forward = torch.autocast(device, dtype)(stage.forward)
+        forward = torch.autocast(device, dtype)(stage.forward)
+        # no hook: the stages of one model share those
+        stage.forward = lambda *x, **named: tree_map_only(Tensor, _widened, forward(*x, **named))
     if config.compile is not None:
         stage.compile(backend=config.compile)
     return stage
 
 
-def _widened(module: nn.Module, inputs: Any, output: Tensor) -> Tensor:
-    return output.float()
+def _widened(x: Tensor) -> Tensor:
+    return x.float() if x.is_floating_point() else x
 
 
 class Scale:

@@ -188,6 +188,8 @@ def resume(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolde
     Raises the same ConfigError on all ranks if it isn't, or is another run's.
     """
     home = visit(config, folder, rank, local_rank)
+    if "compensated" in read(folder):
+        raise ConfigError(f"{folder} is compensated for use; resume the run that it was made of")
     _raise_first(_problem(rank, lambda: _prepare_parts(home, rank)))
     return home
 

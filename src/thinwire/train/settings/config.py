@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -202,8 +203,9 @@ class DataConfig:
     )
 
     def __post_init__(self) -> None:
-        for name in ("classes", "mix"):
-            object.__setattr__(self, name, tuple(getattr(self, name)))  # JSON has lists
+        object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists
+        entries = re.sub(r"(:[0-9.]+), *", "\\1\n", "\n".join(self.mix))  # also a.csv:3,b.csv:1
+        object.__setattr__(self, "mix", tuple(entries.splitlines()))
 
     @property
     def weights(self) -> dict[str, float]:

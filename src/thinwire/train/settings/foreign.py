@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from pathlib import Path
 from typing import Any
 
@@ -82,7 +83,9 @@ def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
         theirs.pop("adapter", None)
         names, values = names | _OF_LORA, values | ({"lora.rank": 8} if is_axolotl else _TRL_LORA)
     ours = {other: name for name, others in names.items() for other in others.split()}
-    ours |= _shares(theirs)
+    ours |= _by_value(theirs)
+    if theirs.get("lora_target_linear"):
+        theirs.pop("lora_target_modules", None)
     left = []
     for name, value in theirs.items():
         if (name, value := _plain(value)) in _MEANS:
@@ -91,6 +94,8 @@ def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
         with contextlib.suppress(KeyError, ConfigError):
             values |= spelling.typed_values({ours[name]: value}, path)
             continue
+        if name in ours and isinstance(value, str) and value[:1].isdigit():
+            raise ConfigError(f"{path}: {name}: {value[:60]!r} is no number")
         if value not in (False, ""):
             shown = "…" if name.endswith(("hub_token", "auth_token", "key")) else str(value)[:60]
             left.append("".join(filter(str.isprintable, f"{name[:60]}: {shown}")))
@@ -114,6 +119,8 @@ def _read(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is no valid YAML: {one_line(error)[:300]}") from None
     if not isinstance(content, dict):
         raise ConfigError(f"{path} has no settings, as base_model: NAME")
+    if content.get("max_length", 0) is None:  # as long as the model takes
+        content["max_length"] = 0
     return {str(name): value for name, value in content.items() if value is not None}
 
 
@@ -126,24 +133,30 @@ def _plain(value: Any) -> Any:
     return value if isinstance(value, str | int | float) else "…"
 
 
-def _shares(theirs: dict[str, Any]) -> dict[str, str]:
-    """Return our names for what may be a count there, where it is a share or can be made one."""
-    steps, warmup = theirs.get("max_steps"), theirs.get("warmup_steps")
-    if isinstance(steps, int) and isinstance(warmup, int) and warmup < steps and steps > 0:
-        theirs["warmup_steps"] = warmup / steps
-    names = {"warmup_steps": "train.warmup", "val_set_size": "data.validation"}
-    shares = {
-        n: names[n] for n in names if isinstance(theirs.get(n), int | float) and theirs[n] < 1
+def _by_value(theirs: dict[str, Any]) -> dict[str, str]:
+    """Return our names for what may be a share or a count there; epochs become whole ones."""
+    numbers = {name: x for name, x in theirs.items() if isinstance(x, int | float) and 0 <= x < 1e9}
+    for name in numbers.keys() & {"num_epochs", "num_train_epochs"}:
+        if numbers[name] % 1:
+            theirs[name] = math.ceil(numbers[name])
+            theirs["a part of an epoch"] = f"{numbers[name]} became {theirs[name]}"
+    names = {
+        "warmup_steps": "train.warmup"
+        if numbers.get("warmup_steps", 0) < 1
+        else "train.warmup_steps"
     }
-    if theirs.get("val_set_size") == 0:
+    if "warmup_ratio" in numbers and numbers.get("warmup_steps") == 0:
+        del theirs["warmup_steps"]
+    if numbers.get("val_set_size") == 0:
         theirs["val_set_size"] = "0, but some are always validated on"
-        del shares["val_set_size"]
-    return shares
+    return names | (
+        {"val_set_size": "data.validation"} if 0 < numbers.get("val_set_size", 0) < 1 else {}
+    )
 
 
 def _data(theirs: dict[str, Any], path: Path, is_axolotl: bool) -> dict[str, Any]:
     """Take the data sets out of ``theirs``, and put back what of them is not understood."""
-    values: dict[str, Any] = {}
+    values, columns = dict[str, Any](), set()
     for key, name in (("datasets", "data.path"), ("test_datasets", "data.validation")):
         sets = theirs.pop(
             key, [{"path": theirs.pop("dataset_name")}] if "dataset_name" in theirs else []
@@ -155,8 +168,7 @@ def _data(theirs: dict[str, Any], path: Path, is_axolotl: bool) -> dict[str, Any
             source = str(_plain(entry.pop("path")))
             is_format = source in ("json", "csv", "parquet", "text") or "ds_type" in entry
             paths.append(str(_plain(entry.pop("data_files", source))) if is_format else source)
-            if column := entry.pop("field", None) or entry.pop("field_messages", None):
-                values["data.text"] = str(_plain(column))
+            columns.add(_plain(entry.pop("field", "") or entry.pop("field_messages", "") or ""))
             if is_axolotl and entry.get("type") not in _PLAIN_TYPES:
                 values["data.loss"] = "assistant"
             if entry.get("type") in (*_PLAIN_TYPES, "chat_template"):
@@ -168,4 +180,6 @@ def _data(theirs: dict[str, Any], path: Path, is_axolotl: bool) -> dict[str, Any
             )
             theirs |= {f"{key}[{number}].{inner}": value for inner, value in rest}
         values |= {name: ",".join(paths)} if paths else {}
+    if len(columns) == 1 and all(columns):  # else each one's is found by its name or content
+        values["data.text"] = str(columns.pop())
     return values

@@ -75,6 +75,9 @@ class TrainConfig:
         "steps between two measurements of what coding loses on each link, and the last; 0: none",
     )
     accumulate: int = setting(1, "batches in a step: multiplies batch and pipeline.microbatches")
+    warmup_steps: int | None = setting(
+        None, "steps in which the learning rate rises; replaces warmup"
+    )
     adam_beta1: float | None = setting(None, "none: the optimizer's, of adamw 0.9")
     adam_beta2: float | None = setting(None, "none: the optimizer's, of adamw 0.95")
     adam_epsilon: float | None = setting(None, "none: the optimizer's, of adamw 1e-8")

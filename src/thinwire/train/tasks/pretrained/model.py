@@ -166,7 +166,7 @@ class Pretrained(Model):
         model = bare(config, classes, source, self._example())
         self._freeze(model)
         if config.train.recompute:
-            model.gradient_checkpointing_enable()
+            getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)()
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))

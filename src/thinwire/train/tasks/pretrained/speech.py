@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from thinwire.console.words import one_line
-from thinwire.models.files import Files
+from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.hub import HubError
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.settings.config import IMAGE_CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
@@ -76,6 +76,7 @@ def export(
         for one in whole.peft_config.values():  # not what the run has kept of it
             one.base_model_name_or_path = config.model.path
         whole.save_pretrained(out, save_embedding_layers=False)
+        _keep_inputs(config, _source(config, folder), out)
         return
     if merges:
         whole = whole.merge_and_unload()
@@ -85,6 +86,7 @@ def export(
     whole.save_pretrained(out)
     _keep_inputs(config, source, out)
     if getattr(whole.config, LAYOUT, None):
+        (out / WHOLE).rename(out / SHRUNK)
         print(
             "note: the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not",
             file=sys.stderr,
