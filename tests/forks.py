@@ -178,7 +178,9 @@ def descendants(pid: int) -> dict[int, str]:
             parents[int(folder.name)] = int(
                 (folder / "stat").read_text().rpartition(")")[2].split()[1]
             )
-            found[int(folder.name)] = (folder / "cmdline").read_text().replace("\0", " ")
+            found[int(folder.name)] = (
+                (folder / "cmdline").read_text(errors="replace").replace("\0", " ")
+            )
     below = {pid}
     while more := {child for child, parent in parents.items() if parent in below} - below:
         below |= more

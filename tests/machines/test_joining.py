@@ -66,6 +66,15 @@ def test_replicas_come_and_go(cluster):
     cluster.until(lambda: len(cluster.losses()) > 100)
     fourth, late = cluster.join("fourth"), cluster.folder / "fourth/runs/run-joined"
     cluster.until(lambda: len(read_metrics(late)) > 40)
+    (rank,), before = forks.descendants(second.pid), len(cluster.losses())
+    os.kill(rank, signal.SIGSTOP)
+    cluster.until(lambda: len(cluster.losses()) > before + 40)
+    os.kill(rank, signal.SIGCONT)
+    cluster.until(
+        lambda: (
+            [r["replicas"] for r in read_metrics(cluster.run) if "replicas" in r] == [2, 3, 2, 3]
+        )
+    )
     first.send_signal(signal.SIGINT)
     assert [machine.wait(60) for machine in (first, second, fourth)] == [130] * 3, cluster.shown()
     assert read_metrics(late)[0]["step"] > 100

@@ -76,11 +76,10 @@ def _content(folder: Path, history: History) -> dict[str, Any]:
         _document(folder / n) for n in ("config.toml", "run.json", "summary.json")
     )
     known, settings = history.latest | summary, dict(_flat(config))
-    events = (
-        history.events
-        if "plan" in history.latest
-        else [(0, plan_text(facts.get("plan", {}))), *history.events]
-    )
+    plan = facts.get("plan", {})
+    if settings.get("pipeline.stages") == "1":
+        plan = {"gradients": plan.get("gradients")}
+    events = history.events if "plan" in history.latest else [(0, plan_text(plan)), *history.events]
     traffic = known.get("traffic")
     kinds = [*traffic["kinds"], traffic | {"kind": "total"}] if traffic else []
     return {
@@ -94,7 +93,7 @@ def _content(folder: Path, history: History) -> dict[str, Any]:
         "validation": history.validation,
         "times": history.times,
         "kinds": [[kind["kind"], *_saving(kind)] for kind in kinds],
-        "links": [*_links(known, settings.get("parallel.data", "1") != "1")],
+        "links": [*_links(known, plan, settings.get("parallel.data", "1") != "1")],
         "events": sorted(event for event in events if event[1])[-200:],
         "settings": settings,
         "versions": known.get("versions", {}),
@@ -120,6 +119,8 @@ def _state(folder: Path, history: History, steps: int | None, summary: Mapping[s
         return "no step is recorded here yet; of several machines, the first keeps the records"
     step, seconds, _ = history.points[-1]
     where = f"step {step:,} of {steps or step:,}"
+    if history.latest.get("stopped"):
+        return f"stopped at {where}"
     idle = time.time() - (folder / "metrics.jsonl").stat().st_mtime
     if idle > 30 + 10 * seconds / step:
         return f"{where}; no step for {clock_text(idle)}"
@@ -129,7 +130,7 @@ def _state(folder: Path, history: History, steps: int | None, summary: Mapping[s
 def _headline(known: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if (traffic := known.get("traffic")) and traffic["sent_bytes"]:
         sent, _, ratio = _saving(traffic)
-        yield (ratio, f"less sent: {sent}") if ratio else (sent, "sent")
+        yield (ratio, f"fewer bytes; {sent} sent") if ratio else (sent, "sent")
     for name, label in (("val_loss", "validation loss"), ("loss", "training loss")):
         if known.get(name) is not None:
             yield f"{known[name]:.4f}", label
@@ -169,7 +170,9 @@ def _size(count: float) -> str:
     return f"{count / size:,.2f} {unit}"
 
 
-def _links(known: Mapping[str, Any], has_replicas: bool) -> Iterator[list[str]]:
+def _links(
+    known: Mapping[str, Any], plan: Mapping[str, Any], has_replicas: bool
+) -> Iterator[list[str]]:
     for link in (*known.get("links", ()), *known.get("exchanges", ()), *known.get("tensor", ())):
         way, bits = link.get("direction", "exchange"), link.get("bits_per_value")
         name = f"rank {link['rank']}, {way}" if "rank" in link else way
@@ -177,10 +180,11 @@ def _links(known: Mapping[str, Any], has_replicas: bool) -> Iterator[list[str]]:
             name = f"replica {link.get('replica', 0)}: " * has_replicas + _WAYS[way].format(
                 link["edge"], link["edge"] + 1
             )
+        usual = "–" if plan.get("edges") else plan.get(way.replace("exchange", "gradients"), "–")
         sent = link.get("sent_bytes", link["payload_bytes"] + link["header_bytes"])
         yield [
             name,
-            link.get("exchange", link.get("codec", "–")),
+            link.get("exchange", link.get("codec", usual)),
             f"{bits:.2f}" if bits else "–",
             _size(sent),
         ]

@@ -99,6 +99,8 @@ def _choices(record: dict[str, Any]) -> Iterator[str]:
         yield "gradients " + ", ".join(
             f"{100 * share:.0f} % in {spec}" for spec, share in shares.items()
         )
+    if "replicas" in record:
+        yield f"replicas that train: {record['replicas']}"
     if "ahead" in record:
         yield f"stages run {record['ahead']} micro-batches ahead"
     yield from (f"the run goes on without replica {k}" for k in record.get("lost_replicas", ()))

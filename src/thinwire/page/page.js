@@ -15,10 +15,12 @@ const card = (title, ...content) => element("div", "card", title && element("h3"
 const colourOf = (run) => COLOURS[data.runs.indexOf(run) % COLOURS.length];
 const nameAmong = (run) => data.runs.length > 1 && named(run);
 
-function named(run) {
+const shortName = ({ name }) => (name.length > 16 ? `${name.slice(0, 5)}…${name.slice(-10)}` : name);
+
+function named(run, name = run.name) {
   const dot = element("i", "dot");
   dot.style.background = colourOf(run);
-  return element("span", "", dot, run.name);
+  return element("span", "", dot, name);
 }
 
 function section(title, note, cards) {
@@ -37,7 +39,8 @@ function table(head, rows, className = "") {
 function sideBySide(field, wanted = () => true) {
   const names = [...new Set(data.runs.flatMap((run) => Object.keys(run[field])))];
   const rows = names.map((name) => [name, ...data.runs.map((run) => run[field][name] ?? "–")]);
-  return table(["", ...data.runs.map(nameAmong)], rows.filter(([, ...values]) => wanted(values)));
+  const head = data.runs.map((run) => data.runs.length > 1 && named(run, shortName(run)));
+  return table(["", ...head], rows.filter(([, ...values]) => wanted(values)));
 }
 
 // The place of a chart, which is drawn once it has a width.
@@ -55,7 +58,7 @@ function chart(label, series, columns, height, y = {}) {
     height,
     scales: { x: { time: false }, y },
     axes: [{ ...axis, ...whole, size: 26, space: 60 }, { ...axis, size: 44 }],
-    series: [{ label, value: (_, x) => x?.toLocaleString("en") ?? "" }, ...series],
+    series: [{ label: " ", value: (_, x) => (x == null ? "" : `${label} ${x.toLocaleString("en")}`) }, ...series],
   };
   charts.push({ draw: () => new uPlot({ ...options, width: place.clientWidth }, columns, place) });
   return place;
@@ -82,7 +85,7 @@ function lossChart(title, pairsOf, units) {
       tables.push([rows.map(([step]) => interpolated(pairs, step) / size), rows.map((row) => row.at(-1))]);
       series.push({ stroke, value: (_, loss) => loss?.toFixed(4) ?? "", ...look });
     };
-    const label = data.runs.length > 1 ? run.name : "training";
+    const label = data.runs.length > 1 ? shortName(run) : "training";
     add(run.points, { label, class: "line", width: 1.5, spanGaps: true, points: { show: run.points.length < 2 } });
     const validation = new Map(run.validation);
     const { steps, best_step: best, val_loss_codec: last } = run.summary;
@@ -138,7 +141,7 @@ function sections() {
   const notes = [
     "Rings are validation over compressed links. Drag to zoom, double-click to return.",
     width > 1 ? `A point is the mean of up to ${width} steps.` : "",
-    runs.some((run) => run.settings["parallel.data"] > 1) ? "Bytes and times are those of the first replica." : "",
+    runs.some((run) => run.settings["parallel.data"] > 1) ? "Bytes and times are those of one replica." : "",
   ];
   const all = element("details", "", element("summary", "", "All settings"), sideBySide("settings"));
   all.open = document.querySelector("details")?.open;
@@ -152,7 +155,7 @@ function sections() {
       lossChart("By bytes sent", (run) => run.sent, { kB: 1e3, MB: 1e6, GB: 1e9 }),
       lossChart("By time in steps", (run) => run.points, { seconds: 1, minutes: 60, hours: 3600 }),
     ]),
-    ...section("Where a step's time went", "In milliseconds. The wire works beside the rest; “other” is mostly waiting for the step to end elsewhere.", runs.map(timeCard)),
+    ...section("Where a step's time went", "Milliseconds, by step. The wire works beside the rest; “other” is mostly waiting for the step to end elsewhere.", runs.map(timeCard)),
     ...section("Traffic", "", runs.flatMap(trafficCards)),
     ...section("What was chosen, and when", "", runs.map(events)),
     ...section("Results, settings and versions", "", [

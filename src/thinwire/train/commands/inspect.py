@@ -187,7 +187,7 @@ def newest_parts(folder: Path) -> list[checkpoint_part.CheckpointPart]:
     complete on this machine; empty if there is none. Raises ConfigError for other folders."""
     identity = run_folder.read(folder)
     parts = dict.fromkeys([folder, *map(Path, identity.get("parts", []))])
-    intact = _parts(parts, identity["run"])[1]
+    intact = _parts([*(p / checkpoint_part.COPY for p in parts), *parts], identity["run"])[1]
     best = [part for part in intact if part.manifest["step"] == identity.get("best")]
     return _newest_complete(best) or _newest_complete(intact)
 

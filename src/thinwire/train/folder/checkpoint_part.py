@@ -27,6 +27,8 @@ from thinwire.train.folder.manifest import fault
 FORMAT = 1  # of the manifest
 MANIFEST = "manifest.json"
 REFERENCES = "references"  # in a rank's folder: rows that its parts name
+COPY = "copy"  # beside the ranks' folders: one whole checkpoint, on the machine of thinwire start
+HELD = ".held-{}"  # in a rank's folder: the part of this step is being copied
 _STEP = re.compile(r"step-(\d{8,})")
 _RANK = re.compile(r"rank-(\d+)")
 _CHUNK = 1 << 20  # bytes read at a time

@@ -18,7 +18,6 @@ from thinwire.network.sealed.link import RECORD_BYTES, Link
 TICK_S = 0.05
 SILENT_S = 5.0  # after which somebody is named
 _WINDOW = 8 * RECORD_BYTES  # of files under way, behind which other messages wait
-_HELD_OPEN = 200
 
 
 class Conversation:
@@ -86,15 +85,13 @@ class Conversation:
 
     async def _upload(self, number: int, paths: list[Path]) -> None:
         try:
-            with contextlib.ExitStack() as stack:  # a checkpoint may be deleted meanwhile
-                held = [stack.enter_context(path.open("rb")) for path in paths[:_HELD_OPEN]]
-                for opened, path in itertools.zip_longest(held, paths):
-                    with opened or path.open("rb") as file:
-                        while not self.link.ended and (data := file.read(RECORD_BYTES)):
-                            self.link.send(number, data)
-                            while self.link.unconfirmed_bytes > _WINDOW:
-                                await asyncio.sleep(0.005)
-                    self.link.send(number, b"")
+            for path in paths:
+                with path.open("rb") as file:
+                    while not self.link.ended and (data := file.read(RECORD_BYTES)):
+                        self.link.send(number, data)
+                        while self.link.unconfirmed_bytes > _WINDOW:
+                            await asyncio.sleep(0.005)
+                self.link.send(number, b"")
         except OSError as error:
             self.tell("answer", number=number, value=f"the other machine: {error}")
 

@@ -23,7 +23,7 @@ class Copies:
 
     def __init__(self, folder: Path, nproc: int) -> None:
         self._home, self._nproc = folder, nproc
-        self._whole, self._coming = folder / "copy", folder / ".copy"
+        self._whole, self._coming = folder / checkpoint_part.COPY, folder / ".copy"
         self.step = max(checkpoint_part.step_folders(self._whole / "rank-0"), default=0)
         self.due = 0.0
 
@@ -40,7 +40,8 @@ class Copies:
             )
             if not all(sizes := await asyncio.gather(*asked)):
                 return
-            for name in [*sizes[0]]:  # this machine's own need no room twice
+            # this machine's own need no room twice, but for references, which change
+            for name in [name for name in sizes[0] if checkpoint_part.REFERENCES not in name]:
                 (path := below(self._coming, name)).parent.mkdir(parents=True, exist_ok=True)
                 with contextlib.suppress(OSError):
                     path.hardlink_to(self._home / name)
@@ -55,6 +56,8 @@ class Copies:
             self._coming.rename(self._whole)
             self.step = step
         finally:
+            for machine in machines:
+                machine.tell("release")
             shutil.rmtree(self._coming, ignore_errors=True)
             self.due = time.monotonic() + _REST * (time.monotonic() - began)
 
@@ -70,8 +73,8 @@ class Copies:
         return {str(path.relative_to(self._whole)): path for path in paths}
 
     def settle(self) -> None:
-        """Put the copy among this machine's own parts, where ``eval`` and ``export`` find it."""
-        for part in [*self._whole.glob("rank-*/step-*")]:
+        """Put the copy among this machine's own parts, as a run on one machine has them."""
+        for part in [*self._whole.glob("rank-*/*")]:
             if not (place := self._home / part.relative_to(self._whole)).exists():
                 place.parent.mkdir(exist_ok=True)
                 part.rename(place)

@@ -125,7 +125,7 @@ class Hub:
                 self._fail(1, f"{guest.host}: {guest.farewell.why}")
             if guest.link.ended and guest not in self._seats.values():
                 del self._guests[name]
-                if guest.farewell:
+                if guest.farewell and guest.state is State.BUSY:
                     self._say(f"{guest.host} is not in the run: {guest.farewell.why}")
         for seat, guest in [*self._seats.items()]:
             if guest.state is not State.ENDED:
@@ -141,16 +141,18 @@ class Hub:
         elif silent := next(self._silent(seat), None):
             why = f"{silent} has been silent for {deadline:g} s"
             self._vacate(seat, why) if self._is_dispensable(seat) else self._fail(1, why)
-        elif failure is not None:
+        elif failure and not (failure.consequence and time.monotonic() < machine.since + _CAUSE_S):
             why, tries = f"{machine.host}: {failure.why}", (name, self._saved())
             is_chance = failure.killed or (failure.consequence and self._is_dispensable(seat))
-            if is_chance and self._tries[tries] < _TRIES and not self._is_complete():
+            if is_chance and seat and self._is_complete():
+                machine.state = State.ENDED
+            elif is_chance and self._tries[tries] < _TRIES and not self._is_complete():
                 self._tries[tries] += 1
                 self._say(f"{why}; it is started again")
                 self._halt(seat)
             elif self._is_dispensable(seat):
                 self._vacate(seat, why)
-            elif not failure.consequence or time.monotonic() > machine.since + _CAUSE_S:
+            else:
                 self._fail(failure.code, why)
 
     def _silent(self, seat: int) -> Iterator[str]:
@@ -179,7 +181,7 @@ class Hub:
 
     def _outlook(self, seat: int) -> str:
         if self._is_dispensable(seat):
-            return "the others go on"
+            return "the others go on" if self._attempt else "waiting for another"
         waiting = f"waiting up to {self._config.pipeline.deadline:g} s for it"
         return waiting + ", or for thinwire join in its place" * (seat > 0)
 
@@ -275,7 +277,10 @@ class Hub:
     def _introduce(self) -> None:
         """Tell the ranks of each other once all are there, and who goes through this machine."""
         ranks = dict(sorted(self._ranks().items()))
-        running = sum(guest.state is State.RUNNING for guest in self._seats.values())
+        awaited = (
+            g for k, g in self._seats.items() if not (g.is_named and self._is_dispensable(k))
+        )
+        running = sum(guest.state is State.RUNNING for guest in awaited)
         cards = [guest.card for guest in ranks.values()]
         if (
             0 in ranks
@@ -312,27 +317,27 @@ class Hub:
             self._own.on_say(f"note: can't copy the others' checkpoint here: {error}")
 
     def _has_ended(self) -> bool:
-        awaited = (
-            g for g in self._seats.values() if g.state is State.RUNNING and g.link.silent < SILENT_S
-        )
-        return 0 in self._seats and self._seats[0].state is State.ENDED and not any(awaited)
+        """Whether this machine's ranks have ended, and all that have taken part with them."""
+        late = {r // self._nproc for r, g in self._ranks().items() if g.card not in self._cards}
+        running = (g for k, g in self._seats.items() if g.state is State.RUNNING and k not in late)
+        is_first_done = 0 in self._seats and self._seats[0].state is State.ENDED
+        return is_first_done and all(guest.link.silent > SILENT_S for guest in running)
 
     async def _conclude(self) -> NoReturn:
-        if code := self._seats[0].code:  # each machine has said that it is stopped
-            raise _Over(code, "")
+        code = self._seats[0].code  # if it is stopped, each machine has said so
         if self._copying is not None:
             self._copying.cancel()
             await asyncio.wait([self._copying])
         if self._makes_copies and len(self._seats) == self._nodes:
-            last, links = (
-                self._saved("best") or self._saved(),
+            last = (not code and self._saved("best")) or self._saved()
+            links, copying = (
                 [g.link for g in self._seats.values()],
+                dialling.spawn(self._copy(last, True)),
             )
-            copying = dialling.spawn(self._copy(last, shown=True))
             while not copying.done() and not any(k.ended or k.silent > 2 * SILENT_S for k in links):
                 await asyncio.sleep(TICK_S)
-            if self._copies.step == last:
-                self._copies.settle()
-            else:
+            if self._copies.step != last:
                 self._own.on_say("note: for eval and export, copy the others' folders rank-… here")
-        raise _Over(0, f"complete; the result is on {self._offer['host']}")
+            elif not code:
+                self._copies.settle()
+        raise _Over(code, "" if code else f"complete; the result is on {self._offer['host']}")

@@ -13,6 +13,7 @@ import xxhash
 from rich.console import Console
 
 from thinwire.console.bar import Bar, tracked
+from thinwire.console.screen import say
 from thinwire.data import hub
 from thinwire.train.joining.conversation import Conversation, below
 from thinwire.train.settings.config import Config, ConfigError
@@ -156,4 +157,5 @@ async def _fetched(source: Source, starter: Conversation, screen: Console) -> st
         raise ConfigError(
             f"can't fetch {source.text} into {RECEIVED.absolute()}: {error}"
         ) from None
+    say(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}", whole=True)
     return ",".join(map(str, places))

@@ -148,6 +148,9 @@ class Member(Conversation):
             load_and_check(self._config, trains=not offer["script"])
             if offer["run"]:
                 self._folder = self._own_folder(offer["folder"], offer["run"])
+                self.on_say(
+                    f"ready, with the folder {self._folder}; progress shows on {offer['host']}"
+                )
         self.tell("ready", parts=[[*part] for part in self._parts()])
 
     def _compare(self, offer: Mapping[str, Any]) -> None:
@@ -199,15 +202,25 @@ class Member(Conversation):
         return Path(self._config.checkpoint.dir or self._folder)
 
     def on_files(self, step: int, ranks: list[int]) -> dict[str, int]:
-        """Offer these ranks' parts of a checkpoint; returns their sizes, none if one is gone."""
+        """Offer these ranks' parts of a checkpoint, with their references, and keep them until
+        ``on_release``; returns the files' sizes, none if a part is gone."""
+        from thinwire.train.folder import checkpoint_part as disk
+
         with contextlib.suppress(KeyError, OSError):
-            parts = self._parts()
-            files = [
-                path for rank in ranks for path in parts[rank, step].rglob("*") if path.is_file()
-            ]
-            self.offered = {str(path.relative_to(self.checkpoints)): path for path in files}
+            files: list[Path] = []
+            for rank in map(int, ranks):
+                folder = disk.rank_folder(self.checkpoints, rank)
+                (folder / disk.HELD.format(int(step))).touch()
+                files += [*self._parts()[rank, step].rglob("*"), *folder.glob("*/*.rows")]
+            self.offered = {str(p.relative_to(self.checkpoints)): p for p in files if p.is_file()}
             return {name: path.stat().st_size for name, path in self.offered.items()}
         return {}
+
+    def on_release(self) -> None:
+        from thinwire.train.folder.checkpoint_part import HELD
+
+        for mark in self.checkpoints.glob(f"rank-*/{HELD.format('*')}"):
+            mark.unlink(missing_ok=True)
 
     def on_say(self, line: str) -> None:
         if line != self._said and self._code is None:
@@ -250,7 +263,8 @@ class Member(Conversation):
         job |= {
             "settings": by_name.values_of(self._config),
             "folder": str(self._folder),
-            "again": self._offer["again"] + ("" if self._starts else f" on {self._offer['host']}"),
+            "again": self._offer["again"]
+            + ("" if self._starts else f"  # on {self._offer['host']}"),
             "entry": "thinwire.train.joining.rank:run_rank",
             "hub": self._hub,
             "source": self._source,

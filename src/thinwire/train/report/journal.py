@@ -18,6 +18,7 @@ from torch import Tensor
 import thinwire as tw
 from thinwire.console.screen import LiveLine, say
 from thinwire.train.folder.metrics import MetricsWriter, read_metrics
+from thinwire.train.machines.stop import Stopped
 from thinwire.train.report.details import shares_text
 from thinwire.train.report.loggers import Loggers, requested
 from thinwire.train.report.progress import Progress, interval
@@ -143,7 +144,7 @@ class Journal:
         self._logged = (0, 0.0)  # tokens and step seconds at the last log
         self.compute_s = self.exchange_s = 0.0  # of the last step
         self.plan = run.config.plan  # of the steps to come
-        self.depth = run.config.pipeline.ahead
+        self.depth, self._present = run.config.pipeline.ahead, run.config.parallel.data
 
     def __enter__(self) -> Journal:
         self._live.__enter__()
@@ -156,6 +157,8 @@ class Journal:
         trace: TracebackType | None,
     ) -> None:
         self._live.__exit__(kind, error, trace)
+        if isinstance(error, Stopped):
+            self._timeline.write({"step": self.step, "stopped": True})
         self._timeline.close()
         if error is not None:  # else the closing evaluation is still to come
             self.loggers.close()
@@ -194,11 +197,12 @@ class Journal:
         step_s, cpu_s = ended - self._began, time.process_time() - self._cpu_began
         timers = self._timers(ended - self._stepped)
         link_s = self._busy_s() - self._link_s if self._busy_s else 0.0
-        if traced := self._trace.end_step(step, result.stop or step == self._steps):
+        is_last = result.stop or step == self._steps
+        if traced := self._trace.end_step(step, is_last):
             say(self._screen, f"trace: {traced}; open it at ui.perfetto.dev", whole=True)
         before = self.clock.sums()
         self.clock.add(result.tokens, step_s, cpu_s, link_s, timers)
-        self._timeline.add(step, before, self.clock.sums())
+        self._timeline.add(step, before, self.clock.sums(), is_last)
         self.compute_s, self.exchange_s = timers["compute_s"], timers["exchange_s"]
         self.tokens += result.tokens
         self.loss = result.loss if result.tokens else self.loss
@@ -241,6 +245,12 @@ class Journal:
         if lost := [replica for replica in replicas.lost if replica not in self._lost]:
             news["lost_replicas"] = lost
             lines += [f"replica {replica} has ended; the others go on" for replica in lost]
+        if replicas.present != self._present:
+            news["replicas"] = self._present = replicas.present
+            seats = self._run.config.parallel.data
+            lines.append(
+                f"{self._present} of {seats} replicas train, each on its share of the samples"
+            )
         for line in lines:
             self._screen.print(f"step {step}: {line}", soft_wrap=True, markup=False)
         return news

@@ -22,14 +22,16 @@ class Timeline:
         self._run, self._every = run, max(run.steps // _RECORDS, _LEAST_STEPS)
         self._writer = None if folder is None else MetricsWriter(folder, done, "times.jsonl")
         self._sums, self._steps = dict.fromkeys(_PARTS, 0.0), 0
-        self.write({"step": done, "versions": versions()})
+        self.write({"step": done, "versions": versions(), "stopped": False})
 
-    def add(self, step: int, before: Mapping[str, float], after: Mapping[str, float]) -> None:
+    def add(
+        self, step: int, before: Mapping[str, float], after: Mapping[str, float], is_last: bool
+    ) -> None:
         """Count a step by the clock's sums around it (collective in the pipeline)."""
         run, self._steps = self._run, self._steps + 1
         for name in _PARTS:
             self._sums[name] += after[name] - before[name]
-        if run.place.own[0] or (self._steps < self._every and step not in (1, run.steps)):
+        if run.place.own[0] or (self._steps < self._every and step > 1 and not is_last):
             return
         own = [round(1e3 * seconds / self._steps, 2) for seconds in self._sums.values()]
         self._sums, self._steps = dict.fromkeys(_PARTS, 0.0), 0

@@ -27,8 +27,8 @@ from thinwire.network.sealed.transport import SealedTransport
 from thinwire.network.transport import TransportError
 
 _KNOCK, _REPORT, _VERDICT, _WEIGHTS = range(4)  # channels
-_LEAST_PATIENCE_S, _FIRST_PATIENCE_S = 0.1, 10.0
-_DAY_S = 86400.0  # for the first replica's round to end; if it is silent, the hub ends the run
+_LEAST_PATIENCE_S, _FIRST_PATIENCE_S = 0.1, 6.0
+_DAY_S = 86400.0  # for the first replica's round to end, as long as it is connected
 _TRIES = 3
 
 
@@ -75,6 +75,7 @@ class ElasticSteps(LocalSteps):
         """Meet the others after ``done`` steps; returns theirs, whose model this one has then."""
         self._steps = done
         WAITING.discard(self)
+        self._node.patience = dict.fromkeys(self._seat.names, _FIRST_PATIENCE_S)
         if self._seat.number:
             self._tell(self._first, _KNOCK, digest_of(self._common()))
             verdict = self._hear(self._first, _VERDICT, _DAY_S)
@@ -84,12 +85,16 @@ class ElasticSteps(LocalSteps):
                     x.copy_(tensors[str(number)])
             self._follow(verdict)
         else:
-            self._node.patience = dict.fromkeys(self._seat.names, _FIRST_PATIENCE_S)
             self._announce(self._members, counts=True, awaited=self._seat.names)
         for parameter, anchor in zip(self._parameters, self._anchors, strict=True):
             parameter.copy_(anchor)
         self._begin_round()
         return self._steps
+
+    @property
+    def present(self) -> int:
+        """How many replicas train in this round."""
+        return len(self._members)
 
     def _common(self) -> list[Tensor]:
         return [*self._anchors, *self._momenta, *self._statistics.values()]

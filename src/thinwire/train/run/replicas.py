@@ -99,7 +99,7 @@ class Replicas:
         self.round_steps: list[int] = []
         self._own: dict[str, Tensor] = {}
         self._rounds: TimedRounds | None = None
-        self._left_out = 0
+        self._left_out, self._seats = 0, config.parallel.data
         options = {"keep_going": True} if config.parallel.keep_going else {}
         if config.parallel.sync_seconds is not None:
             self._rounds, options["weighted"] = TimedRounds(config.parallel, pipeline), True
@@ -143,6 +143,11 @@ class Replicas:
         """The replicas without which the run goes on."""
         return getattr(self._averages, "lost", [])
 
+    @property
+    def present(self) -> int:
+        """How many replicas there are now, where they come and go."""
+        return getattr(self._averages, "present", self._seats)
+
     def enter(self, done: int) -> int:
         """Return the step to go on after: ``done``, or that of the replicas which this one
         joins."""
@@ -183,6 +188,7 @@ class Replicas:
         self, local: tw.LocalSteps, result: tw.StepResult, targets: int, last: bool
     ) -> tw.StepResult:
         rounds, self.round_steps = self._rounds, []
+        targets = targets * self.present // self._seats
         # others may need some times as long for as many steps
         local.peers.deadline = self._deadline + _SLOWER * (time.monotonic() - self._exchanged)
         if rounds is not None:

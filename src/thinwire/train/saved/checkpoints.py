@@ -166,6 +166,11 @@ class Checkpoints:
     ) -> None:
         """Delete all ``parts`` except those of the last two complete checkpoints, and the best."""
         kept_keys = sorted(complete)[-KEPT:]
+        kept_keys += [
+            k
+            for k in map(key_of, parts)
+            if (self._rank_folder / checkpoint_part.HELD.format(k.step)).exists()
+        ]
         kept_folders = {part.folder for part in parts if key_of(part) in kept_keys}
         all_folders = {part.folder for part in parts} | set(
             checkpoint_part.step_folders(self._rank_folder).values()

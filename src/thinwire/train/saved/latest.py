@@ -122,7 +122,7 @@ def look(home: RunFolder) -> _VisibleParts:
     """List the parts of this run on this machine, by their manifests alone."""
     parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]] = {}
     damaged = []
-    for folder in _step_folders(home.all_parts()):
+    for folder in _step_folders([home.parts / checkpoint_part.COPY, *home.all_parts()]):
         try:
             part = checkpoint_part.read(folder)
         except checkpoint_part.DamagedError as error:

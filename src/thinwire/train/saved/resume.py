@@ -134,6 +134,8 @@ def _check(run: Run, home: RunFolder, facts: Mapping[str, Any], before: Config, 
             f"parallel.data {run.config.parallel.data} an epoch has {run.steps_per_epoch} steps, "
             f"it had {facts['steps_per_epoch']}; leave both as they were"
         )
+    if run.place.seat and run.place.seat.number:  # it goes on where the first replica is
+        return
     if run.steps < facts["steps"]:
         raise ConfigError(
             f"{prefix}: {run.steps} steps are fewer than its {facts['steps']}; a resumed run can "
