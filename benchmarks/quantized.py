@@ -41,7 +41,7 @@ def memory(model: str, form: str) -> None:
     before, stage = resident("VmRSS"), loaded(model, form)
     peak, tensors = resident("VmHWM") - before, [*stage.parameters(), *stage.buffers()]
     layers = [m for m in stage.modules() if isinstance(m, QuantizedLinear)]
-    coded = sum(m.codes.nbytes + m.scales.nbytes for m in layers)
+    coded = sum(x.nbytes for m in layers for x in m.buffers())
     share = coded / sum(2 * m.in_features * len(m.codes) for m in layers)
     print(
         f"{form}: layers {coded / 1e6:.0f} MB, {share:.3f} of bf16; stage "

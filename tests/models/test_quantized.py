@@ -13,15 +13,16 @@ from thinwire.native import library
 @pytest.mark.parametrize(("form", "error", "share"), [("int8", 0.007, 0.52), ("nf4", 0.09, 0.3)])
 def test_a_layer_is_small_and_computes_with_its_rounded_weight(form, error, share):
     torch.manual_seed(0)
-    layer, weight = nn.Linear(255, 14000), torch.randn(14000, 255)  # widened in two parts
-    weight[0] = 0
+    layer, weight = nn.Linear(639, 7000), torch.randn(7000, 639)  # widened in two parts
+    weight[0], weight[1, 9] = 0, 20
     quantized.quantize(layer, weight, form)
     assert (layer.weight - weight).norm() < error * weight.norm()
-    assert layer.codes.nbytes + layer.scales.nbytes <= share * 2 * weight.numel()
+    assert sum(x.nbytes for x in layer.buffers()) <= share * 2 * weight.numel()
+    assert torch.equal(layer.weight[:, 9], weight[:, 9].bfloat16().float())
     with library.forced(library.EAGER):
         twin = layer.weight
     assert torch.equal(twin, layer.weight)
-    x = torch.randn(2, 3, 255, dtype=torch.float64, requires_grad=True)
+    x = torch.randn(2, 3, 639, dtype=torch.float64, requires_grad=True)
     found, expected = layer(x), x @ layer.weight.double().T + layer.bias
     torch.testing.assert_close(found, expected)
     torch.testing.assert_close(

@@ -23,6 +23,9 @@ from thinwire.native import nibbles
 #: How many values share a scale of 16 bits, by format: 8.25 and 4.5 bits a value.
 GROUPS = {"int8": 64, "nf4": 32}
 _CODED, _WIDENED = 1 << 16, 1 << 22  # values at a time
+# Columns with the largest weights meet activations thousands of times the usual ones. Rounding them
+# too triples what SmolLM2-360M diverges by in int8.
+_COLUMNS_AN_OUTLIER = 320
 _OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
 
 
@@ -48,10 +51,13 @@ def _room(device: torch.device, thread: int) -> Tensor:
 
 
 class QuantizedLinear(nn.Module):
-    """What ``quantize`` makes of a layer: ``codes`` [outputs, groups, …] and their ``scales``."""
+    """What ``quantize`` makes of a layer: ``codes`` [outputs, groups, …] and their ``scales``, and
+    in bfloat16 the ``outliers``, all values of a few ``columns``."""
 
     codes: Tensor
     scales: Tensor
+    columns: Tensor
+    outliers: Tensor
     bias: Tensor | None
     in_features: int
 
@@ -63,15 +69,19 @@ class QuantizedLinear(nn.Module):
     def rows(self) -> Iterator[Tensor]:
         """Yield the weight in float32, some rows at a time, each valid until the next."""
         count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
-        for codes, scales in zip(self.codes.split(count), self.scales.split(count), strict=True):
-            group = GROUPS["nf4" if codes.dtype == torch.uint8 else "int8"]
-            room = _room(codes.device, threading.get_ident())
+        group = GROUPS["nf4" if self.codes.dtype == torch.uint8 else "int8"]
+        room = _room(self.codes.device, threading.get_ident())
+        for first in range(0, len(self.codes), count):
+            codes, scales, exact = (
+                x[first : first + count] for x in (self.codes, self.scales, self.outliers)
+            )
             wide, scales = room[: group * scales.numel()].view(-1, group), scales.view(-1, 1)
             if codes.dtype == torch.uint8:
                 nibbles.widen(codes.flatten(0, 1), scales, _pairs(codes.device), wide)
             else:
                 wide.copy_(codes.flatten(0, 1)).mul_(scales.float())
-            yield wide.view(len(codes), -1)[:, : self.in_features]
+            wide = wide.view(len(codes), -1).index_copy_(1, self.columns, exact.float())
+            yield wide[:, : self.in_features]
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
@@ -104,18 +114,27 @@ def quantize(layer: Any, weight: Tensor, form: str) -> None:
     width, dtype = (group, torch.int8) if form == "int8" else (group // 2, torch.uint8)
     codes = torch.empty(*shape, width, dtype=dtype)
     scales = torch.empty(*shape, 1, dtype=torch.bfloat16)
-    for first in range(0, outputs, count := max(1, _CODED // inputs)):
-        rows = slice(first, first + count)
-        values = functional.pad(weight[rows].float(), (0, -inputs % group)).unflatten(
-            1, (-1, group)
-        )
-        codes[rows], scales[rows] = _coded(values.contiguous(), form)
-    if not scales.isfinite().all():
+    count = max(1, _CODED // inputs)
+    largest = functools.reduce(torch.maximum, (rows.abs().amax(0) for rows in weight.split(count)))
+    if not largest.isfinite().all():
         raise ValueError("a weight has values that are not finite")
+    columns = largest.argsort(descending=True, stable=True)[: inputs // _COLUMNS_AN_OUTLIER].clone()
+    for first in range(0, outputs, count):
+        rows = slice(first, first + count)
+        values = functional.pad(
+            weight[rows].float().index_fill(1, columns, 0), (0, -inputs % group)
+        )
+        codes[rows], scales[rows] = _coded(values.contiguous().unflatten(1, (-1, group)), form)
     del layer.weight
     layer.__class__, layer.in_features, layer.out_features = QuantizedLinear, inputs, outputs
-    layer.register_buffer("codes", codes, persistent=False)
-    layer.register_buffer("scales", scales, persistent=False)
+    kept = {
+        "codes": codes,
+        "scales": scales,
+        "columns": columns,
+        "outliers": weight[:, columns].bfloat16(),
+    }
+    for name, tensor in kept.items():
+        layer.register_buffer(name, tensor, persistent=False)
 
 
 def _coded(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:
