@@ -150,3 +150,12 @@ def with_trainers(folder):
 
 def test_trainer_equals_itself_with_raw_and_resumes_what_is_compressed(tmp_path):
     assert "all alike" in forks.as_ranks(functools.partial(with_trainers, tmp_path), 2, tmp_path)
+
+
+def test_a_checkpoint_written_beside_the_steps_resumes_to_the_bit(pool, tmp_path):
+    words = [*TINY, "--data.path", text_in(tmp_path), "--steps=34", "--checkpoint.every=20"]
+    whole, parted = tmp_path / "whole", tmp_path / "parted"
+    pool.run(run, words, str(whole), world_size=2)
+    pool.run(run, words, str(parted), False, Ending(crash_after=31), world_size=2)
+    assert "after step 20" in pool.run(run, [], str(parted), True, world_size=2)[0].shown
+    assert_equal_runs(whole, parted)

@@ -109,8 +109,10 @@ def test_a_run_leaves_its_settings_metrics_and_summary(plain: Run) -> None:
         "metrics.jsonl",
         "rank-0",
         "rank-1",
+        "report.html",
         "run.json",
         "summary.json",
+        "times.jsonl",
     ]
     summary = summary_of(folder)
     assert summary.keys() >= SUMMARY_KEYS

@@ -37,6 +37,6 @@ def test_replicas_of_a_shrunk_model_send_as_much_less_as_it_has_parameters(folde
     assert shrunk["after"]["flops"] / shrunk["before"]["flops"] == pytest.approx(0.5, rel=0.01)
     words = ["--parallel.data=2", "--nproc=2", "--gradients=raw", "--steps=2", "--out=tuned"]
     sent = told(folder, "train", "run-shrunk/train.toml", *words)["exchanges"][0]["payload_bytes"]
-    assert sent == pytest.approx(2 * shrunk["after"]["gradient_bytes"], rel=0.01)
+    assert sent == pytest.approx(2 * shrunk["after"]["gradient_bytes"], rel=0.02)  # and statistics
     (folder / "run-shrunk").rename(folder / "moved")
     done("eval", "tuned", cwd=folder)

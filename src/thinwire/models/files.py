@@ -70,7 +70,7 @@ class Files:
     def weights(self) -> dict[str, str]:
         """The file of each tensor, by the tensor's name. Raises ValueError where there are no
         safetensors, or they are damaged."""
-        path = self.first(INDEX, WHOLE, SHRUNK)
+        path = self.first(INDEX, WHOLE) or self.find(SHRUNK)
         if path is None:
             raise ValueError(self._why_none())
         if path.name == INDEX:

@@ -186,10 +186,10 @@ def fit(
             run.replicas.unite()
             run.replicas.share_buffers()
         checkpoints.settle(step)
-        if result.stop or is_last or checkpoints.due(step) or journal.best.step == step:
-            # after the last step nothing more is sent, unless the run is made longer
-            references = result.stop or not is_last or config.checkpoint.every is not None
-            checkpoints.save(step, references, beside=not (result.stop or is_last))
+        if result.stop or is_last:  # after the last step nothing is sent, unless it is made longer
+            checkpoints.save(step, result.stop or config.checkpoint.every is not None)
+        elif checkpoints.due(step) or journal.best.step == step:
+            checkpoints.save_beside(step)
         if result.stop:
             raise Stopped(step, run.steps)
         if automatic is not None and measured and not is_last:

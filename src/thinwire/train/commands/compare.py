@@ -59,7 +59,7 @@ def compare(
         )
     document = {"runs": runs, "comparison": compared(runs)}
     screen.print()
-    say(screen, sentence(runs))
+    say(screen, sentence(runs).replace("; ", ";\n"))
     screen.print(table(runs))
     say(screen, f"run folders: {home.folder}", whole=True)
     if place.rank == 0:

@@ -80,23 +80,32 @@ class Checkpoints:
         interval = self._run.config.checkpoint.every
         return interval is not None and step % interval == 0
 
-    def save(self, step: int, references: bool, beside: bool = False) -> None:
+    def save(self, step: int, references: bool) -> None:
         """Save the state after ``step`` steps (collective); ``references``: those of links too.
-        ``beside``: the disk may catch up during the next steps, until ``settle``.
 
         Raises OSError on a rank that can't write, and LinkError on the others.
         """
+        with self._shown():
+            self._begin(step, references)
+            self.settle()
+
+    def save_beside(self, step: int) -> None:
+        """As ``save``; where checkpoints are rare, the disk catches up until ``settle``."""
+        if 2 * self._lag > (self._run.config.checkpoint.every or 0):
+            self.save(step, references=True)
+            return
+        with self._shown():
+            self._begin(step, references=True)
+
+    def _shown(self) -> contextlib.AbstractContextManager[None]:
+        earlier, run = self._journal.checkpoints, self._run
+        at_first = _SECONDS_A_PARAMETER * run.model.trained / run.config.ranks
+        return expected("saving", earlier.seconds / earlier.count if earlier.count else at_first)
+
+    def _begin(self, step: int, references: bool) -> None:
         self.settle()
         if step == self._saved:
             return
-        earlier, run = self._journal.checkpoints, self._run
-        at_first = _SECONDS_A_PARAMETER * run.model.trained / run.config.ranks
-        with expected("saving", earlier.seconds / earlier.count if earlier.count else at_first):
-            self._begin(step, references)
-            if not beside or 2 * self._lag > (run.config.checkpoint.every or 0):
-                self.settle()
-
-    def _begin(self, step: int, references: bool) -> None:
         start = time.perf_counter()
         work: Background[checkpoint_part.CheckpointPart] | Exception
         try:
