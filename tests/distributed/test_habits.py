@@ -14,6 +14,7 @@ from tests.distributed.test_pretrained import losses, options, summary_of
 from tests.distributed.test_scoring import scored
 from tests.models import families
 from thinwire.cli import main
+from thinwire.page.content import Runs
 from thinwire.train.arguments import read_arguments
 from thinwire.train.commands import publish
 from thinwire.train.run.build import build_optimizer
@@ -54,13 +55,18 @@ def test_a_run_stops_early_and_its_model_is_the_best(pool, tmp_path):
     assert (summary["val_loss_codec"], summary["best_step"]) == best
     assert summary["steps"] == len(losses(folder)) == best[1] + 6
     assert pool.run(scored, [], str(folder), world_size=1)[0][0]["step"] == best[1]
+    assert Runs([folder]).content()[0]["state"].endswith(f"that of step {best[1]}")
+    assert (
+        "has stopped early"
+        in pool.run(run, ["--steps=300"], str(folder), True, world_size=2)[0].how
+    )
     parted = tmp_path / "parted"
     pool.run(run, words, str(parted), False, Ending(crash_after=best[1] + 5), world_size=2)
     pool.run(run, [], str(parted), True, world_size=2)
     assert (losses(parted), summary_of(parted)["val_loss"]) == (losses(folder), summary["val_loss"])
 
 
-def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path):
+def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path, capsys):
     words = ["--model.kind=causal-lm"]
     for name, count, weight in (("a", 20, 3), ("b", 100, 1)):
         rows = (json.dumps({"text": f"{name} {i}"}) for i in range(count))
@@ -71,6 +77,9 @@ def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path
     assert [sum(text[0] == name for text in trained) for name in "ab"] == [86, 28]
     assert len(found.validation) == 6
     assert not {record.content for record in found.validation} & {*trained}
+    assert main(["data", *words, "--json"]) == 0
+    shown = json.loads(capsys.readouterr().out)["mix"]
+    assert [(one["rows"], one["share"]) for one in shown] == [(20, 0.75), (100, 0.25)]
 
 
 def test_axolotls_file_is_read_and_the_rest_is_named(tmp_path, capsys):
@@ -82,6 +91,7 @@ def test_axolotls_file_is_read_and_the_rest_is_named(tmp_path, capsys):
     assert main(["convert", str(file)]) == 0
     shown = capsys.readouterr()
     assert shown.err.endswith("no counterpart for hub_token: …; flash_attention: True\n")
+    assert "may differ" not in shown.err
     (tmp_path / "run.toml").write_text(shown.out)
     config = read_arguments([str(tmp_path / "run.toml")])
     assert config == read_arguments([f"--config={file}"])
@@ -89,6 +99,20 @@ def test_axolotls_file_is_read_and_the_rest_is_named(tmp_path, capsys):
     assert (config.train.batch, config.microbatch_rows) == (8, 1)
     adam = build_optimizer(config.train, [torch.nn.Linear(1, 1)]).defaults
     assert (adam["lr"], adam["betas"]) == (2e-4, (0.9, 0.999))
+
+
+def test_trls_file_is_read_as_trainer_reads_it(tmp_path, capsys):
+    (file := tmp_path / "sft.yaml").write_text(
+        "model_name_or_path: some/model\nlr_scheduler_type: cosine_with_min_lr\nlog_level: info\n"
+        "save_strategy: epoch\nsave_steps: 100\nreport_to: [tensorboard]\n"
+    )
+    assert main(["convert", str(file), "--json"]) == 0
+    shown = capsys.readouterr()
+    settings, (matters, harmless) = json.loads(shown.out)["settings"], shown.err.splitlines()
+    assert (settings["train.schedule"], settings["log"]) == ("cosine", "tensorboard")
+    assert "checkpoint.every" not in settings
+    assert matters.endswith("no counterpart for lr_scheduler_type: cosine_with_min_lr")
+    assert "log_level" in harmless
 
 
 def test_the_card_names_the_base_as_the_hub_reads_it(tmp_path):

@@ -88,6 +88,13 @@ def test_a_layer_whose_weight_is_read_stays():
     assert (list(shrunk.left), list(shrunk.layout)) == (["3"], ["1"])
 
 
+def test_what_is_in_a_kept_module_stays_and_a_misspelt_name_is_refused():
+    model = nn.Sequential(mlp()[:3], nn.Sequential(nn.Linear(128, 128), nn.Linear(128, 5)))
+    assert list(tw.collaborative_compress(model, 0.7, batches(), keep="1").layout) == ["0.1"]
+    with pytest.raises(ValueError, match="'head' names no module"):
+        tw.collaborative_compress(model, 0.7, batches(), keep="head")
+
+
 def test_channels_stay_that_a_head_reads_in_training_alone():
     class Auxiliary(nn.ModuleList):
         def forward(self, x):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -56,7 +57,8 @@ class Bar:
 
     def _status(self, screen: Console) -> Live:
         if self._live is None:
-            own = Live(console=screen, auto_refresh=False, transient=True, redirect_stderr=False)
+            shares = sys.stderr.isatty()  # the terminal: warnings then go above the bar
+            own = Live(console=screen, auto_refresh=False, transient=True, redirect_stderr=shares)
             self._live = self._undo.enter_context(own)
         elif not self._is_shown:
             self._undo.callback(self._live.update, self._live.get_renderable(), refresh=True)

@@ -83,8 +83,8 @@ def _content(folder: Path, history: History) -> dict[str, Any]:
     traffic = known.get("traffic")
     kinds = [*traffic["kinds"], traffic | {"kind": "total"}] if traffic else []
     return {
-        "state": _state(folder, history, facts.get("steps"), summary),
-        "headline": [*_headline(known)],
+        "state": _state(folder, history, facts, summary),
+        "headline": [*_headline(known), *_compensation(facts)],
         "results": dict(_results(summary)),
         "bound": summary.get("bound", {}).get("sentence", ""),
         "points": history.points,
@@ -112,12 +112,19 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str
             )
 
 
-def _state(folder: Path, history: History, steps: int | None, summary: Mapping[str, Any]) -> str:
+def _state(
+    folder: Path, history: History, facts: Mapping[str, Any], summary: Mapping[str, Any]
+) -> str:
     if summary:
-        return f"complete: {summary['steps']:,} steps in {clock_text(summary['train_s'])}"
+        steps, best = summary["steps"], summary.get("best_step")
+        how = "stopped early" if steps < summary.get("planned_steps", 0) else "complete"
+        kept = f"; the model is that of step {best:,}" if best else ""
+        return f"{how}: {steps:,} steps in {clock_text(summary['train_s'])}{kept}"
+    if not history.points and "compensated" in facts:
+        return f"trained with {facts['compensated']} in another folder, and compensated"
     if not history.points:
         return "no step is recorded here yet; of several machines, the first keeps the records"
-    step, seconds, _ = history.points[-1]
+    (step, seconds, _), steps = history.points[-1], facts.get("steps")
     where = f"step {step:,} of {steps or step:,}"
     if history.latest.get("stopped"):
         return f"stopped at {where}"
@@ -136,10 +143,15 @@ def _headline(known: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
             yield f"{known[name]:.4f}", label
             break
     if milliseconds := known.get("step_ms_median", known.get("step_ms")):
-        yield f"{milliseconds:,.0f} ms", "a step"
+        yield f"{milliseconds:,.0f} ms", "a step, median" if "step_ms_median" in known else "a step"
     for unit in ("tokens", "images", "texts"):
         if rate := known.get(f"{unit}_per_s"):
             yield f"{rate:,.{int(rate < 10)}f}", f"{unit} a second"
+
+
+def _compensation(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for name, score in facts.get("scores", {}).items():
+        yield f"{score['loss']:.4f}", f"loss, {name}"
 
 
 def _results(summary: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

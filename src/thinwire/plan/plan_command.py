@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire.console.errors import ConfigError
+from thinwire.console.screen import console, waiting
 from thinwire.train.arguments import in_file, read_settings
 from thinwire.train.feasibility import consistency, spec_checks
 from thinwire.train.machines.mistakes import telling
@@ -54,8 +55,8 @@ def run(arguments: Sequence[str]) -> int:
         if links not in (None, _MEASURED) and not Path(links).exists():  # torch takes seconds
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
         settings = in_file(path, values)
-        config = consistency.resolved(build(settings))
-        config = spec_checks.check_plan(config)
+        with waiting(console(to_stderr=True), "loading torch …"):
+            config = spec_checks.check_plan(consistency.resolved(build(settings)))
     links = links or (None if config.address is None else _MEASURED)
     measured = _run_doctor(arguments) if links == _MEASURED else None
     if measured == {}:  # the first machine has the measurements, and prints the plan
@@ -87,7 +88,6 @@ def _plan(
     from thinwire.plan import report
     from thinwire.plan.search import Search
     from thinwire.plan.work import work_of
-    from thinwire.train.report.overview import console
     from thinwire.train.run.build import planned
     from thinwire.train.run.threads import idle_threads
     from thinwire.train.tasks.registry import task_of
@@ -101,9 +101,10 @@ def _plan(
     torch.set_num_threads(config.threads or min(torch.get_num_threads(), idle_threads(config)))
     busy_note = _busy_note(config) if measured is None else None
     task = task_of(config)
-    data = task.load(config)
-    plan = planned(config, data, say).plan
-    work = work_of(config, data, say, measured)
+    with waiting(aside, "reading the data and the model …"):
+        data = task.load(config)
+        plan = planned(config, data, say).plan
+        work = work_of(config, data, say, measured)
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
     search = Search(work, machines, _compressed_plans(plan, config.train.epochs), gradients)
     candidates = search.ways(say)
@@ -118,7 +119,8 @@ def _plan(
     if config.json:
         print(json.dumps(report.document(work, machines, candidates, best), indent=1))
     else:
-        repeated = _without_options(arguments, "links", "json", "machines", "address")
+        replaced = ("links", "json", "machines", "address", *best.settings)
+        repeated = _without_options(arguments, *replaced)
         repeated += _resets(settings, best.settings)
         report.show(screen, machines, candidates, best, shlex.join(repeated))
         if config.lora.rank is not None and len(machines.sites) > 1:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from rich import box
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from thinwire.console.screen import say
 from thinwire.console.words import listed
 from thinwire.plan.search import OFF, Candidate
 from thinwire.plan.sites import Sites
@@ -46,35 +46,35 @@ def show(
     screen: Console, sites: Sites, candidates: Sequence[Candidate], best: Candidate, arguments: str
 ) -> None:
     """Print the results; ``arguments``: those of the command line, to repeat for the run."""
-    table = Table(box=box.SIMPLE)
-    for name in ("way", "machines", "sent"):
+    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False)
+    for name in ("way", "on", "sent"):
         table.add_column(name, overflow="fold")
-    for name in ("a step", "in all", "GB", "for bytes", "for latency"):
+    for name in ("a step", "in all", "GB", "for\nbytes", "for\nlatency"):
         table.add_column(name, justify="right", no_wrap=True)
     fastest_by_kind = {candidate.kind: candidate for candidate in reversed(candidates)}
     fastest = sorted(fastest_by_kind.values(), key=lambda candidate: candidate.seconds)
     rows = [best, *candidates[:_ROWS], *fastest]
     for candidate in dict.fromkeys(rows):
+        names = (sites.sites[site].name for site in candidate.layout.order)
         table.add_row(
             f"{'→ ' if candidate == best else ''}{candidate.kind}",
-            escape(", ".join(sites.sites[site].name for site in candidate.layout.order)),
+            escape(", ".join(name.removeprefix("machine ") for name in names)),
             escape(_sent(candidate)),
             f"{1e3 * candidate.step:,.0f} ms",
             duration(candidate.seconds),
-            f"{candidate.nbytes / 1e9:,.2f}",
+            f"{candidate.nbytes / 1e9:,.{3 if candidate.nbytes < 1e10 else 0}f}",
             f"{100 * candidate.bytes_share:.0f} %",
             f"{100 * candidate.latency_share:.0f} %",
         )
-    screen.print(table)
-    screen.print(
+    screen.print("", table, "")
+    say(
+        screen,
         "→ is the way to take; sent: activations / gradients in a pipeline, gradients of replicas; "
         "for bytes, for latency: the part of a step that waits for them.",
-        soft_wrap=True,
-        markup=False,
     )
-    screen.print(verdict(sites, candidates, best), soft_wrap=True, markup=False)
+    say(screen, verdict(sites, candidates, best))
     for line in commands(sites, best, arguments):
-        screen.print(line, soft_wrap=True, markup=False)
+        say(screen, line, whole=True)
 
 
 def commands(sites: Sites, candidate: Candidate, arguments: str) -> list[str]:

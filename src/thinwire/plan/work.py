@@ -14,6 +14,7 @@ from torch.autograd.graph import saved_tensors_hooks
 
 import thinwire as tw
 from thinwire import doctor
+from thinwire.console.bar import tracked
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.simulation import Compute, Edge, Message
@@ -163,7 +164,7 @@ def _timed(config: Config, model: Model, say: Callable[[str], None]) -> list[Blo
     rows = max(2, config.microbatch_rows)
     sizes, blocks = (rows, rows // 2), []
     say(f"measuring the model on micro-batches of {sizes[0]} and {sizes[1]}")
-    for index in range(config.num_stages):
+    for index in tracked("timing blocks", range(config.num_stages), config.num_stages):
         (stage,) = model.stages([index])
         full_seconds, half_seconds = (
             doctor.stage_seconds(stage, *_example_inputs(config, model, index, n)) for n in sizes

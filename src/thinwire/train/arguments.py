@@ -6,12 +6,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import sys
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 from thinwire.console.parser import Parser
+from thinwire.console.screen import console, say, waiting
 from thinwire.console.words import typed
 from thinwire.data import files
 from thinwire.errors import DataError
@@ -121,15 +122,21 @@ def generate(arguments: Sequence[str]) -> int:
         return launch.generate(*read_generate(arguments), words)
 
 
+def _loading() -> AbstractContextManager[None]:
+    return waiting(console(to_stderr=True), "loading torch …")
+
+
 def export(arguments: Sequence[str]) -> int:
-    from thinwire.train.commands.export import export
+    with _loading():
+        from thinwire.train.commands.export import export
 
     return export(*read_export(arguments))
 
 
 def compensate(arguments: Sequence[str]) -> int:
     request = read_compensate(arguments)
-    from thinwire.train.commands.compensate import compensate
+    with _loading():
+        from thinwire.train.commands.compensate import compensate
 
     return compensate(*request)
 
@@ -144,7 +151,8 @@ def shrink(arguments: Sequence[str]) -> int:
     except ValueError:
         raise ConfigError(f"--budget {own['budget']} is no number; write 0.5 for half") from None
     out = unused(values.pop("out", None), Path(f"{Path(source).absolute().name}-shrunk"))
-    from thinwire.train.commands.shrink import shrink
+    with _loading():
+        from thinwire.train.commands.shrink import shrink
 
     return shrink(source, values, budget, own.get("method", "both"), out)
 
@@ -166,11 +174,14 @@ def convert(arguments: Sequence[str]) -> int:
 
 def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
     values, left = foreign.convert(path)
-    if left:
-        print(
-            f"thinwire: note: defaults stand where there is no counterpart for {'; '.join(left)}",
-            file=sys.stderr,
-        )
+    harmless = [line for line in left if foreign.is_harmless(line)]
+    for what, lines in (
+        ("the result may differ, since", [line for line in left if line not in harmless]),
+        ("without effect on the result,", harmless),
+    ):
+        if lines:
+            note = f"thinwire: note: {what} there is no counterpart for {'; '.join(lines)}"
+            say(console(to_stderr=True), note)
     return values, left
 
 

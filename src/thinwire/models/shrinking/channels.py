@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.shrinking.layers import is_channelwise, is_matrix, narrowed, sizes
+from thinwire.spec import nearest
 
 KEPT = "it was to be kept"
 #: Runs the model on one batch, and returns the loss.
@@ -39,8 +40,12 @@ def refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str, str
     owners = collections.Counter(p for _, p in model.named_parameters(remove_duplicate=False))
     if is_matrix(model):
         raise ValueError("the model is a single layer; put it into an nn.Sequential")
-    reasons, plain = dict[str, str](), {}
-    for name, module in model.named_modules():
+    reasons, plain, modules = dict[str, str](), {}, dict(model.named_modules())
+    for pattern in keep:
+        if not fnmatch.filter(modules, pattern):
+            raise ValueError(f"keep: {pattern!r} names no module{nearest(pattern, modules)[:200]}")
+    keep = [*keep, *(f"{pattern}.*" for pattern in keep)]  # with all that is in them
+    for name, module in modules.items():
         matrices = [p for p in module.parameters(recurse=False) if p.squeeze().dim() > 1]
         if any(fnmatch.fnmatch(name, pattern) for pattern in keep):
             reasons |= {name: KEPT} if matrices or is_matrix(module) else {}

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire.console.bar import tracked
-from thinwire.console.screen import console, say
+from thinwire.console.screen import console, say, waiting
 from thinwire.console.words import one_line
 from thinwire.models.compensator import Compensator, correctable
 from thinwire.pipeline.single_process import process_group
@@ -52,8 +52,10 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
         raise ConfigError(f"{folder} was trained {how}: there is nothing to compensate")
     torch.set_num_threads(config.threads or torch.get_num_threads())
     screen, parts, scores = console(config.json), export.first_replica(folder), {}
-    data, place = task_of(config).load(config), RankPlace(0, 1, torch.device(config.device))
+    with waiting(screen, "reading the data …"):
+        data, place = task_of(config).load(config), RankPlace(0, 1, torch.device(config.device))
 
+    @waiting(screen, "building the model …")
     def loaded(plan: PlanConfig) -> Run:
         run = build(dataclasses.replace(config, plan=plan, ref=Config.ref), data, place, temporary)
         run.adopt(fetched(run.model.named_tensors(run.stages), dict(enumerate(parts)), 0))
@@ -62,7 +64,8 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
     def score(name: str, run: Run) -> None:
         if options.split not in run.samples.parts:
             raise ConfigError(f"the data have no {options.split} split; leave --split out")
-        result = evaluate(run, run.samples.parts[options.split], codec=True)
+        with waiting(screen, "validating …"):
+            result = evaluate(run, run.samples.parts[options.split], codec=True)
         scores[name] = result.numbers
         say(screen, f"{options.split} loss with {forward_text(run.config.plan)}, {name}: {result}")
 
@@ -74,7 +77,8 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
         except (ValueError, tw.NonFiniteError) as error:
             raise ConfigError(f"{folder} can't be compensated: {one_line(error)}") from None
         score("compensated", run)
-        _save(run, temporary, parts[0].manifest, screen).note(compensated=forward_text(trained))
+        home = _save(run, temporary, parts[0].manifest, screen)
+        home.note(compensated=forward_text(trained), scores=scores)
     if scores["compensated"]["loss"] > scores["bare"]["loss"]:
         say(screen, "note: the bare model has the lower loss; keep it, or try another --lr")
     say(screen, f"run folder: {options.out}; eval and export take it", whole=True)

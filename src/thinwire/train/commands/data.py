@@ -5,6 +5,7 @@ torch is only imported for the tokenizer of ``--model.path``.
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import json
 from collections import Counter
@@ -47,11 +48,14 @@ def preview(config: Config) -> int:
         raise ConfigError("name a file or a folder, as thinwire data reviews.csv")
     if config.plugin:
         extend.load(config.plugin)
-    document = describe(config)
+    document, screen = describe(config), console(to_stderr=False)
     if config.json:
         print(json.dumps(document, indent=2))
-    else:
-        _show(document, console(to_stderr=False))
+        return 0
+    for number, data_set in enumerate(document.get("mix", [document])):
+        if number:
+            screen.print()
+        _show(data_set, screen)
     return 0
 
 
@@ -59,6 +63,9 @@ def describe(config: Config) -> dict[str, Any]:
     """Describe the data as JSON values; see docs/data.md."""
     path = config.data.path
     assert path is not None
+    if config.data.mix:
+        data_sets = [_describe_in_mix(config, one) for one in config.data.weights]
+        return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] == VISION
     try:
         if is_vision or (config.model.path is None and pictures.are_meant(path)):
@@ -66,6 +73,12 @@ def describe(config: Config) -> dict[str, Any]:
         return _describe_texts(config, path)
     except DataError as error:
         raise ConfigError(str(error)) from None
+
+
+def _describe_in_mix(config: Config, path: str) -> dict[str, Any]:
+    alone = dataclasses.replace(config, data=dataclasses.replace(config.data, path=path, mix=()))
+    weights = config.data.weights
+    return describe(alone) | {"share": weights[path] / sum(weights.values())}
 
 
 def _describe_pictures(path: str, label: str | None) -> dict[str, Any]:
@@ -160,6 +173,7 @@ def _samples(config: Config, first_records: Iterable[Record]) -> list[dict[str, 
 def _show(document: dict[str, Any], screen: Console) -> None:
     """Print the description."""
     more = "" if document["complete"] else f" read in {_SECONDS:g} s, and more"
+    more += f"; {100 * document['share']:.3g} % of the mix" if "share" in document else ""
     screen.print(
         Text(f"{document['path']}: {document['format']}, {counted(document['rows'], 'row')}{more}")
     )

@@ -57,8 +57,9 @@ def score(
         plan = evaluation_plan(trained, codec)
         codec_config = dataclasses.replace(config, plan=plan, ref=RefConfig())
         spec_checks.check_plan(codec_config)
-        run = build(codec_config, data, place, home.folder / f"rank-{place.rank}")
-        _load_weights(run, home, choice, request)
+        with waiting(screen, "building the model …"):
+            run = build(codec_config, data, place, home.folder / f"rank-{place.rank}")
+            _load_weights(run, home, choice, request)
         for line in _load_predictors(run, home, choice):
             _say(screen, f"note: {line}")
         samples = run.samples.parts.get(request.split)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 import thinwire as tw
 from thinwire.console import plugins
-from thinwire.console.screen import console, say
+from thinwire.console.screen import console, say, waiting
 from thinwire.train.commands import inspect as inspection
 from thinwire.train.commands import publish
 from thinwire.train.folder import checkpoint_part, metrics
@@ -85,14 +85,15 @@ def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
 def _write(
     config: Config, folder: Path, weights: dict[str, Tensor], step: int, form: str, out: Path
 ) -> None:
-    with writing(out) as temporary:
+    screen = console(config.json)
+    with writing(out) as temporary, waiting(screen, "writing the model …"):
         if form == "safetensors":
             save_file(weights, temporary / MODEL_FILE, metadata={"format": "pt"})
         else:
             task_of(config).export(config, weights, form, folder, temporary)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         publish.write_card(as_trained, form, step, temporary)
-    values, screen = sum(tensor.numel() for tensor in weights.values()), console(config.json)
+    values = sum(tensor.numel() for tensor in weights.values())
     say(
         screen,
         f"step {step} of {folder}: {values:,} values in {len(weights)} tensors, in {out}",

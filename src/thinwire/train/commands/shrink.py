@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import shlex
 import shutil
@@ -14,7 +15,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from thinwire.console.bar import Bar
-from thinwire.console.screen import console, say, small_table
+from thinwire.console.screen import console, say, small_table, waiting
 from thinwire.console.words import one_line
 from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
@@ -85,9 +86,10 @@ def _write_shrunk(
 ) -> Shrunk:
     torch.set_num_threads(config.threads or torch.get_num_threads())
     task, device = task_of(config), torch.device(config.device)
-    data = task.load(config)
-    model, samples = task.model(config, data), task.split(config, data).training
-    (whole,), criterion = model.stages([0]), task.loss(model)
+    with waiting(screen := console(config.json), "reading the data and the model …"):
+        data = task.load(config)
+        model, samples = task.model(config, data), task.split(config, data).training
+        (whole,), criterion = model.stages([0]), task.loss(model)
     try:
         whole.load_state_dict(weights, strict=bool(weights))
     except RuntimeError:
@@ -105,8 +107,9 @@ def _write_shrunk(
 
     rows = config.train.batch if KINDS[config.model.kind] == VISION else -(-config.train.batch // 8)
     batches = map(samples.batch, epoch_order(len(samples), config.train.seed, 0).split(rows))
-    with Bar("shrinking", 1, console(config.json)) as bar:
-        options: dict[str, Any] = {"method": method, "keep": _HEADS, "advance": bar.advance}
+    heads = [head for head in _HEADS if fnmatch.filter(dict(whole.named_modules()), head)]
+    with Bar("shrinking", 1, screen) as bar:
+        options: dict[str, Any] = {"method": method, "keep": heads, "advance": bar.advance}
         shrunk = collaborative_compress(whole.to(device), budget, batches, loss=loss, **options)
     tensors = model.named_tensors([shrunk.model])  # type: ignore[list-item]
     save_file(

@@ -17,7 +17,11 @@ def unused(out: str | None, default: Path) -> Path:
     """Return the path that ``--out`` names; raises ConfigError if something is there."""
     path = default if out is None else Path(out)
     if os.path.lexists(path):
-        raise ConfigError(f"--out {path} is there already; name a new folder")
+        raise ConfigError(
+            f"{path} is there already; name a new folder with --out"
+            if out is None
+            else f"--out {path} is there already; name a new folder"
+        )
     return path
 
 

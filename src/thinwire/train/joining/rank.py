@@ -118,7 +118,7 @@ def _run_script(words: list[str], start: worker.Start) -> None:
     wrappers: list[Any] = [DistributedDataParallel, fsdp.FullyShardedDataParallel]
     for wrapper in wrappers:
         wrapper.__init__ = refuse
-    fsdp.fully_shard = refuse  # type: ignore[assignment]
+    vars(fsdp)["fully_shard"] = refuse
     dist.init_process_group = lambda *args, **named: None
     for name in ("rank", "world_size", "local_rank", "local_world_size"):
         os.environ[name.upper()] = str(getattr(start, name))

@@ -111,7 +111,7 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
         return f"{name} bounds this run; next try {next_flag(costs, links, config)}"
     # of the busiest link in a step, were its values as torch sends them
     plain_ms = 8e3 * max(int(link["uncompressed_bytes"]) for link in links) / steps / rate
-    if plain_ms > costs.step_ms:
+    if plain_ms > 1.1 * costs.step_ms:  # less is within the noise of a step
         return (
             f"Compute bounds this run. Uncompressed its link would, with {plain_ms:.0f} ms a step "
             f"instead of {costs.step_ms:.0f} ms;\nto measure that, add --compare"

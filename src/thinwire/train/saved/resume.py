@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import math
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -145,6 +146,12 @@ def _check(run: Run, home: RunFolder, facts: Mapping[str, Any], before: Config, 
         raise ConfigError(
             f"{prefix} is complete: all {step} steps are done; raise --train.epochs or "
             "--train.steps to train longer"
+        )
+    stale = facts["journal"].get("best", {}).get("stale", 0)
+    if facts["complete"] and stale >= (run.config.train.early_stopping_patience or math.inf):
+        raise ConfigError(
+            f"{prefix} has stopped early, after step {step}; raise "
+            f"--train.early-stopping-patience above {stale} to train longer"
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -55,9 +56,13 @@ _MEANS: dict[tuple[str, Any], dict[str, Any]] = {
     ("assistant_only_loss", True): {"data.loss": "assistant"},
     ("completion_only_loss", True): {"data.loss": "assistant"},
     ("lr_scheduler_type", "constant_with_warmup"): {"train.schedule": "constant"},
+    ("save_strategy", "steps"): {},
     ("eval_strategy", "steps"): {},
     ("eval_strategy", "epoch"): {},
     ("max_steps", -1): {},
+    ("report_to", "none"): {},
+    **{("report_to", name): {"log": name} for name in ("tensorboard", "wandb", "trackio")},
+    ("use_tensorboard", True): {"log": "tensorboard"},
     **{(n, f"adamw_torch{end}"): {} for n in ("optim", "optimizer") for end in ("", "_fused")},
 }
 # Their defaults, where ours are others.
@@ -66,6 +71,13 @@ _AXOLOTL = {"train.epochs": 1, "train.batch": 1, "train.warmup": 0.03, "model.co
 _TRL = {"train.batch": 8, "train.lr": 2e-5, "train.warmup": 0.0, "model.context": 1024}
 _TRL_LORA = {"lora.rank": 16, "lora.alpha": 32.0, "lora.dropout": 0.05}
 _PLAIN_TYPES = (None, "completion", "pretrain")
+#: How the names of settings begin that concern logs, uploads, saving or speed alone.
+_HARMLESS = re.compile(
+    "log|report_to|wandb_|mlflow_|comet_|hub_|push_to_hub|saves?_|overwrite_output_dir|do_(eval|"
+    "train)|dataloader_|dataset_(num_proc|prepared_path|processes)|(flash|sdp|xformers)_attention|"
+    "attn_implementation|gradient_checkpointing_kwargs|pad_to_sequence_len|(model|tokenizer)_type|"
+    "(per_device_)?eval_batch_size"
+)
 
 
 def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
@@ -86,6 +98,13 @@ def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
     ours |= _by_value(theirs)
     if theirs.get("lora_target_linear"):
         theirs.pop("lora_target_modules", None)
+    for name, steps in (("save_strategy", "save_steps"), ("eval_strategy", "eval_steps")):
+        if theirs.get(name, "steps") != "steps":  # they ignore it then
+            theirs.pop(steps, None)
+    if any(
+        str(_plain(theirs.get(n))).startswith("cosine") for n in _SAME["train.schedule"].split()
+    ):
+        values["train.schedule"] = "cosine"  # the nearest to its variants, which are named
     left = []
     for name, value in theirs.items():
         if (name, value := _plain(value)) in _MEANS:
@@ -102,6 +121,11 @@ def convert(path: Path) -> tuple[dict[str, Any], list[str]]:
     if "model.path" not in values:
         raise ConfigError(f"{path} has neither base_model (axolotl) nor model_name_or_path (TRL)")
     return values, left
+
+
+def is_harmless(line: str) -> bool:
+    """Whether a setting that ``convert`` has left out has no bearing on the trained model."""
+    return bool(_HARMLESS.match(line))
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -139,7 +163,7 @@ def _by_value(theirs: dict[str, Any]) -> dict[str, str]:
     for name in numbers.keys() & {"num_epochs", "num_train_epochs"}:
         if numbers[name] % 1:
             theirs[name] = math.ceil(numbers[name])
-            theirs["a part of an epoch"] = f"{numbers[name]} became {theirs[name]}"
+            theirs["parts of epochs"] = f"{theirs[name]} are trained, not {numbers[name]}"
     names = {
         "warmup_steps": "train.warmup"
         if numbers.get("warmup_steps", 0) < 1
@@ -176,7 +200,8 @@ def _data(theirs: dict[str, Any], path: Path, is_axolotl: bool) -> dict[str, Any
             rest = (
                 item
                 for item in entry.items()
-                if item[0] != "ds_type" and item != ("split", "train")
+                if item[0] != "ds_type"
+                and item not in (("split", "train"), ("roles_to_train", ["assistant"]))
             )
             theirs |= {f"{key}[{number}].{inner}": value for inner, value in rest}
         values |= {name: ",".join(paths)} if paths else {}

@@ -60,8 +60,9 @@ class Causal(Task):
             )
         if config.lora.rank is None and config.model.dtype != "float32":
             raise ConfigError(
-                f"in model.dtype {config.model.dtype} small changes of weights would be lost; take "
-                "--train.precision bf16, or train adapters beside them with --lora.rank"
+                f"in model.dtype {config.model.dtype} small changes of weights would be lost; "
+                "train adapters beside them with --lora.rank 8, or leave --model.dtype out"
+                + (" and take --train.precision bf16" if config.train.precision == "fp32" else "")
             )
         from thinwire.models.releases import outdated  # last: it imports torch
 
