@@ -39,10 +39,10 @@ class Cluster(contextlib.ExitStack):
             self.port = free.getsockname()[1]
         self.folder, self.run, self.started = folder, folder / "first" / "run", []
 
-    def typed(self, machine, *words):
+    def typed(self, machine, *words, **environment):
         (home := self.folder / machine).mkdir(parents=True, exist_ok=True)
         words += (f"--link.ports={self.port}",)
-        process = forks.thinwire(*words, cwd=home, more={"THINWIRE_KEY": KEY})
+        process = forks.thinwire(*words, cwd=home, more={"THINWIRE_KEY": KEY} | environment)
         self.started.append(self.enter_context(process))
         return process
 
@@ -55,8 +55,10 @@ class Cluster(contextlib.ExitStack):
         self.folder.mkdir(exist_ok=True)
         return self.start(*TINY, f"--data.path={text_in(self.folder)}", "--out=run", *words)
 
-    def join(self, machine="second", *words):
-        return self.typed(machine, "join", f"127.0.0.1:{self.proxy.address[1]}", *words)
+    def join(self, machine="second", *words, **environment):
+        return self.typed(
+            machine, "join", f"127.0.0.1:{self.proxy.address[1]}", *words, **environment
+        )
 
     def losses(self):
         return [record["loss"] for record in read_metrics(self.run) if "loss" in record]

@@ -105,6 +105,7 @@ def _be(
     os.setsid()
     os.environ.clear()
     os.environ.update(environment)
+    tempfile.tempdir = None  # which was looked up in the earlier environment
     os.chdir(folder)
     if out is None:
         unread, stdout = os.pipe()

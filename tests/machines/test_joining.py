@@ -1,5 +1,7 @@
 """``thinwire start`` and ``thinwire join``; tests/chaos.py has the faults of whole machines."""
 
+import asyncio
+import contextlib
 import functools
 import os
 import random
@@ -7,6 +9,7 @@ import re
 import shutil
 import signal
 import statistics
+import subprocess
 import time
 
 import pytest
@@ -16,7 +19,10 @@ from tests import forks
 from tests.chaos import KEY, Cluster
 from tests.distributed.runs import TINY, Ending, digests, run, text_in
 from tests.machines.hosts import hosts
+from thinwire.console.screen import console
+from thinwire.train.arguments import read_arguments
 from thinwire.train.folder.metrics import read_metrics
+from thinwire.train.joining import inputs
 
 
 @pytest.fixture
@@ -108,6 +114,56 @@ def test_a_mistake_is_one_line_where_it_was_made_and_the_run_waits(cluster, tmp_
         assert (process.returncode, why in line) == (2, True), line
     cluster.completes(first, late := joining(ahead=3600))
     assert "this clock is +60 minutes" in late.err.read_text()
+
+
+def texts_on(machine, *names):
+    (machine / "texts").mkdir(parents=True, exist_ok=True)
+    for name in names:
+        (machine / "texts" / name).write_text(f"This is the text {name}. " * 60)
+
+
+def test_a_pattern_comes_over_with_commas_in_names(cluster, tmp_path):
+    texts_on(tmp_path / "first", "a b.txt", "c,d.txt")
+    first = cluster.start(*TINY, "--data.path=texts/*.txt", "--send=data", "--steps=2")
+    cluster.completes(first, cluster.join())
+
+
+def test_data_are_compared_by_what_is_read_and_found_again_after_a_resume(tmp_path, monkeypatch):
+    def localized():
+        return asyncio.run(inputs.localized(sources, {}, None, console(True)))
+
+    texts_on(tmp_path / "first", "a.txt")
+    texts_on(tmp_path / "second", "a.txt", "Thumbs.db")
+    monkeypatch.chdir(tmp_path / "first")
+    resumed = read_arguments([f"--data.path={tmp_path}/first/texts"])
+    sources = inputs.sources(resumed, None, (), console(True))
+    shutil.rmtree(tmp_path / "first")
+    monkeypatch.chdir(tmp_path / "second")
+    assert localized() == {"data.path": "texts"}
+    texts_on(tmp_path / "second", "b.txt")
+    with pytest.raises(ValueError, match=r"b\.txt is here, but not on the starting machine"):
+        localized()
+
+
+def test_a_full_disk_is_one_line_also_where_temporary_files_are_on_it(cluster, tmp_path):
+    (disk := tmp_path / "second").mkdir()
+    if subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=8m", "none", disk], check=False
+    ).returncode:
+        pytest.skip("can't mount a small disk")
+    cluster.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
+    first = cluster.train("--steps=3000", "--checkpoint.every=10")
+    second = cluster.join(TMPDIR=str(disk))
+    cluster.until(lambda: len(cluster.losses()) > 25)
+    cluster.until(lambda: _has_ended_on_a_full_disk(second, disk))
+    assert (first.wait(60), "Traceback" in cluster.shown()) == (1, False), cluster.shown()
+    assert all("No space left" in m.err.read_text().splitlines()[-1] for m in (first, second))
+
+
+def _has_ended_on_a_full_disk(machine, disk):
+    with contextlib.suppress(OSError), (disk / "filling").open("ab", buffering=0) as file:
+        file.write(bytes(8 << 20))
+    return machine.poll() is not None
 
 
 SCRIPT = """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,6 +21,14 @@ def counted(count: int, noun: str) -> str:
 def listed(items: Sequence[str]) -> str:
     """Join items: ``one``, ``one and two``, ``one, two and three``."""
     return " and ".join([", ".join(items[:-1]), items[-1]] if len(items) > 1 else items)
+
+
+def full_disk_line(error: BaseException, folder: object = None) -> str | None:
+    """Say where there is no room, if that is the error; most name no file, hence ``folder``."""
+    if not isinstance(error, OSError) or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        return None
+    place = error.filename or folder or "the folder of the run"
+    return f"can't write to {place}: {error.strerror}; free some room there"
 
 
 def one_line(error: BaseException) -> str:

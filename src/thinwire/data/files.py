@@ -212,6 +212,13 @@ def _below(root: Path, left_out: LeftOver) -> Iterator[File]:
             yield _on_disk(path, str(path))
 
 
+def data_files(root: Path) -> list[Path]:
+    """The files that are read of a file or folder, without what systems leave beside them."""
+    return (
+        [file.path for file in _below(root, LeftOver()) if file.path] if root.is_dir() else [root]
+    )
+
+
 def _litter(parts: tuple[str, ...]) -> str | None:
     """Why nobody means a file of this name: systems and programs leave it beside people's own."""
     if "__MACOSX" in parts or parts[-1].startswith("._") or parts[-1] == ".DS_Store":

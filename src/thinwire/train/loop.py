@@ -88,8 +88,7 @@ def _train(
         run = build(config, data, place, rank_folder, _has_rows(home, place.rank))
     # for dropout; it differs between replicas, so nothing that they share may depend on it
     torch.manual_seed(config.train.seed + place.shard)
-    progress = resume(run, home, screen) if home.resumed else ResumedProgress()
-    progress = dataclasses.replace(progress, step=run.replicas.enter(progress.step))
+    progress = _entered(run, home, screen)
     if opens:
         say(screen, opening(config, data, run.samples, run.model, run.steps))
         if run.remembered is not None:
@@ -113,6 +112,17 @@ def _train(
     summary = _conclude(run, journal, home, screen)
     stop.complete(home.folder)
     return summary
+
+
+def _entered(run: Run, home: RunFolder, screen: Console) -> ResumedProgress:
+    """Restore what was saved; a replica that joins others goes on from their step instead."""
+    follows = bool(run.place.seat and run.place.seat.number)
+    told = Console(quiet=True) if follows else screen
+    progress = resume(run, home, told) if home.resumed else ResumedProgress()
+    step = run.replicas.enter(progress.step)
+    if follows and step:
+        say(screen, f"goes on with the others after step {step} of {run.steps}")
+    return dataclasses.replace(progress, step=step)
 
 
 def _conclude(run: Run, journal: Journal, home: RunFolder, screen: Console) -> dict[str, Any]:

@@ -35,6 +35,7 @@ _OWN = (
     "out",
     "checkpoint.dir",
     "ref.budget",
+    "ref.disk",
     "link.interface",
     "link.ports",
 )

@@ -27,7 +27,7 @@ from rich.console import Console
 import thinwire as tw
 from thinwire.console import plugins as extend
 from thinwire.console.streams import lasting
-from thinwire.console.words import one_line
+from thinwire.console.words import full_disk_line, one_line
 from thinwire.network import TransportError
 from thinwire.train.commands import compare as comparison
 from thinwire.train.commands import export
@@ -37,7 +37,6 @@ from thinwire.train.commands.generate import generate
 from thinwire.train.commands.requests import DoctorRequest, EvalRequest, GenerateRequest, from_json
 from thinwire.train.feasibility import consistency as check
 from thinwire.train.feasibility import spec_checks
-from thinwire.train.folder import metrics
 from thinwire.train.loop import train
 from thinwire.train.machines.stop import (
     Stop,
@@ -50,6 +49,7 @@ from thinwire.train.machines.stop import (
     torchrun_command,
 )
 from thinwire.train.machines.torchrun import Ranks
+from thinwire.train.machines.workers import reason_writer
 from thinwire.train.report import overview as report
 from thinwire.train.run import data_ranks as sharing
 from thinwire.train.run import ranks, threads
@@ -128,7 +128,7 @@ def launched(
         local_rank=rank - first_rank,
         local_world_size=config.nproc or 1,
         meet=partial(_store_options, *store) if store else partial(_file_options, scratch),
-        fail=lambda failure: metrics.write_json(scratch / f"error-{rank}.json", failure),
+        fail=reason_writer(scratch, rank),
         resume_command=partial(resume_command, address=config.address),
         stop=Stop(note),
         to_lower=task_of(config).to_lower,
@@ -237,7 +237,7 @@ def guarded(start: Start, run: Callable[[], None]) -> int:
         say(at_once_line(signal.SIGINT, phase, start.resume_command))
         os._exit(130)
     except (Exception, SystemExit) as error:  # noqa: BLE001  every failure ends it, with a reason
-        failure = _failure(error, start.rank, start.to_lower)
+        failure = _failure(error, start.rank, start.to_lower, stop.folder)
         if not failure["expected"]:
             traceback.print_exc()
         start.fail(failure)
@@ -246,7 +246,9 @@ def guarded(start: Start, run: Callable[[], None]) -> int:
         os._exit(failure["code"])  # a process group with open messages may hang in its destructor
 
 
-def _failure(error: Exception | SystemExit, rank: int, to_lower: str) -> dict[str, Any]:
+def _failure(
+    error: Exception | SystemExit, rank: int, to_lower: str, folder: Path | None = None
+) -> dict[str, Any]:
     """Describe an error for the starting process, with the line to show to the user."""
     expected = isinstance(
         error,
@@ -258,7 +260,7 @@ def _failure(error: Exception | SystemExit, rank: int, to_lower: str) -> dict[st
         | torch.OutOfMemoryError,
     )
     by_user = isinstance(error, ConfigError)
-    text = one_line(error)
+    text = full_disk_line(error, folder) or one_line(error)
     if (memory_line := _out_of_memory_line(error, to_lower)) is not None:
         expected, text = True, memory_line
     kind = "" if expected else f"{type(error).__name__}: "

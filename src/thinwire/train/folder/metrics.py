@@ -50,6 +50,8 @@ def _claimed(folder: Path, config: Config) -> bool:
     except FileExistsError:
         return False
     except OSError as error:
+        if error.filename is None:  # it was made but not written, and would block the next try
+            (folder / CONFIG_FILE).unlink(missing_ok=True)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
 
 

@@ -51,7 +51,7 @@ class Conversation:
             self._downloads[number] = download
             self.tell("fetch", number=number, names=[*files])
             if problem := await self._answer(number):
-                raise OSError(problem)
+                raise problem if isinstance(problem, OSError) else OSError(problem)
 
     async def _answer(self, number: int) -> Any:
         while number not in self._answers:
@@ -66,7 +66,7 @@ class Conversation:
                 self._downloads[channel].send(data)
             except (StopIteration, OSError) as end:
                 del self._downloads[channel]
-                self._answers[channel] = getattr(end, "strerror", "")
+                self._answers[channel] = end if isinstance(end, OSError) else ""
         elif not channel:
             try:
                 kind, values = json.loads(data)

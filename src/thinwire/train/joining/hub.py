@@ -30,6 +30,7 @@ from thinwire.train.settings.config import Config, ConfigError
 _CAUSE_S = 2.0  # for the machine on which something went wrong to say so
 _REPLACED_S = 1.0  # without a connection, from which on another machine may have the seat
 _TRIES = 3  # to start killed ranks again without a new checkpoint
+_NO_COPY = "note: for eval and export, copy the others' folders rank-… here"
 
 
 class _Over(Exception):
@@ -137,7 +138,9 @@ class Hub:
     def _watch_seat(self, seat: int, machine: Guest) -> None:
         name, deadline, failure = self._name(seat), self._config.pipeline.deadline, machine.failure
         if machine.link.ended:
-            self._vacate(seat, f"{name} has left")
+            farewell = machine.farewell
+            reason = f" ({farewell.why})" if farewell and farewell.code < 128 else ""
+            self._vacate(seat, f"{name} has left{reason}")
         elif silent := next(self._silent(seat), None):
             why = f"{silent} has been silent for {deadline:g} s"
             self._vacate(seat, why) if self._is_dispensable(seat) else self._fail(1, why)
@@ -169,7 +172,7 @@ class Hub:
             if guest.is_named != (guest.link.silent > SILENT_S):
                 guest.is_named = not guest.is_named
                 self._say(
-                    f"{name} is silent; {self._outlook(seat)}"
+                    f"{name} is silent; {self._outlook(seat, guest is machine)}"
                     if guest.is_named
                     else f"{name} is back"
                 )
@@ -179,11 +182,11 @@ class Hub:
             if guest.link.silent > deadline:
                 yield name
 
-    def _outlook(self, seat: int) -> str:
+    def _outlook(self, seat: int, is_replaceable: bool = True) -> str:
         if self._is_dispensable(seat):
             return "the others go on" if self._attempt else "waiting for another"
         waiting = f"waiting up to {self._config.pipeline.deadline:g} s for it"
-        return waiting + ", or for thinwire join in its place" * (seat > 0)
+        return waiting + ", or for thinwire join in its place" * (seat > 0 and is_replaceable)
 
     def _vacate(self, seat: int, why: str) -> None:
         self._halt(seat)
@@ -337,7 +340,9 @@ class Hub:
             while not copying.done() and not any(k.ended or k.silent > 2 * SILENT_S for k in links):
                 await asyncio.sleep(TICK_S)
             if self._copies.step != last:
-                self._own.on_say("note: for eval and export, copy the others' folders rank-… here")
+                self._own.on_say(_NO_COPY)
             elif not code:
                 self._copies.settle()
+        elif self._offer["run"] and not code and self._config.ranks > self._nproc:
+            self._own.on_say(_NO_COPY)
         raise _Over(code, "" if code else f"complete; the result is on {self._offer['host']}")

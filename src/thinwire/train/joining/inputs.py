@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import hashlib
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,6 +15,7 @@ from rich.console import Console
 from thinwire.console.bar import Bar, tracked
 from thinwire.console.screen import say
 from thinwire.data import hub
+from thinwire.data.files import data_files
 from thinwire.train.joining.conversation import Conversation, below
 from thinwire.train.settings.config import Config, ConfigError
 
@@ -27,6 +28,8 @@ class Source(NamedTuple):
 
     ``roots``: the files and folders that this stands for, each with size and digest of the files
     below it, "." being itself. ``is_id``: it is on a hub. ``is_sent``: others may fetch it.
+    ``relative``: the text as seen from the working folder, since a resumed run has absolute paths.
+    ``patterns``: its parts between commas, with ``~`` spelled out.
     """
 
     setting: str
@@ -35,6 +38,8 @@ class Source(NamedTuple):
     roots: dict[str, dict[str, list[Any]]]
     is_id: bool
     is_sent: bool
+    relative: str
+    patterns: list[str]
 
 
 def sources(
@@ -52,16 +57,21 @@ def sources(
             is_id = not _roots(text)
             roots = _roots(text) or _of_hub(setting, text, is_sent)
             listed = {str(root): _listing(root, setting == "model.path", screen) for root in roots}
-            found.append(Source(setting, text, suffix, listed, is_id, is_sent and bool(roots)))
+            spellings = text.removeprefix(f"{Path.cwd()}{os.sep}"), _patterns(text)
+            is_sent &= bool(roots)
+            found.append(Source(setting, text, suffix, listed, is_id, is_sent, *spellings))
     return found
 
 
 def _roots(text: str) -> list[Path]:
     if (whole := Path(text).expanduser()).exists():
         return [whole]
-    patterns = [str(Path(part.strip()).expanduser()) for part in text.split(",") if part.strip()]
-    matches = [sorted(glob.glob(pattern, recursive=True)) for pattern in patterns]  # noqa: PTH207
+    matches = [sorted(glob.glob(p, recursive=True)) for p in _patterns(text)]  # noqa: PTH207
     return [Path(path) for paths in matches for path in paths] if all(matches) else []
+
+
+def _patterns(text: str) -> list[str]:
+    return [str(Path(part.strip()).expanduser()) for part in text.split(",") if part.strip()]
 
 
 def _of_hub(setting: str, text: str, is_sent: bool) -> list[Path]:
@@ -75,18 +85,9 @@ def _of_hub(setting: str, text: str, is_sent: bool) -> list[Path]:
 
 
 def _listing(root: Path, is_model: bool, screen: Console) -> dict[str, list[Any]]:
-    files = [p for p in root.iterdir() if p.suffix in _OF_MODELS] if is_model else [*_files(root)]
+    files = [p for p in root.iterdir() if p.suffix in _OF_MODELS] if is_model else data_files(root)
     shown = tracked(f"reading {root.name}", sorted(files), len(files), screen)
     return {str(path.relative_to(root)): mark for path in shown if (mark := fingerprint(path))}
-
-
-def _files(root: Path) -> Iterator[Path]:
-    yield root
-    seen = {root.resolve()}
-    for folder, folders, names in os.walk(root, followlinks=True):
-        seen.add(Path(folder).resolve())
-        folders[:] = [n for n in folders if n[0] != "." and Path(folder, n).resolve() not in seen]
-        yield from (Path(folder, name) for name in names if name[0] != ".")
 
 
 def fingerprint(path: Path) -> list[Any] | None:
@@ -113,7 +114,10 @@ async def localized(
         text = own.get(source.setting, source.text)
         if source.is_id and text == source.text and not source.is_sent:
             continue  # the ranks fetch it, and compare then
-        if problem := _difference(source, text):
+        problem = _difference(source, text)
+        if problem and source.setting not in own and source.relative != text:
+            text, problem = source.relative, _difference(source, source.relative)
+        if problem:
             if not source.is_sent or source.setting in own:
                 moved = f", or name it with --{source.setting}" * (source.setting != "data.mix")
                 raise ConfigError(
@@ -137,15 +141,18 @@ def _difference(source: Source, text: str) -> str | None:
         for name, expected in files.items():
             if (found := fingerprint(below(root, name))) != expected:
                 return f"{root / name} {'differs' if found else 'is missing'} here"
+        for path in data_files(root) if source.setting != "model.path" else ():
+            if str(path.relative_to(root)) not in files:
+                return f"{path} is here, but not on the starting machine"
     return None
 
 
 async def _fetched(source: Source, starter: Conversation, screen: Console) -> str:
     """Fetch what an earlier call has not; returns the text that names it."""
-    folder = RECEIVED / xxhash.xxh3_64_hexdigest(repr(source.roots).encode())
+    folder = RECEIVED / xxhash.xxh3_64_hexdigest(repr([*source.roots.values()]).encode())
     places, lacking, total = [], {}, 0
     for root, files in source.roots.items():
-        parts = [part for part in Path(root).parts if part not in ("/", "..")]
+        parts = _downwards(root)
         places.append(folder.joinpath(*parts[-1:] if len(source.roots) == 1 else parts))
         for name, expected in files.items():
             if fingerprint(path := below(places[-1], name)) != expected:
@@ -158,4 +165,10 @@ async def _fetched(source: Source, starter: Conversation, screen: Console) -> st
             f"can't fetch {source.text} into {RECEIVED.absolute()}: {error}"
         ) from None
     say(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}", whole=True)
+    if len(places) > 1 and not source.is_id:  # a list of the names would break at their commas
+        places = [folder.joinpath(*_downwards(pattern)) for pattern in source.patterns]
     return ",".join(map(str, places))
+
+
+def _downwards(path: str) -> list[str]:
+    return [part for part in Path(path).parts if part not in ("/", "..")]

@@ -17,11 +17,12 @@ from typing import Any
 
 import thinwire
 from thinwire.console.screen import console
-from thinwire.console.words import one_line, printable
+from thinwire.console.words import full_disk_line, one_line, printable
 from thinwire.network import interfaces
 from thinwire.network.sealed.dialling import Address, Caller, WrongKey, spawn
 from thinwire.network.sealed.key import Key
 from thinwire.train import launch
+from thinwire.train.folder.metrics import METRICS
 from thinwire.train.joining import inputs
 from thinwire.train.joining.conversation import SILENT_S, TICK_S, Conversation, below
 from thinwire.train.machines import lines, processes
@@ -75,7 +76,7 @@ class Member(Conversation):
             ):
                 if not isinstance(error, ValueError | OSError):
                     raise error
-                self._leave(2, one_line(error))
+                self._leave(2, full_disk_line(error, self._folder.absolute()) or one_line(error))
             self._watch_hub()
         self._work.cancel()
         await asyncio.wait([self._work, spawn(self.link.leave(_LAST_WORDS_S))], timeout=2)
@@ -122,7 +123,14 @@ class Member(Conversation):
             self._is_stopping = True
             launch.ask_to_stop(self._workers[0], number, self._config.parallel.sync_every)
         else:
-            self._leave(128 + number, stopped_by(number).removeprefix("thinwire: "))
+            again = f"; go on with: {self._offer.get('again')}" * (
+                self._starts and self._has_trained
+            )
+            self._leave(128 + number, stopped_by(number).removeprefix("thinwire: ") + again)
+
+    @property
+    def _has_trained(self) -> bool:
+        return (self._folder / METRICS).exists()
 
     @property
     def phase(self) -> str | None:

@@ -9,15 +9,17 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from thinwire.train.machines.processes import Process
-from thinwire.train.machines.stop import SIGNALS
+from thinwire.train.machines.stop import SIGNALS, say
 
 _TAIL_LINES = 40
 _STOP_S = 3.0
+_REASON, _REASON_BYTES = "error-{}.json", 8192
 
 
 @dataclass
@@ -63,11 +65,27 @@ def first_reason(failed: list[Worker], scratch: Path) -> tuple[str, int, bool]:
     return reason["message"], int(reason["code"]), reason["consequence"]
 
 
+def reason_writer(scratch: Path, rank: int) -> Callable[[dict[str, Any]], None]:
+    """Return what a worker reports its failure with. Room for that is taken now, since the failure
+    may be a full disk."""
+    path = scratch / _REASON.format(rank)
+    with contextlib.suppress(OSError):
+        path.write_bytes(b" " * _REASON_BYTES)
+
+    def write(failure: dict[str, Any]) -> None:
+        try:
+            with path.open("r+", encoding="utf-8") as file:
+                file.write(json.dumps(failure))
+        except OSError:
+            say(f"thinwire: error: {failure['message']}")
+
+    return write
+
+
 def _reason(worker: Worker, scratch: Path) -> dict[str, Any]:
     """Return the worker's report of its failure, or one made from its exit status."""
-    written = scratch / f"error-{worker.rank}.json"
-    if written.exists():
-        reason: dict[str, Any] = json.loads(written.read_text(encoding="utf-8"))
+    with contextlib.suppress(OSError, ValueError):
+        reason: dict[str, Any] = json.loads((scratch / _REASON.format(worker.rank)).read_bytes())
         return reason
     code = worker.process.returncode
     how = f"exited with code {code}"

@@ -131,7 +131,11 @@ def _is_sound(content: Any) -> bool:
 def create(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = metrics.create_folder(config)
-    found(folder)
+    try:
+        found(folder)
+    except OSError as error:
+        discard_unbegun(folder)
+        raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
     return folder
 
 
