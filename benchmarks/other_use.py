@@ -61,6 +61,7 @@ def digits(work: Path) -> Rows:
     path = pictures(work / "digits", (15 * data.images).astype("uint8"), data.target)
     for seed in range(3):
         words = (*RESNET, path, "--train.epochs=10", f"--train.seed={seed}")
+        words += ("--pipeline.stages=3", "--pipeline.microbatches=4")  # one link loses too little
         yield mismatch(work / f"digits-{seed}", words, "topk:0.1", "raw")
 
 

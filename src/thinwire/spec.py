@@ -379,6 +379,8 @@ class _Reader:
             known = (n for n, e in _REGISTRY.items() if (e.kind == "optimizer") == bool(kind))
             close = nearest(name, (n.removeprefix(_OF_OPTIMIZERS) for n in known))
             own = "" if close.startswith("; did") else "; the command finds others by --plugin FILE"
+            if name == "merge":  # which --forward takes, though it changes the model, not a link
+                close, own = "", "; in a program, call merge_tokens(count) on each stage"
             raise self.error(f"unknown {what} {name!r}{close}{own}")
         values: dict[str, Any] = {}
         takes_specs = entry.takes_specs
