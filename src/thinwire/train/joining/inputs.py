@@ -149,7 +149,9 @@ def _difference(source: Source, text: str) -> str | None:
 
 async def _fetched(source: Source, starter: Conversation, screen: Console) -> str:
     """Fetch what an earlier call has not; returns the text that names it."""
-    folder = RECEIVED / xxhash.xxh3_64_hexdigest(repr([*source.roots.values()]).encode())
+    # not by the whole paths, which a resumed run spells otherwise
+    content = [(Path(root).name, files) for root, files in source.roots.items()]
+    folder = RECEIVED / xxhash.xxh3_64_hexdigest(repr(content).encode())
     places, lacking, total = [], {}, 0
     for root, files in source.roots.items():
         parts = _downwards(root)

@@ -123,14 +123,10 @@ class Member(Conversation):
             self._is_stopping = True
             launch.ask_to_stop(self._workers[0], number, self._config.parallel.sync_every)
         else:
-            again = f"; go on with: {self._offer.get('again')}" * (
-                self._starts and self._has_trained
-            )
-            self._leave(128 + number, stopped_by(number).removeprefix("thinwire: ") + again)
-
-    @property
-    def _has_trained(self) -> bool:
-        return (self._folder / METRICS).exists()
+            line = stopped_by(number).removeprefix("thinwire: ")
+            if self._starts and self._offer and (self._folder / METRICS).exists():
+                line += f"; go on with: {self._offer['again']}"
+            self._leave(128 + number, line)
 
     @property
     def phase(self) -> str | None:
