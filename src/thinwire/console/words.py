@@ -6,6 +6,8 @@ import errno
 from collections.abc import Sequence
 from typing import Any
 
+FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
+
 
 def typed(value: Any) -> str:
     """Format a setting's value as it is typed on the command line: ``true``, ``none``."""
@@ -25,7 +27,7 @@ def listed(items: Sequence[str]) -> str:
 
 def full_disk_line(error: BaseException, folder: object = None) -> str | None:
     """Say where there is no room, if that is the error; most name no file, hence ``folder``."""
-    if not isinstance(error, OSError) or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+    if not isinstance(error, OSError) or error.errno not in FULL_DISK:
         return None
     place = error.filename or folder or "the folder of the run"
     return f"can't write to {place}: {error.strerror}; free some room there"

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import difflib
-import errno
 import re
 from pathlib import Path
 from typing import Any
 
 from thinwire.console.bar import Bar
 from thinwire.console.screen import STATUS
+from thinwire.console.words import FULL_DISK
 
-_FULL = (errno.ENOSPC, errno.EDQUOT)
 _ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _LOGIN = "log in with 'hf auth login', or set HF_TOKEN"
 
@@ -89,7 +88,7 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
         return nowhere(model, name)
     if isinstance(error, errors.RevisionNotFoundError):
         return f"{model} has no revision '{revision}'; name a branch, tag or commit that it has"
-    if getattr(error, "errno", None) in _FULL or "No space left" in str(error):
+    if getattr(error, "errno", None) in FULL_DISK or "No space left" in str(error):
         return (
             f"the disk is full: there is no room for {name} of {model} in {cache}; make some, or "
             "set HF_HOME to a folder on another disk"

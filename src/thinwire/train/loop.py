@@ -116,11 +116,10 @@ def _train(
 
 def _entered(run: Run, home: RunFolder, screen: Console) -> ResumedProgress:
     """Restore what was saved; a replica that joins others goes on from their step instead."""
-    follows = bool(run.place.seat and run.place.seat.number)
-    told = Console(quiet=True) if follows else screen
+    told = Console(quiet=True) if run.place.follows else screen
     progress = resume(run, home, told) if home.resumed else ResumedProgress()
     step = run.replicas.enter(progress.step)
-    if follows and step:
+    if run.place.follows and step:
         say(screen, f"goes on with the others after step {step} of {run.steps}")
     return dataclasses.replace(progress, step=step)
 

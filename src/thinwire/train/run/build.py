@@ -60,6 +60,11 @@ class RankPlace:
         return self.seat.number if self.seat else self.replica
 
     @property
+    def follows(self) -> bool:
+        """Whether it has a seat behind the first, and so goes on from that replica's step."""
+        return bool(self.seat and self.seat.number)
+
+    @property
     def replica(self) -> int:
         """The replica that this process is of; ranks that follow each other are of one."""
         return self.rank * self.replicas // self.world_size

@@ -135,7 +135,7 @@ def _check(run: Run, home: RunFolder, facts: Mapping[str, Any], before: Config, 
             f"parallel.data {run.config.parallel.data} an epoch has {run.steps_per_epoch} steps, "
             f"it had {facts['steps_per_epoch']}; leave both as they were"
         )
-    if run.place.seat and run.place.seat.number:  # it goes on where the first replica is
+    if run.place.follows:
         return
     if run.steps < facts["steps"]:
         raise ConfigError(
