@@ -1,0 +1,172 @@
+"""A strict ``cuda`` or ``mps`` device for a CPU-only torch on Linux; see docs/devices.md.
+
+The CPU's kernels compute the values, and the rules are those of the real device. As a script this
+compiles the C++ part, which otherwise happens on first use.
+"""
+
+import collections
+import contextlib
+import ctypes
+import dataclasses
+import fcntl
+import hashlib
+import importlib.metadata
+import os
+import subprocess
+import sys
+import types
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+_Observer = ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_char_p, ctypes.c_int64)
+_installed = types.SimpleNamespace()
+
+
+def compiled():
+    """Return the library for these sources and this torch, after compiling it if necessary."""
+    torch = importlib.metadata.distribution("torch")
+    root = torch.locate_file("torch")
+    digest = hashlib.sha256(f"{root} {torch.version}".encode())
+    for source in sorted([*HERE.glob("*.h"), *HERE.glob("*.cpp")]):
+        digest.update(source.read_bytes())
+    library = HERE.parents[1] / "build" / "fake-gpu" / f"{digest.hexdigest()[:16]}.so"
+    library.parent.mkdir(parents=True, exist_ok=True)
+    with library.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not library.exists():
+            draft = library.with_suffix(".draft")
+            command = [os.environ.get("CXX", "c++"), "-std=c++20", "-O1", "-shared", "-fPIC"]
+            command += ["-isystem", root / "include", HERE / "device.cpp", "-o", draft]
+            command += [f"-L{root}/lib", f"-Wl,-rpath,{root}/lib", "-lc10", "-ltorch_cpu"]
+            subprocess.run(command, check=True)
+            draft.replace(library)
+    return library
+
+
+def install(kind, count, memory):
+    """Register the device. This must precede the import of torch, which looks for it only once."""
+    assert kind in ("cuda", "mps"), f"FAKE_GPU is {kind}, not cuda or mps"
+    assert "torch" not in sys.modules
+    _installed.library = library = ctypes.CDLL(compiled())
+    count = 1 if kind == "mps" else count
+    library.fake_register(kind == "mps", count, ctypes.c_int64(memory))
+    import torch
+
+    generator = torch.Generator()
+    library.fake_use_generator(ctypes.c_void_p(generator._cdata))
+    if kind == "mps":
+        _bind_mps(torch, generator, memory)
+    else:
+        _bind_cuda(torch, generator, memory, count)
+    _installed.kernels = torch.library.Library("aten", "IMPL")
+    for key in (kind.upper(), f"Autograd{kind.upper()}"):
+        _installed.kernels.impl("scaled_dot_product_attention", _attention, key)
+
+
+def _bind_mps(torch, generator, memory):
+    """Supply what the Python extension of a build with MPS has."""
+    vars(torch._C).update(
+        _has_mps=True,
+        _mps_is_available=lambda: True,
+        _mps_is_on_macos_or_newer=lambda *version: True,
+        _mps_is_in_bad_fork=lambda: False,
+        _mps_get_default_generator=lambda: generator,
+        _mps_deviceSynchronize=torch.accelerator.synchronize,
+        _mps_emptyCache=lambda: None,
+        _mps_currentAllocatedMemory=torch.accelerator.memory_allocated,
+        _mps_driverAllocatedMemory=torch.accelerator.memory_reserved,
+        _mps_recommendedMaxMemory=lambda: memory,
+    )
+
+
+def _bind_cuda(torch, generator, memory, count):
+    """Supply what the Python extension of a build with CUDA has, by ``torch.accelerator``."""
+    accelerator = torch.accelerator
+    properties = types.SimpleNamespace(name="Simulated GPU", major=8, minor=0, total_memory=memory)
+    vars(torch._C).update(
+        _cuda_getDeviceCount=lambda: count,
+        _cuda_getDevice=accelerator.current_device_index,
+        _cuda_setDevice=accelerator.set_device_index,
+        _cuda_synchronize=accelerator.synchronize,
+        _cuda_getCurrentRawStream=lambda index: 0,
+    )
+    torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
+    vars(torch.cuda).update(
+        _initialized=True,
+        _device_count_nvml=lambda: count,
+        _exchange_device=torch._C._accelerator_exchangeDevice,
+        _maybe_exchange_device=torch._C._accelerator_maybeExchangeDevice,
+        default_generators=(generator,) * count,
+        get_device_properties=lambda device=None: properties,
+        is_bf16_supported=lambda including_emulation=True: True,
+        Event=type("Event", (torch.Event,), {}),
+        Stream=type("Stream", (torch.Stream,), {}),
+        stream=lambda stream: contextlib.nullcontext(),
+        current_stream=accelerator.current_stream,
+        empty_cache=accelerator.empty_cache,
+        mem_get_info=accelerator.get_memory_info,
+        memory_stats=lambda device=None: accelerator.memory_stats(device),
+    )
+    for peak in ("", "max_"):
+        for name in (f"{peak}memory_allocated", f"{peak}memory_reserved"):
+            setattr(torch.cuda, name, getattr(accelerator, name))
+    torch.cuda.reset_peak_memory_stats = accelerator.reset_peak_memory_stats
+
+
+def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, **options):
+    """Choose the kernel as the CPU does, so that attention is fused and has the CPU's values."""
+    import torch
+
+    aten, given = torch.ops.aten, (query, key, value)
+    choice = aten._fused_sdp_choice(*given, attn_mask, dropout_p, is_causal, **options)
+    if attn_mask is not None and attn_mask.dtype == torch.bool:
+        attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).where(attn_mask, -torch.inf)
+    if choice == int(torch._C._SDPBackend.MATH):
+        unfused = aten._scaled_dot_product_attention_math
+        return unfused(*given, attn_mask, dropout_p, is_causal, **options)[0]
+    fused = aten._scaled_dot_product_flash_attention_for_cpu
+    return fused(*given, dropout_p, is_causal, attn_mask=attn_mask, scale=options.get("scale"))[0]
+
+
+def occupy(device, seconds):
+    """Queue work that keeps the device busy for this long, and return at once."""
+    _installed.library.fake_occupy(device.index or 0, ctypes.c_double(seconds))
+
+
+@dataclasses.dataclass
+class Counts:
+    """What the device was asked to do, by kind.
+
+    The kinds are ``launch``, ``to_host``, ``to_device``, ``sync`` (the host waits for the stream)
+    and ``event`` (it waits for an event). ``sites`` counts by kind, operator and line of thinwire.
+    """
+
+    calls: collections.Counter = dataclasses.field(default_factory=collections.Counter)
+    bytes: collections.Counter = dataclasses.field(default_factory=collections.Counter)
+    sites: collections.Counter = dataclasses.field(default_factory=collections.Counter)
+
+
+@contextlib.contextmanager
+def counted():
+    """Yield the ``Counts`` of all threads inside the block."""
+    counts = Counts()
+
+    @_Observer
+    def observe(kind, operator, nbytes):
+        kind, frame = kind.decode(), sys._getframe()
+        while frame and not frame.f_globals.get("__name__", "").startswith("thinwire."):
+            frame = frame.f_back
+        line = frame and f"{frame.f_globals['__name__']}:{frame.f_lineno}"
+        counts.calls[kind] += 1
+        counts.bytes[kind] += nbytes
+        counts.sites[kind, operator.decode(), line] += 1
+
+    _installed.library.fake_observe(observe)
+    try:
+        yield counts
+    finally:
+        _installed.library.fake_observe(None)
+
+
+if __name__ == "__main__":
+    compiled()
