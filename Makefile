@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-fast test-torch test-zoo test-chaos test-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-fast test-torch test-zoo test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -71,6 +71,13 @@ test-chaos: $(VENV)/installed-dev
 
 test-gpu: $(VENV)/installed-dev
 	$(RUN) pytest -m gpu $(ARGS)
+
+# The same tests on a simulated cuda with two devices, and those of tests/devices on a simulated mps.
+FAKE_GPU := PYTHONPATH=$(CURDIR)/tests/fake_gpu FAKE_GPU
+test-fake-gpu: $(VENV)/installed-dev
+	$(VENV)/bin/python tests/fake_gpu/fake_gpu.py
+	$(FAKE_GPU)=cuda FAKE_GPU_COUNT=2 $(RUN) pytest -n 2 --dist worksteal -m gpu $(ARGS)
+	$(FAKE_GPU)=mps $(RUN) pytest -n 2 --dist worksteal -m gpu tests/devices $(ARGS)
 
 # The programs for GPUs without one: run by Triton's interpreter, and compiled. Triton is kept out of
 # .venv, where torch would import it in every process. Without it the tests skip, hence the import.

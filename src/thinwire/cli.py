@@ -108,7 +108,8 @@ COMMANDS = {
         "thinwire.bench.bench_command:run",
     ),
     "selftest": Command(
-        "check that this machine computes the same bytes as all others", "thinwire.selftest:run"
+        "check that this machine gives the same bytes as others, and trains on its GPU",
+        "thinwire.selftest:run",
     ),
 }
 _EXAMPLES = """

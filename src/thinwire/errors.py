@@ -36,3 +36,17 @@ class PeerAborted(LinkError):
 
 class DataError(ValueError):
     """A file that the user can correct, or a choice to be made about it; the text is one line."""
+
+
+def reason_of(error: BaseException, rank: int) -> tuple[str, str]:
+    """Return (kind, text) of an error for the other ranks: ours unchanged, others by their first
+    cause."""
+    if isinstance(error, PeerAborted):
+        return error.kind, str(error)
+    if isinstance(error, LinkError | NonFiniteError):
+        return type(error).__name__, str(error)
+    first = error
+    while first.__cause__ is not None:
+        first = first.__cause__
+    kind = type(first).__name__
+    return kind, f"a stage of rank {rank} failed with {kind}: {' '.join(str(first).split())}"

@@ -118,3 +118,12 @@ def _quantity(text: str) -> tuple[float, str]:
         return float(digits + match[2]), match[3]
     except ValueError:
         return math.nan, text
+
+
+def bytes_text(count: float) -> str:
+    """Format a number of bytes: ``17.2 kB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if count < 999.5:
+            return f"{count:.3g} {unit}"
+        count /= 1000
+    return f"{count:,.3g} TB"

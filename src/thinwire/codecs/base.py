@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import math
 import operator
 from abc import abstractmethod
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, ClassVar
 import torch
 from torch import Tensor
 
+from thinwire import devices
 from thinwire.codecs.valid import row_major
 from thinwire.errors import NonFiniteError
 from thinwire.native import Bound, delta_reference
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from thinwire.codecs.reference_format import ReferenceFormat
 
 Lengths = Sequence[int] | Tensor
+#: Tensors of other devices are coded on the host: MPS lacks float64, and flushes subnormal numbers.
+_CODED_IN_PLACE = ("cpu", "cuda", "meta")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -110,17 +114,13 @@ class Codec(Named):
         None if its index is not known.
         """
         count, n = x2.shape
-        for index, size, span in self._runs(count, n, sizes, x2.dtype):
-            values = x2[index] if size == n else x2[index, :size]
-            nbytes = self.row_nbytes(size, x2.dtype)
-            if isinstance(span, slice):
-                rows_out = out[span].view(count, nbytes)
-            else:
-                rows_out = out.new_empty((values.shape[0], nbytes))
-            if not self._encode_rows(row_major(values), seeds[index], rows_out):
+        for size, rows, spans in self._runs(count, n, sizes, x2.dtype):
+            values = _joined(x2[:, :size], rows)
+            rows_out = _joined(out, spans).view(len(values), self.row_nbytes(size, x2.dtype))
+            if not self._encode_rows(row_major(values), _joined(seeds, rows), rows_out):
                 return None
-            if isinstance(span, Tensor):
-                out[span] = rows_out.flatten()
+            if len(spans) > 1:
+                _spread(rows_out.flatten(), out, spans)
         return out.numel()
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
@@ -130,19 +130,17 @@ class Codec(Named):
         Returns False, with ``y2`` undefined, if it cannot be decoded.
         """
         count, n = y2.shape
-        for index, size, span in self._runs(count, n, sizes, y2.dtype):
+        if sizes is not None:
+            y2.zero_()
+        for size, rows, spans in self._runs(count, n, sizes, y2.dtype):
             if size == 0:
-                y2[index] = 0
                 continue
-            n_rows = count if isinstance(index, slice) else index.shape[0]
-            rows_bytes = payload[span].view(n_rows, self.row_nbytes(size, y2.dtype))
+            n_rows = sum(run.stop - run.start for run in rows)
+            rows_bytes = _joined(payload, spans).view(n_rows, self.row_nbytes(size, y2.dtype))
             values = self._decode_rows(rows_bytes, size, y2.dtype)
             if values is None:
                 return False
-            values = saturated(values, y2.dtype)
-            y2[index, :size] = values if isinstance(index, slice) else values.to(y2.dtype)
-            if size < n:
-                y2[index, size:] = 0
+            _spread(saturated(values, y2.dtype), y2[:, :size], rows)
         return True
 
     def check_dtype(self, dtype: torch.dtype) -> None:
@@ -179,9 +177,11 @@ class Codec(Named):
         out = self._output(x2, sizes, out)
         if out.numel() == 0:  # no values, in any number of rows
             return out
-        contiguous = out if out.is_contiguous() else torch.empty_like(out)
-        seeds = row_seeds(seed, count, x.device)
-        written = self._encode_all(x2, sizes, seeds, contiguous)
+        if x.device.type not in _CODED_IN_PLACE:
+            x2 = x2.cpu()
+        fits = out.is_contiguous() and out.device == x2.device
+        contiguous = out if fits else torch.empty_like(out, device=x2.device)
+        written = self._encode_all(x2, sizes, row_seeds(seed, count, x2.device), contiguous)
         if written is None or written < 0:
             raise unfit_value(x, self, lengths, count, written)
         if contiguous is not out:
@@ -220,11 +220,10 @@ class Codec(Named):
             )
         if max_nbytes == 0:
             return out.zero_()
-        y = (
-            out
-            if out.is_contiguous() and not out.is_neg()
-            else torch.empty_like(out, memory_format=torch.contiguous_format)
-        )
+        if payload.device.type not in _CODED_IN_PLACE:
+            payload = payload.cpu()
+        fits = out.is_contiguous() and not out.is_neg() and out.device == payload.device
+        y = out if fits else torch.empty(out.shape, dtype=dtype, device=payload.device)
         y2 = y if y.shape == (count, n) else y.view(count, n)
         if not self._decode_all(payload, y2, sizes):
             raise ValueError(f"codec {self}: the payload holds {self._invalid}")
@@ -363,23 +362,36 @@ class Codec(Named):
 
     def _runs(
         self, count: int, n: int, sizes: list[int] | None, dtype: torch.dtype
-    ) -> Iterator[tuple[slice | Tensor, int, slice | Tensor]]:
-        """Yield (row indices, values in a row, payload positions) for each group of rows of equal
-        length."""
-        if count == 0:
-            return
-        if sizes is None or min(sizes) == max(sizes):
-            size = n if sizes is None else sizes[0]
-            yield slice(None), size, slice(0, count * self.row_nbytes(size, dtype))
-            return
-        widths = [self.row_nbytes(size, dtype) for size in sizes]
-        starts = [0, *_cumulative(widths)]
-        for size in sorted(set(sizes)):
-            index = [i for i, s in enumerate(sizes) if s == size]
-            width = widths[index[0]]
-            first = torch.tensor([starts[i] for i in index], dtype=torch.int64)
-            where = (first[:, None] + torch.arange(width)).flatten()
-            yield torch.tensor(index, dtype=torch.int64), size, where
+    ) -> Iterator[tuple[int, list[slice], list[slice]]]:
+        """Yield each length of a row, with the runs of such rows and their places in the payload.
+
+        Slices need no index tensor, which would be eight times the payload and copied to a GPU.
+        """
+        by_size: dict[int, tuple[list[slice], list[slice]]] = {}
+        runs = (
+            [(n, count)] if sizes is None else [(k, len([*g])) for k, g in itertools.groupby(sizes)]
+        )
+        row = place = 0
+        for size, length in runs if count else ():
+            nbytes = length * self.row_nbytes(size, dtype)
+            rows, spans = by_size.setdefault(size, ([], []))
+            rows.append(slice(row, row + length))
+            spans.append(slice(place, place + nbytes))
+            row, place = row + length, place + nbytes
+        for size in sorted(by_size):
+            yield size, *by_size[size]
+
+
+def _joined(x: Tensor, parts: Sequence[slice]) -> Tensor:
+    """Return ``parts`` of the first dimension end to end; a single one is a view."""
+    return x[parts[0]] if len(parts) == 1 else torch.cat([x[part] for part in parts])
+
+
+def _spread(values: Tensor, target: Tensor, parts: Sequence[slice]) -> None:
+    """Write ``values`` into ``parts`` of the first dimension of ``target``, in order."""
+    pieces = values.split([part.stop - part.start for part in parts])
+    for part, piece in zip(parts, pieces, strict=True):
+        target[part] = piece
 
 
 def unfit_value(
@@ -401,7 +413,7 @@ def unfit_value(
 
 def _first_unfit(x: Tensor, lengths: Lengths | None, rows: int) -> int:
     valid = x.detach().reshape(rows, -1)
-    valid = valid.to(torch.float64, copy=True)  # isfinite does not support 8-bit floats
+    valid = valid.cpu().to(torch.float64, copy=True)  # isfinite does not support 8-bit floats
     for row, size in enumerate(row_sizes(lengths, *valid.shape) or ()):
         valid[row, size:] = 0
     bad = torch.nonzero(~torch.isfinite(valid.flatten()))
@@ -463,7 +475,7 @@ def row_seeds(seed: int | Tensor, count: int, device: torch.device) -> Tensor:
     if isinstance(seed, Tensor):
         if seed.dtype != torch.int64 or seed.shape != (count,):
             raise ValueError(f"seed must be an int or an int64 tensor of {count} values, one a row")
-        return seed.to(device, non_blocking=device.type != "cpu")  # do not wait for a GPU
+        return devices.upload(seed, device)
     return _same_seeds(int(seed), count, device)
 
 
@@ -472,14 +484,6 @@ def _same_seeds(seed: int, count: int, device: torch.device) -> Tensor:
     wrapped = (seed + 2**63) % 2**64 - 2**63
     # a blocking copy: the cached tensor may be used on another stream next
     return torch.full((count,), wrapped, dtype=torch.int64).to(device)
-
-
-def _cumulative(widths: list[int]) -> list[int]:
-    total, sums = 0, []
-    for width in widths:
-        total += width
-        sums.append(total)
-    return sums
 
 
 def saturated(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -6,8 +6,11 @@ step can be discarded, and every bucket's state is what it was before.
 
 from __future__ import annotations
 
+import collections
+import functools
 import hashlib
 import json
+import logging
 import struct
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
@@ -17,14 +20,39 @@ import torch
 import xxhash
 from torch import Tensor
 
+from thinwire import devices, golden
 from thinwire.data_parallel.exchanges import Averaging, Call, Exchange, Member, Peers, exchange
 from thinwire.data_parallel.exchanges.base import Outcome, Steps
 from thinwire.errors import SpecError
+from thinwire.native import triton_use
 
 #: A checked state to continue from: the number of steps begun, and the buckets.
 Prepared = tuple[int, dict[int, Averaging]]
 #: The most values in a bucket, unless a single tensor has more.
 BUCKET = 1 << 20
+#: From so many values on, Triton's kernels code an exchange; a CPU needs some 50 ms for as many.
+LARGE = 1 << 24
+
+_LOG = logging.getLogger(__name__)
+
+
+def coding_device(chosen: Exchange, device: torch.device, values: int) -> torch.device:
+    """Return where to code an exchange of so many ``values`` of ``device``, and keep its state.
+
+    That is the host, unless the exchange is large and Triton reproduces the golden bytes there.
+    """
+    if device.type != "cuda" or values < LARGE:
+        return devices.CPU
+    spec = str(getattr(chosen, "codec", "int4:symmetric"))
+    reason = triton_use.why_not(device) or golden.difference(spec, device)
+    if reason:
+        _log_once(f"{chosen} is coded on the host: {reason}")
+    return devices.CPU if reason else device
+
+
+@functools.cache
+def _log_once(line: str) -> None:
+    _LOG.warning("%s", line)
 
 
 def work_dtype(dtype: torch.dtype) -> torch.dtype:
@@ -108,6 +136,11 @@ class Averager:
             Member(name, number, tuple(x.shape)) for number, (name, x) in enumerate(tensors)
         ]
         self._like = [(work_dtype(x.dtype), x.device) for _, x in tensors]
+        values = collections.Counter[torch.device]()
+        for _, x in tensors:
+            values[x.device] += x.numel()
+        #: Where the tensors of each device are coded.
+        self._coded_on = {d: coding_device(exchange, d, count) for d, count in values.items()}
         if not isinstance(bucket, int) or bucket < 1:
             raise ValueError(f"bucket={bucket!r} is no number of values")
         self._compare(tensors, {"bucket": bucket, **(settings or {})})
@@ -176,6 +209,7 @@ class Averager:
         call, averaging = Call(bucket, seed, self._steps), self._bucket(bucket, tuple(numbers))
         if self.optimizer is not None:
             averaging.learning_rate = float(self.optimizer.param_groups[0]["lr"])
+        tensors = devices.moved(tensors, self._coded_on[self._like[numbers[0]][1]])
         self._flow.begin(bucket, averaging.average(tensors, call))
 
     def finish(self) -> Averaged:
@@ -185,7 +219,10 @@ class Averager:
         present = [False] * len(self._members)
         for bucket, outcome in self._flow.outcomes.items():
             for index, number in enumerate(self._bucket_of[bucket]):
-                means[number] = None if outcome.means is None else outcome.means[index]
+                mean = None if outcome.means is None else outcome.means[index]
+                means[number] = (
+                    None if mean is None else devices.upload(mean, self._like[number][1])
+                )
                 present[number] = outcome.present[index]
         finite = all(outcome.means is not None for outcome in self._flow.outcomes.values())
         return Averaged(finite, means, present, [])
@@ -267,7 +304,7 @@ class Averager:
         """Create the state of a bucket of these tensors."""
         dtype, device = self._like[numbers[0]]
         members = [self._members[n] for n in numbers]
-        return self.exchange.averaging(members, dtype, device, self.peers)
+        return self.exchange.averaging(members, dtype, self._coded_on[device], self.peers)
 
     def form(self) -> None:
         """Create the buckets of ``split``."""
@@ -321,8 +358,8 @@ class Averager:
 
 
 def square_of(x: Tensor) -> float:
-    """Return the sum of the squares of all values, taken in float64."""
-    return float(torch.linalg.vector_norm(x.detach(), dtype=torch.float64)) ** 2
+    """Return the sum of the squares of all values, taken in float64 if the device has it."""
+    return devices.squared_norms([x])[0]
 
 
 def digest_of(tensors: Iterable[Tensor]) -> str:

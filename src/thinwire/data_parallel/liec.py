@@ -17,7 +17,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import Averaged, square_of
+from thinwire import devices
+from thinwire.data_parallel.averager import Averaged
 from thinwire.data_parallel.exchanges import Exchange, Liec, exchange
 from thinwire.data_parallel.reducer import GradientReducer, Params, flat, put
 from thinwire.data_parallel.synchronize import average_buffers, local, module_of
@@ -73,7 +74,7 @@ class LiecReducer(GradientReducer):
 
     def _averaged(self, scale: float, message: Any) -> Averaged:
         gradients = [flat(p.grad) for p in self._parameters]
-        squares = [square_of(g) for g in gradients if g is not None]
+        squares = devices.squared_norms([g for g in gradients if g is not None])
         told = sum(squares) / scale**2, message
         # without a learning rate nothing moves, so the residual has to wait
         resting = [

@@ -20,9 +20,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from thinwire.data_parallel.averager import Averaged, Averager, counted, digest_of, work_dtype
+from thinwire.data_parallel.averager import (
+    Averaged,
+    Averager,
+    coding_device,
+    counted,
+    digest_of,
+    work_dtype,
+)
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.background import Background
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
@@ -49,7 +57,8 @@ class LocalSteps(Averages):
     are exchanged in turn, so that no message is large; each ``every`` steps. seconds: a round ends
     after so long, if it hasn't after ``every`` steps: a slow machine takes fewer. weighted: average
     by the samples that each rank tells ``step`` of. Takes two copies of the parameters, in float32
-    or float64, beside the exchange's memory; three with ``overlap``. The other arguments are those
+    or float64, beside the exchange's memory; three with ``overlap``. They are where the exchange is
+    coded, which is mostly the host. The other arguments are those
     of ``GradientReducer``.
 
     All ranks start from the parameters with which the inner optimizer takes its first step, or from
@@ -114,9 +123,17 @@ class LocalSteps(Averages):
             "buffers": sorted(self._buffers()),
         }
         self._fragments = _fragments([p.numel() for p in self._parameters], fragments)
+        values = sum(p.numel() for p in self._parameters)
+        #: Where each parameter's copies are. On the host, the outer step is the same on all ranks.
+        self._homes = [
+            p.device
+            if isinstance(p, DTensor)
+            else coding_device(gradient_exchange, p.device, values)
+            for p in self._parameters
+        ]
         super().__init__(
             Averager(
-                self._model.trained,
+                self._examples(),
                 peers,
                 gradient_exchange,
                 seed,
@@ -133,6 +150,13 @@ class LocalSteps(Averages):
         self.messages: list[Any] = []
         self._averager.form()
         self.restart()
+
+    def _examples(self) -> list[tuple[str, Tensor]]:
+        """Return by name a tensor like each parameter, on the device of its copies."""
+        return [
+            (name, p if home == p.device else torch.empty_like(p, device=home))
+            for (name, p), home in zip(self._model.trained, self._homes, strict=True)
+        ]
 
     def _buffers(self) -> dict[str, Tensor]:
         """Return the module's current buffers by name; some modules replace theirs."""
@@ -157,7 +181,7 @@ class LocalSteps(Averages):
 
     def _copy_anchors(self) -> None:
         """Copy the parameters as the common start of the next local steps."""
-        self._anchors = [_wide(p) for p in self._parameters]
+        self._anchors = [*map(_wide, self._parameters, self._homes)]
 
     def before_step(self, optimizer: Optimizer) -> None:
         """If ``optimizer`` is the inner one, take the current parameters as the start.
@@ -277,7 +301,10 @@ class LocalSteps(Averages):
     def _begin(self, fragment: int | None) -> None:
         """Begin an exchange that goes on while the next steps compute."""
         assert fragment is not None
-        self._starts = {n: self._parameters[n].detach().clone() for n in self._fragments[fragment]}
+        self._starts = {
+            n: self._parameters[n].detach().to(self._homes[n], copy=True)
+            for n in self._fragments[fragment]
+        }
         if not self._starts:
             return
         message, samples = self.message, self._samples
@@ -307,7 +334,8 @@ class LocalSteps(Averages):
             if self.skipped:
                 parameter.copy_(anchor)
             elif number in self._starts:
-                parameter.copy_(_wide(parameter).sub_(self._starts[number]).add_(anchor))
+                now = _wide(parameter, anchor.device)
+                parameter.copy_(now.sub_(self._starts[number]).add_(anchor))
         self._starts = {}
 
     def _move_anchors(self, averaged: Averaged) -> None:
@@ -322,7 +350,7 @@ class LocalSteps(Averages):
         value = self._starts.get(number, parameter)
         # the parameter's value then, which in half precision differs from the anchor
         start = self._anchors[number].to(parameter.dtype).to(self._anchors[number].dtype)
-        change = (start - value.detach()).mul_(self._weight)
+        change = (start - value.detach().to(start.device)).mul_(self._weight)
         return flat(change) if parameter.requires_grad or bool(change.any()) else None
 
     def _move(self, number: int, mean: Tensor) -> None:
@@ -370,7 +398,7 @@ class LocalSteps(Averages):
             key = f"start.{self._names[number]}"  # of an exchange whose result was due later
             if key in state:
                 expected.add(key)
-                starts[number] = state[key].to(parameter.device)
+                starts[number] = state[key].to(self._homes[number])
                 if state[key].shape != parameter.shape or state[key].dtype != parameter.dtype:
                     raise ValueError(f"{key!r} is not of the parameter's shape and dtype")
         unknown = [k for k in state if k not in expected and not k.startswith("exchange.")]
@@ -415,8 +443,8 @@ def _fragments(sizes: Sequence[int], count: int) -> list[list[int]]:
     return fragments
 
 
-def _wide(parameter: Tensor) -> Tensor:
-    return parameter.detach().to(work_dtype(parameter.dtype), copy=True)
+def _wide(parameter: Tensor, device: torch.device) -> Tensor:
+    return parameter.detach().to(device, work_dtype(parameter.dtype), copy=True)
 
 
 def _same(x: Tensor, before: Tensor | None) -> bool:

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from thinwire.codecs.finite import all_finite
+from thinwire.codecs.finite import are_finite
 from thinwire.data_parallel.averager import BUCKET, Averager
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange
@@ -112,7 +112,7 @@ class StepAgreement:
     def average(self, scale: float, told: Any) -> list[Any]:
         """Return what each replica has ``told``, in rank order; gradients stay as they are."""
         gradients = (flat(parameter.grad) for parameter in self._parameters)
-        finite = all(g is None or all_finite(g) for g in gradients)
+        finite = are_finite(g for g in gradients if g is not None)
         with self._peers.shared():
             replies = self._peers.tell([finite, told])()
         if not all(is_finite for is_finite, _ in replies):

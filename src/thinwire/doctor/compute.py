@@ -7,6 +7,8 @@ import time
 import torch
 from torch import Tensor, nn
 
+from thinwire import devices
+
 _RUNS, _WARM_UPS = 4, 2
 _SIDE = 512  # of the square matrices
 
@@ -24,23 +26,18 @@ def stage_seconds(stage: nn.Module, *inputs: Tensor) -> tuple[float, float]:
         leaves = [x.detach().requires_grad_(x.is_floating_point()) for x in inputs]
         start = time.perf_counter()
         output = stage(*leaves)
-        _synchronize(inputs[0])
+        devices.synchronize(inputs[0].device)
         half = time.perf_counter()
         outputs = (output,) if isinstance(output, Tensor) else output
         if differentiable := [y for y in outputs if y.requires_grad]:
             torch.autograd.backward(differentiable, [torch.ones_like(y) for y in differentiable])
-            _synchronize(inputs[0])
+            devices.synchronize(inputs[0].device)
         seconds.append((half - start, time.perf_counter() - half))
     stage.zero_grad(set_to_none=True)
     for module, mode in modes:
         module.training = mode
     forward, backward = zip(*seconds[_WARM_UPS:], strict=True)
     return min(forward), min(backward)
-
-
-def _synchronize(x: Tensor) -> None:
-    if x.device.type == "cuda":
-        torch.cuda.synchronize(x.device)
 
 
 def speed(device: torch.device) -> float:
@@ -50,6 +47,6 @@ def speed(device: torch.device) -> float:
     for _ in range(_RUNS + _WARM_UPS):
         start = time.perf_counter()
         a @ a
-        _synchronize(a)
+        devices.synchronize(device)
         seconds.append(time.perf_counter() - start)
     return 2 * _SIDE**3 / min(seconds[_WARM_UPS:])

@@ -9,6 +9,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
+from thinwire import devices
 from thinwire.codecs.bound import ErrorBound
 
 #: Loose, as given, tight: in the proportions of the authors' 0.05, 0.03 and 0.01.
@@ -27,7 +28,7 @@ SCHEDULES: dict[str, Callable[[float], float]] = {
 
 def homogenisation(rows: Tensor, bound: ErrorBound) -> float:
     """Return the share of the distinct ``rows`` [n, dim] that coding makes equal to others."""
-    distinct = torch.unique(rows.detach().double(), dim=0)
+    distinct = torch.unique(devices.in_float64(rows.detach()), dim=0)
     coded = torch.round(distinct / bound.grid([rows]).step)
     return 1 - len(torch.unique(coded, dim=0)) / len(distinct)
 

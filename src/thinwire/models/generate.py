@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 import xxhash
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.codecs import codec
 from thinwire.errors import FrameError, LinkError
@@ -99,6 +99,8 @@ class TextGenerator:
         self._temperature, self._top_p = temperature, top_p
         self._random = torch.Generator().manual_seed(seed)
         self._last = stage.num_stages - 1
+        tensors = [*stage.parameters(), *stage.buffers()] if isinstance(stage, nn.Module) else []
+        self._device = tensors[0].device if tensors else torch.device("cpu")
         self._own = transport is None
         if transport is None:
             transport = transport_of() if self._last else MemoryTransport()
@@ -198,7 +200,9 @@ class TextGenerator:
     @torch.no_grad()
     def _run(self, inputs: Tensor) -> Tensor:
         start = time.perf_counter()
-        output = self._stage(inputs, cache=self._cache)
+        output = self._stage(inputs.to(self._device), cache=self._cache)
+        is_last = self._stage.stage_index == self._last
+        output = (output[:, -1:] if is_last else output).cpu()  # coded and sampled on the host
         self._position += inputs.shape[1]
         self._busy_us += round(1e6 * (time.perf_counter() - start))
         return output
@@ -210,11 +214,11 @@ class TextGenerator:
         likely = (last - last.max()) / self._temperature  # the largest is 0, however cold it is
         chances, order = likely.softmax(-1).sort(descending=True)
         chances[chances.cumsum(-1) - chances >= self._top_p] = 0
-        return int(order[torch.multinomial(chances.cpu(), 1, generator=self._random)])
+        return int(order[torch.multinomial(chances, 1, generator=self._random)])
 
     def _pass_on(self, hidden: Tensor) -> None:
         start = time.perf_counter()
-        payload = self._codec.encode(hidden).cpu().numpy().tobytes()
+        payload = self._codec.encode(hidden).numpy().tobytes()
         self._busy_us += round(1e6 * (time.perf_counter() - start))
         self._tell(_Kind.VALUES, payload)
 

@@ -191,7 +191,10 @@ def materialise(
 
     def take(name: str, x: Tensor) -> Tensor | None:
         if form and name in quantized and x.shape == tensors[name].shape:
-            quantize(owners[name].get_submodule(name.removesuffix(".weight")), x, form)
+            layer = owners[name].get_submodule(name.removesuffix(".weight"))
+            quantize(layer, x, form)  # on the host, so that all devices get the same codes
+            for key, buffer in layer.named_buffers(recurse=False):
+                setattr(layer, key, buffer.to(device))
             del tensors[name]
             return None
         return x.to(device, tensors[name].dtype, copy=True)

@@ -126,7 +126,9 @@ def learn(
 ) -> Tensor | None:
     if ids.shape[0] != x.shape[0] or x.shape[1] != sums.shape[1] or not x.is_contiguous():
         raise ValueError(f"{ids.shape[0]} ids of vectors {tuple(x.shape)} do not fit the table")
-    ids = ids.contiguous()
+    if not sums.is_cpu:
+        raise ValueError("the table is on another device than the values that it learns")
+    ids = ids.cpu().contiguous()
     most = torch.empty(x.shape[0]) if rest else None
     at = [t.data_ptr() for t in (sums, counts, values)]
     left = x if rest else None
@@ -157,7 +159,9 @@ def _tables(
         )
     if any(table.shape[1] != width for table in tables):
         raise ValueError(f"tables of {[table.shape[1] for table in tables]} values, not of {width}")
-    ids, count = [column.contiguous() for column in ids], len(tables)
+    if not all(table.is_cpu for table in tables):
+        raise ValueError("the tables are on another device than the values that they predict")
+    ids, count = [column.cpu().contiguous() for column in ids], len(tables)
     pointers = ctypes.c_void_p * count
     id_pointers = pointers(*[column.data_ptr() for column in ids])
     values = pointers(*[table.data_ptr() for table in tables])

@@ -46,6 +46,10 @@ class Message:
         return self.view[self.start : self.end]
 
 
+#: A message, its parts, or a function that returns either.
+Content = Message | Parts | Callable[[], Message | Parts]
+
+
 class Event(Protocol):
     """A device event: the message's bytes are final when ``synchronize`` returns."""
 
@@ -135,14 +139,14 @@ class Transport(ABC):
         self,
         target: int,
         channel: int,
-        message: Message | Parts | Callable[[], Parts],
+        message: Content,
         ready: Event | None = None,
     ) -> None:
         """Send ``message``, or the concatenation of its parts; never blocks on the link.
 
         A ``Message`` comes from ``room`` and belongs to the transport from here on. With ``ready``,
-        a device event, a sender thread waits for the event, then calls ``message`` for the parts
-        (copies, checksums) and sends them, while the calling thread continues.
+        a device event, a sender thread waits for the event, then calls ``message`` if it is a
+        function (coding, checksums) and sends the result, while the calling thread continues.
         """
         if ready is None and self._sender is None:
             self._send_any(target, channel, message)
@@ -151,12 +155,9 @@ class Transport(ABC):
             self._sender = _SenderThread(self._send_any)
         self._sender.put(target, channel, message, ready)
 
-    def _send_any(
-        self, target: int, channel: int, message: Message | Parts | Callable[[], Parts]
-    ) -> None:
-        if not isinstance(message, Message):
-            message = self._joined(message() if callable(message) else message)
-        self._send(target, channel, message)
+    def _send_any(self, target: int, channel: int, message: Content) -> None:
+        made = message() if callable(message) else message
+        self._send(target, channel, made if isinstance(made, Message) else self._joined(made))
 
     def _joined(self, parts: Parts) -> Message:
         sizes = [memoryview(part).nbytes for part in parts]
@@ -199,13 +200,7 @@ class _SenderThread:
         self._thread = threading.Thread(target=self._run, name="thinwire-sender", daemon=True)
         self._thread.start()
 
-    def put(
-        self,
-        target: int,
-        channel: int,
-        message: Message | Parts | Callable[[], Parts],
-        ready: Event | None,
-    ) -> None:
+    def put(self, target: int, channel: int, message: Content, ready: Event | None) -> None:
         self._raise()
         self._queue.put((target, channel, message, ready))
 

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from thinwire import devices
 from thinwire.data_parallel.averager import counted, seed_of
 from thinwire.data_parallel.exchanges import Exchange, Peers
 from thinwire.data_parallel.exchanges.lowrank import total
@@ -156,8 +157,7 @@ class HALP(Optimizer):
     def _at_centre(self, closure: Closure) -> Gradients:
         """Return the gradients at the centre, with the dropout that the next call will draw."""
         here = {p: p.clone() for p, state in self.state.items() if "centre" in state}
-        devices = {p.device for p in here if p.is_cuda}
-        drawn = torch.get_rng_state(), {d: torch.cuda.get_rng_state(d) for d in devices}
+        drawn = {d: devices.generator_states(d) for d in {devices.CPU, *(p.device for p in here)}}
         try:
             for parameter in here:
                 parameter.copy_(self.state[parameter]["centre"])
@@ -166,9 +166,8 @@ class HALP(Optimizer):
         finally:
             for parameter, value in here.items():
                 parameter.copy_(value)
-            torch.set_rng_state(drawn[0])
-            for device, state in drawn[1].items():
-                torch.cuda.set_rng_state(state, device)
+            for device, states in drawn.items():
+                devices.set_generator_states(states, device)
 
     def _recentre(self, grads: Gradients) -> None:
         """Make the parameters the centre, and fit the grids to their full gradients."""
@@ -177,7 +176,9 @@ class HALP(Optimizer):
         pairs = zip(self._grouped(), grads, strict=True)
         full = {p: g + group["weight_decay"] * p for (p, group), g in pairs if g is not None}
         # summed in an order that is the same on all machines, as the grids of replicas have to be
-        squares = {p: float(total(g.double().square().reshape(-1))) for p, g in full.items()}
+        squares = {
+            p: float(total(devices.in_float64(g).square().flatten())) for p, g in full.items()
+        }
         if not math.isfinite(of_all := sum(squares.values())):
             raise NonFiniteError("the full gradient is not finite; lower lr, or raise mu or bits")
         for parameter, group in self._grouped():

@@ -16,6 +16,7 @@ from torch import nn
 from thinwire.counters import Timers
 from thinwire.frame import Direction, Place
 from thinwire.network import Transport
+from thinwire.pipeline import placement
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.engine import MOST_MICROBATCHES
 from thinwire.pipeline.frozen import doubt
@@ -44,7 +45,8 @@ class Setup:
 
     ``doubts``: why each stage may compute something else at a sample's next visit, or None.
     ``outputs``: how many tensors each hands over. ``mean_loss``: the loss is the mean of those of
-    the micro-batches, as the last stage has it.
+    the micro-batches, as the last stage has it. ``ranks``: the result of ``placement.describe`` for
+    each rank.
     """
 
     max_rows: int
@@ -52,6 +54,7 @@ class Setup:
     doubts: list[str | None]
     outputs: list[int]
     mean_loss: bool
+    ranks: Sequence[Mapping[str, Any]] = ()
 
 
 def group_ranks(group: Any) -> list[int]:
@@ -90,6 +93,7 @@ def compare(
             "run": int.from_bytes(os.urandom(8), "little"),
             **settings,
             "mean_loss": mean_loss,
+            "placement": placement.describe(stages),
             "plan": [plan.forward, plan.backward, sorted(plan.edges.items()), plan.tied],
             "stages": {
                 str(s.stage_index): [_describe(s.inputs), _describe(s.outputs), doubt(s)]
@@ -115,7 +119,8 @@ def compare(
         [doubt for _, _, doubt in by_number],
         [len(inputs) for _, inputs, _ in by_number],
     )
-    return Setup(max_rows, _ties(by_rank, tied), doubts, outputs, mean_loss)
+    ranks = [other["placement"] for other in by_rank]
+    return Setup(max_rows, _ties(by_rank, tied), doubts, outputs, mean_loss, ranks)
 
 
 def _describe(boundaries: Sequence[Boundary]) -> list[dict[str, Any]]:
@@ -215,9 +220,10 @@ class Connector:
         rank_of: Mapping[int, int],
         run: int,
         window: int,
+        coding: str = placement.HOST,
     ) -> None:
         self.transport, self.plan, self.rank_of = transport, plan, rank_of
-        self.run, self.window = run, window
+        self.run, self.window, self.coding = run, window, coding
 
     def connect(self, stages: Sequence[PipelineStage]) -> list[EdgeEnd]:
         """Connect each stage to its neighbours, and return the ends.
@@ -255,6 +261,7 @@ class Connector:
         names = Names(self._name(own_index), self._name(neighbour))
         boundaries = stage.outputs if downstream else stage.inputs
         transport = self.transport.endpoint(self.address(own_index))
+        device = placement.coding_device(stage, schemes, self.coding)
 
         def link(kind: type[Any], direction: Direction) -> Any:
             return kind(
@@ -266,7 +273,7 @@ class Connector:
                 boundaries,
                 Timers(),
                 names,
-                stage.device,
+                device,
             )
 
         out = Direction.FORWARD if downstream else Direction.BACKWARD

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 
-from thinwire.errors import LinkError, NonFiniteError, PeerAborted
+from thinwire.errors import LinkError, NonFiniteError
+from thinwire.errors import reason_of as reason_of
 from thinwire.network import Transport, TransportError
 from thinwire.pipeline.control import Control
 from thinwire.pipeline.gradients import Gradients
@@ -45,7 +46,9 @@ class Failures:
         try:
             yield
         except BaseException as error:
-            origin = origin_of(error, self._rank)
+            # after an error in a sender thread, this one only hears that its neighbour gives up
+            in_threads = (end.outgoing.error_in_thread for end in self._ends)
+            origin = origin_of(next(filter(None, in_threads), error), self._rank)
             kind, self.reason = reason_of(origin, self._rank)
             ends = (end.outgoing.abort for end in self._ends)
             aborts = [*ends, self._control.abort, self._gradients.abort]
@@ -72,17 +75,3 @@ def origin_of(error: BaseException, rank: int) -> BaseException:
             )
         cause = cause.__cause__
     return error
-
-
-def reason_of(error: BaseException, rank: int) -> tuple[str, str]:
-    """Return (kind, text) of an error for the other ranks: ours unchanged, others by their first
-    cause."""
-    if isinstance(error, PeerAborted):
-        return error.kind, str(error)
-    if isinstance(error, LinkError | NonFiniteError):
-        return type(error).__name__, str(error)
-    first = error
-    while first.__cause__ is not None:
-        first = first.__cause__
-    kind = type(first).__name__
-    return kind, f"a stage of rank {rank} failed with {kind}: {' '.join(str(first).split())}"

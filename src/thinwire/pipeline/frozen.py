@@ -34,6 +34,7 @@ from torch.nn.modules.instancenorm import _InstanceNorm
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
+from thinwire import devices
 from thinwire.pipeline.inputs import Inputs
 from thinwire.pipeline.link.boundary import Boundary
 
@@ -198,10 +199,7 @@ def _difference(
 def _random_state(device: torch.device) -> tuple[Any, ...]:
     """Return the state of every global generator that a forward pass may use."""
     numpy: Any = np.random.get_state(legacy=True)
-    states = [torch.get_rng_state()]
-    if device.type == "cuda":
-        states.append(torch.cuda.get_rng_state(device))
-    digests = [state.numpy().tobytes() for state in states]
+    digests = [state.numpy().tobytes() for state in devices.generator_states(device).values()]
     return (*digests, random.getstate(), numpy[1].tobytes(), *numpy[2:])
 
 

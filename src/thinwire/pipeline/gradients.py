@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from torch import Tensor, nn
 
-from thinwire.data_parallel.averager import square_of
+from thinwire import devices
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tied import TiedGradients
 
@@ -121,8 +121,8 @@ class Gradients:
                 others.abort(kind, why)
 
     def square_norm(self) -> float:
-        """Return the sum of squares of this rank's gradients in float64; a tied one counts only at
-        one owner, a slice not at all.
+        """Return the sum of squares of this rank's gradients; a tied one counts only at one owner,
+        a slice not at all.
 
         Replicas whose gradients differ say what it is for all, so that they clip alike.
         """
@@ -132,10 +132,10 @@ class Gradients:
         elsewhere = {id(t.parameter) for t in self.tied.ties if t.owners[0] != self._rank}
         if self.slices is not None:
             elsewhere |= set(map(id, filter(self.slices.holds, self.parameters())))
+        own = [p.grad for p in self.parameters() if p.grad is not None and id(p) not in elsewhere]
         total = 0.0
-        for parameter in self.parameters():
-            if parameter.grad is not None and id(parameter) not in elsewhere:
-                total += square_of(parameter.grad)
+        for square in devices.squared_norms(own):
+            total += square  # in this order; sum() compensates from Python 3.12 on
         return total
 
     def clip(self, norm: float, most: float | None) -> None:

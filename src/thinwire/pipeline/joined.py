@@ -9,8 +9,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 
+from thinwire import devices
 from thinwire.counters import LinkCounters, Timers
 from thinwire.errors import LinkError
 from thinwire.network import Transport
@@ -25,6 +27,7 @@ from thinwire.pipeline.expectations import lines as learned_lines
 from thinwire.pipeline.failures import Failures, reason_of
 from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.gradients import Gradients, Replicas, Slices
+from thinwire.pipeline.placement import DEVICE, HOST, Placement
 from thinwire.pipeline.plan import Plan, Schemes
 from thinwire.pipeline.references import LinkReferences, Storage
 from thinwire.pipeline.stage import PipelineStage
@@ -54,6 +57,7 @@ class JoinedStages:
         skip_frozen: bool = True,
         reducer: Replicas | None = None,
         slices: Slices | None = None,
+        coding: str = HOST,
     ) -> None:
         self.schedule, self.stages, self.plan = schedule, list(stages), plan or Plan()
         self.max_grad_norm, self.seed = max_grad_norm, seed
@@ -62,6 +66,8 @@ class JoinedStages:
         check_numbers(window, seed, max_grad_norm)
         check_deadline(deadline)
         check_deadline(first_deadline)
+        if coding not in (HOST, DEVICE):
+            raise ValueError(f"coding={coding!r} is neither {HOST!r} nor {DEVICE!r}")
         name = self._check_stages()
         first = self.stages[0]
         self.rank: int = first.group_rank
@@ -79,9 +85,12 @@ class JoinedStages:
         self._control.allow_rows(rows, 2 * sum(self._setup.outputs))
         sums = TiedGradients(self._setup.ties, self._control, self.plan.tied_exchange, seed)
         self._gradients = Gradients(self.stages, sums, self.rank, reducer, slices)
-        self._schemes = Schemes(self.plan, first.num_stages - 1)
+        self._placement = Placement(self._setup.ranks, rank_of)
+        self._placement.prepare(schedule)
+        sent = self._placement.as_sent(self.plan, warn=self.rank == 0)
+        self._schemes = Schemes(sent, first.num_stages - 1)
         self._frozen = self._find_frozen(rank_of, skip_frozen)
-        connector = Connector(self.transport, self.plan, rank_of, self._control.run, window)
+        connector = Connector(self.transport, sent, rank_of, self._control.run, window, coding)
         self._ends = connector.connect(self.stages)
         for end in self._ends:
             end.incoming.deadline = first_deadline
@@ -187,6 +196,12 @@ class JoinedStages:
         """The names of the tensors that a training step needs in ``context``."""
         return self._schemes.takes
 
+    @property
+    def references_device(self) -> torch.device:
+        """The device on which this rank keeps references."""
+        places = (link.device for _, link in self._references.ends)
+        return next((place for place in places if place.type != "cpu"), devices.CPU)
+
     # Checkpoints.
 
     def checkpoint(self, folder: str | Path, references: bool = True) -> dict[str, Any]:
@@ -286,6 +301,7 @@ class JoinedStages:
         call."""
         self.take_link_timers()
         for stage in self.stages:
+            stage.timers.compute_s += stage.stopwatch.take()
             self.timers.add(stage.timers.take())
         return self.timers.take()
 
@@ -359,7 +375,7 @@ class JoinedStages:
         Only the codecs within the schemes may change, so that samples keep their references. Raises
         ValueError, with nothing changed, if the new schemes store something else.
         """
-        schemes = Schemes(plan, self.stages[0].num_stages - 1)
+        schemes = Schemes(self._placement.as_sent(plan), self.stages[0].num_stages - 1)
         for edge, (old, new) in enumerate(zip(self._schemes.pairs, schemes.pairs, strict=True)):
             if not (old == new or (old and new and all(map(Scheme.follows, new, old)))):
                 raise ValueError(

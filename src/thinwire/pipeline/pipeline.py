@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from thinwire import devices
 from thinwire.errors import NonFiniteError
 from thinwire.frame import Direction
 from thinwire.pipeline import engine
@@ -62,7 +63,9 @@ class Pipeline(JoinedStages):
     provably compute the same again. reducer: a ``tw.GradientReducer`` of this rank's parameters,
     over the ranks that hold the same stages in other replicas of the pipeline; norms and the step's
     ``overflow`` then refer to the averaged gradient, the same in all replicas. slices: with tensor
-    parallelism, the ranks whose gradients also count in the norm.
+    parallelism, the ranks whose gradients also count in the norm. coding: where a stage on an
+    accelerator codes and keeps references: "host", or "device" if a CUDA device reproduces the
+    golden bytes.
 
     Creating one is collective: ranks check that the stages fit together, and raise ValueError if
     not.
@@ -84,7 +87,8 @@ class Pipeline(JoinedStages):
         """Run the forward and backward pass of one batch; gradients are left in the parameters.
 
         inputs [rows, …], sample_ids and lengths are needed on the first stage's rank, target on the
-        last stage's; if other ranks pass them too, they are compared. sample_ids: int64 [rows], to
+        last stage's; if other ranks pass them too, they are compared. All may be on the host, which
+        spares an accelerator some waits. sample_ids: int64 [rows], to
         identify rows over time; [rows, 2] with the seed of the augmentation as well. lengths: int64
         [rows], their valid positions (default: all). next_sample_ids: the next step's; without them
         a step starts with an additional round trip. loss_scale: multiplies the loss for the
@@ -207,11 +211,14 @@ class Pipeline(JoinedStages):
         losses: list[Tensor] = []
         arguments: dict[str, Any] = {"return_outputs": False}
         if self._last is not None:
-            arguments |= {"target": target, "losses": losses}
+            arguments |= {"target": _uploaded(target, self._last), "losses": losses}
+        given = [] if self._first is None else [_uploaded(x, self._first) for x in inputs]
         run = self.schedule.step if plan.train else self.schedule.eval
         with engine.undivided(self.schedule):
-            run(*(inputs if self._first is not None else ()), **arguments)
-        return [loss.detach().item() for loss in losses]
+            run(*given, **arguments)
+        for end in self._ends:
+            end.outgoing.finish()
+        return devices.numbers(losses)
 
     def _begin(self, plan: StepPlan) -> None:
         """Pass the plan to the edges, then to the stages, the last one first."""
@@ -291,6 +298,10 @@ class Pipeline(JoinedStages):
     def ask_to_stop(self) -> None:
         """Set ``StepResult.stop`` on all ranks after the same step; safe in a signal handler."""
         self._asked_to_stop = True
+
+
+def _uploaded(x: Tensor | None, stage: PipelineStage) -> Tensor | None:
+    return devices.upload(x, stage.device) if isinstance(x, Tensor) else x
 
 
 def _summed(replicas: Sequence[Sequence[Any]]) -> tuple[float, int, bool]:

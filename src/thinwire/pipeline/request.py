@@ -101,12 +101,12 @@ def context_error(context: Any, rows: int | None) -> str | None:
 
 
 def with_own_context(request: Request) -> Request:
-    """Return the request with a copy of its context, so that later changes of the inputs have no
-    effect."""
+    """Return the request with a copy of its context on the host, where predictions are made; later
+    changes of the inputs have no effect on it."""
     context = request.context
     if not isinstance(context, Mapping) or context_error(context, None) is not None:
         return request  # _announcement or _mismatch will refuse it
-    copies = {name: tensor.detach().clone() for name, tensor in context.items()}
+    copies = {name: tensor.detach().to("cpu", copy=True) for name, tensor in context.items()}
     return dataclasses.replace(request, context=copies)
 
 

@@ -8,14 +8,15 @@ before they are used. Only hooks without a leading underscore are overridden.
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import pipelining
 
+from thinwire import devices
 from thinwire.counters import LinkCounters, Timers
 from thinwire.pipeline.engine import check_hooks
 from thinwire.pipeline.frozen import Watch
@@ -34,6 +35,9 @@ class PipelineStage(pipelining.PipelineStage):
     A module that says so by an attribute ``takes_lengths`` is called with ``lengths=`` too: the
     valid positions of each row, int64 [rows], or None where all are. Its ``layouts``, if it has
     some, are a ``Layout`` for each of its inputs, and for each of its outputs.
+
+    ``edge_groups`` maps the number of an edge that is ``off`` to the process group that carries its
+    tensors in place of ``group``, such as an NCCL group of its two ranks.
     """
 
     def __init__(
@@ -45,6 +49,7 @@ class PipelineStage(pipelining.PipelineStage):
         input_args: Tensor | tuple[Tensor, ...] = (),
         output_args: Tensor | tuple[Tensor, ...] = (),
         group: Any = None,
+        edge_groups: Mapping[int, dist.ProcessGroup] | None = None,
         **kwargs: Any,
     ) -> None:
         check_hooks()
@@ -59,7 +64,7 @@ class PipelineStage(pipelining.PipelineStage):
             submodule,
             stage_index,
             num_stages,
-            torch.device(device),
+            devices.indexed(torch.device(device)),
             input_args=inputs,
             output_args=outputs,
             group=group,
@@ -70,7 +75,9 @@ class PipelineStage(pipelining.PipelineStage):
         self.outputs = _boundaries(outputs, leaving)
         self.previous: EdgeEnd | None = None
         self.next: EdgeEnd | None = None
+        self.edge_groups = dict(edge_groups or {})
         self.timers = Timers()
+        self.stopwatch = devices.Stopwatch(self.device)
         #: Whether a micro-batch's loss is a mean over its rows, of which others may have more.
         self.mean_loss = False
         #: What torch's own operations have sent of activations and gradients, where edges are its.
@@ -90,6 +97,7 @@ class PipelineStage(pipelining.PipelineStage):
         ``following``: the next stage if there is no edge to it; it must have begun the step.
         """
         self._plan = plan
+        self.stopwatch.begin_step(plan.train)
         self._outputs.clear()
         if self.next is not None:
             self.resting = self.next.outgoing.resting
@@ -111,13 +119,13 @@ class PipelineStage(pipelining.PipelineStage):
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> list[Any]:
         if self.previous is None:
-            return super().get_fwd_recv_ops(fwd_chunk_id)
+            return self._routed(super().get_fwd_recv_ops(fwd_chunk_id), self.stage_index - 1)
         self.previous.incoming.post(fwd_chunk_id)
         return []
 
     def get_bwd_recv_ops(self, bwd_chunk_id: int) -> list[Any]:
         if self.next is None:
-            return super().get_bwd_recv_ops(bwd_chunk_id)
+            return self._routed(super().get_bwd_recv_ops(bwd_chunk_id), self.stage_index)
         if self.has_backward:
             self.next.incoming.post(bwd_chunk_id)
         return []
@@ -150,7 +158,13 @@ class PipelineStage(pipelining.PipelineStage):
             counters.value_bytes = tensor.itemsize
             tally = counters.training if self._plan.train else counters.evaluation
             tally.add(tensor.nbytes, tensor.nbytes, tensor.numel())
-        return operations
+        return self._routed(operations, counters.edge)
+
+    def _routed(self, operations: list[Any], edge: int) -> list[Any]:
+        """Return torch's ``operations`` on an edge, in that edge's own group if it has one."""
+        if (group := self.edge_groups.get(edge)) is None:
+            return operations
+        return [dist.P2POp(op.op, op.tensor, op.peer, group) for op in operations]
 
     # Both neighbours in one process, joined by the memory transport: the schedule hands values
     # over directly, and they take the way through the edge all the same.
@@ -184,26 +198,27 @@ class PipelineStage(pipelining.PipelineStage):
             # whatever comes is taken in, for the next visits
             received = self.previous.incoming.receive(fwd_chunk_id, wanted=not rests)
             if not rests:
-                super().set_local_fwd_input(tuple(received), fwd_chunk_id)
+                super().set_local_fwd_input(self._on_device(received), fwd_chunk_id)
         if rests:
             return self._rest(fwd_chunk_id)
         if getattr(self.submod, "takes_lengths", False):
             options = {**(args[1] or {}), "lengths": self._lengths(fwd_chunk_id)}
             args = (args[0], options, *args[2:])
         watch = self.watch if self._plan.train else None
-        start = time.perf_counter()
-        with contextlib.nullcontext() if watch is None else watch.running():
+        with self.stopwatch.running(), watch.running() if watch else contextlib.nullcontext():
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
-        self.timers.compute_s += time.perf_counter() - start
         self._outputs[fwd_chunk_id] = _tuple(output)
         return output
+
+    def _on_device(self, received: Sequence[Tensor | None]) -> tuple[Any, ...]:
+        return tuple(None if x is None else devices.upload(x, self.device) for x in received)
 
     def _lengths(self, chunk: int) -> Tensor | None:
         """Return the valid positions of a micro-batch's rows; None if there is no padding."""
         lengths = self._plan.microbatches[chunk].lengths
         if lengths is None or min(lengths) == self._plan.seq_len:
             return None
-        return torch.tensor(lengths, device=self.device)
+        return devices.upload(torch.tensor(lengths), self.device)
 
     def _rest(self, chunk: int) -> tuple[Tensor, ...]:
         """Return placeholders for the outputs of a micro-batch, which nobody reads."""
@@ -229,7 +244,7 @@ class PipelineStage(pipelining.PipelineStage):
                 for boundary, output, grad in zip(self.outputs, outputs, received, strict=True)
             )
             if not rests:
-                super().set_local_bwd_input(grads, bwd_chunk_id)
+                super().set_local_bwd_input(self._on_device(grads), bwd_chunk_id)
         if not whole and not self._splits(outputs):
             kwargs["full_backward"] = True
             self._whole.add(bwd_chunk_id)
@@ -239,9 +254,8 @@ class PipelineStage(pipelining.PipelineStage):
             weight = self._plan.weight(bwd_chunk_id) if self.mean_loss else 1.0
             if (factor := weight * (self._plan.loss_scale or 1.0)) != 1.0:
                 kwargs["loss"] = kwargs["loss"] * factor
-        start = time.perf_counter()
-        super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
-        self.timers.compute_s += time.perf_counter() - start
+        with self.stopwatch.running():
+            super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 
     def _splits(self, outputs: Sequence[Tensor]) -> bool:
         """Return whether torch can split the backward pass.
@@ -260,9 +274,8 @@ class PipelineStage(pipelining.PipelineStage):
         if bwd_chunk_id in self._whole:
             self._whole.remove(bwd_chunk_id)
             return
-        start = time.perf_counter()
-        super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
-        self.timers.compute_s += time.perf_counter() - start
+        with self.stopwatch.running():
+            super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
 
 
 def _tuple(tensors: Any) -> tuple[Tensor, ...]:

@@ -136,7 +136,7 @@ def load_references(
             reasons[_name(where)] = f"they were of {entry['scheme']}, not of {link.scheme}"
         else:
             try:
-                tensors = saved.restore(store, load_file(folder / _file_of(where)))
+                tensors = saved.restore(store, load_file(folder / _file_of(where)), link.device)
             except (ValueError, OSError, SafetensorError) as error:
                 reasons[_name(where)] = str(error)
             else:

@@ -14,8 +14,10 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from thinwire import devices
 from thinwire.codecs.base import saturated
 from thinwire.counters import LinkCounters
+from thinwire.data_parallel.averager import coding_device
 from thinwire.data_parallel.exchanges import Averaging, Call, Exchange, Member, Outcome, Peers
 from thinwire.data_parallel.exchanges.peers import ROUNDS
 from thinwire.data_parallel.exchanges.requantized import EXACT
@@ -75,13 +77,18 @@ class TiedGradients:
         overhead = self._control.transport.bytes_a_message
         self.counters = LinkCounters(-1, "tied", str(exchange), overhead=overhead)
         self._averagings: dict[int, Averaging] = {}
+        self._devices = {
+            tie.slot: coding_device(exchange, tie.parameter.device, tie.parameter.numel())
+            for tie in self.ties
+        }
         for tie in self.ties:
             peers, like = self._peers[tuple(tie.owners)], tie.parameter
             peers.counters = self.counters
             if exchange != EXACT:
                 dtype = torch.promote_types(like.dtype, torch.float32)
                 member = Member(tie.name, tie.slot, tuple(like.shape))
-                self._averagings[tie.slot] = exchange.averaging([member], dtype, like.device, peers)
+                device = self._devices[tie.slot]
+                self._averagings[tie.slot] = exchange.averaging([member], dtype, device, peers)
 
     @torch.no_grad()
     def sum(self, step: int) -> None:
@@ -96,18 +103,18 @@ class TiedGradients:
             parameter, peers = tie.parameter, self._peers[tuple(tie.owners)]
             grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             grad = grad.to_dense() if grad.is_sparse else grad.contiguous()
-            averaging = self._averagings.get(tie.slot)
+            grad, averaging = grad.to(self._devices[tie.slot]), self._averagings.get(tie.slot)
             if averaging is None:
-                parameter.grad = _added(grad, peers, tie.slot)
+                parameter.grad = devices.upload(_added(grad, peers, tie.slot), parameter.device)
                 continue
             seed_text = f"{self._seed}:{step}:{tie.name}:{peers.rank}".encode()
             seed = int.from_bytes(hashlib.blake2b(seed_text, digest_size=8).digest(), "little") >> 1
             mean = _mean(averaging, grad.view(-1), Call(tie.slot, seed, step))
             if mean is None:
-                parameter.grad = torch.full_like(grad, torch.nan)
+                parameter.grad = torch.full_like(grad, torch.nan, device=parameter.device)
             else:
                 total = saturated(mean.mul_(peers.size), grad.dtype)
-                parameter.grad = total.view(grad.shape)
+                parameter.grad = devices.upload(total.view(grad.shape), parameter.device)
 
     def settle(self, counts: bool) -> None:
         """Commit the error feedback if the step ``counts``, else discard it."""

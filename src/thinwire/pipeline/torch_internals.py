@@ -10,7 +10,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
-from torch.distributed.pipelining import schedules
+from torch.distributed.pipelining import schedules, stage
 
 #: By class, the attributes that its constructor sets and that are used here.
 _ATTRIBUTES: dict[type[Any], tuple[str, ...]] = {
@@ -29,6 +29,10 @@ _ATTRIBUTES: dict[type[Any], tuple[str, ...]] = {
 }
 
 
+#: The method with which a schedule prepares its ranks, up to torch 2.15 and from 2.16 on.
+_STARTS = ("_warmup_p2p", "_initialize_pipeline_distributed_state")
+
+
 def missing() -> str | None:
     """Return the first attribute that this release's schedules lack, as ``Class.name``, or None."""
     for owner, names in _ATTRIBUTES.items():
@@ -41,6 +45,23 @@ def missing() -> str | None:
             if not hasattr(owner, name):
                 return f"{owner.__name__}.{name}"
     return None
+
+
+def start_without_messages(schedule: Any) -> bool:
+    """Keep a schedule from exchanging messages before its first step; returns whether it can be.
+
+    torch's ranks vote on whether shapes are static, which ours always are. They do so with a tensor
+    on the stage's device, which gloo cannot send, and in a way that depends on the release.
+    """
+
+    def start(stages: Sequence[Any], *args: Any, **kwargs: Any) -> None:
+        for one in stages:
+            one._inference_mode = vars(stage)["InferenceMode"].STATIC
+
+    names = [name for name in _STARTS if hasattr(schedule, name)]
+    for name in names:
+        setattr(schedule, name, start)
+    return bool(names)
 
 
 class OrderedSchedule(schedules.ScheduleLoopedBFS):

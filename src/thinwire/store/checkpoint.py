@@ -34,16 +34,19 @@ def save(store: ReferenceStore) -> dict[str, Tensor]:
     }
 
 
-def restore(store: ReferenceStore, saved: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+def restore(
+    store: ReferenceStore, saved: Mapping[str, Tensor], device: torch.device | None = None
+) -> Mapping[str, Tensor]:
     """Restore a new ``store`` from the tensors of ``save``; rows on disk are read on demand.
 
-    Returns the tensors to ``release`` later. Rows beyond the end of the files on disk are lost.
+    ``device``: where rows are used. Returns the tensors to ``release`` later. Rows beyond the
+    end of the files on disk are lost.
     Raises ValueError, with the store unchanged, if the tensors are invalid, or name rows on disk
     and this store has no disk.
     """
     _check(saved)
     if "slots" not in saved:
-        store.load_state_dict(saved)
+        store.load_state_dict(saved, device)
         return saved
     if store.tier is None:
         raise ValueError("these references are on disk; this store keeps them in RAM alone")

@@ -241,7 +241,9 @@ class ReferenceStore:
         if self.tier is not None:
             self.tier.load(references)
         rows = [
-            reference.row.view(torch.uint8) for reference in references if reference.row is not None
+            reference.row.cpu().view(torch.uint8)  # joined on a device, they would fill it twice
+            for reference in references
+            if reference.row is not None
         ]
         if len(rows) < len(references):
             raise ValueError(
@@ -250,13 +252,13 @@ class ReferenceStore:
         concatenated = torch.cat(rows) if rows else torch.empty(0, dtype=torch.uint8)
         return {**self.table(references), "rows": concatenated}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Replace the contents by those of a ``state_dict``."""
+    def load_state_dict(self, state: Mapping[str, Any], device: torch.device | None = None) -> None:
+        """Replace the contents by those of a ``state_dict``, with rows on ``device``."""
         sizes = [self.ref_format.nbytes(n) for n in state["values"].tolist()]
         if sum(sizes) != state["rows"].numel():
             raise ValueError(f"{state['rows'].numel()} bytes of references, not {sum(sizes)}")
         rows = state["rows"].split(sizes) if sizes else ()
-        self.fill(state, [row.clone().view(self.ref_format.dtype) for row in rows])
+        self.fill(state, [row.to(device, copy=True).view(self.ref_format.dtype) for row in rows])
 
     def fill(self, state: Mapping[str, Any], rows: Sequence[Tensor | None]) -> list[Reference]:
         """Replace the contents by the references of a ``table`` with these rows, and return

@@ -34,7 +34,7 @@ from thinwire.train.commands.requests import (
     as_json,
 )
 from thinwire.train.feasibility import consistency as check
-from thinwire.train.feasibility import spec_checks
+from thinwire.train.feasibility import device, spec_checks
 from thinwire.train.machines import processes
 from thinwire.train.machines.stop import (
     at_once_line,
@@ -84,6 +84,9 @@ def train(config: Config, resume_from: Path | None = None, words: Sequence[str] 
             config = spec_checks.check_plan(config)
         from thinwire.train.run import run_folder as home
 
+        is_chosen = any(word.startswith("--device") for word in words)
+        if not is_chosen and (line := device.unused(config.device)):
+            say(f"thinwire: {line}")
         if resume_from is not None:
             home.read(resume_from)
         with _standing_by(config) as (scratch, workers):
@@ -236,6 +239,7 @@ def generate(
     config = _resolved(config)
     with gathered(config, words) as team:
         extend.load(config.plugin)
+        device.chosen(config.device)
         spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
         team.take_place(_local_parts(config, folder))
         with _standing_by(config) as (scratch, workers):

@@ -88,7 +88,8 @@ def _train(
         run = build(config, data, place, rank_folder, _has_rows(home, place.rank))
     # for dropout; it differs between replicas, so nothing that they share may depend on it
     torch.manual_seed(config.train.seed + place.shard)
-    progress = _entered(run, home, screen)
+    with run.accounted():
+        progress = _entered(run, home, screen)
     if opens:
         say(screen, opening(config, data, run.samples, run.model, run.steps))
         if run.remembered is not None:
@@ -102,14 +103,15 @@ def _train(
     if automatic is not None:
         journal.note_plan(progress.step, config.plan)
     checkpoints = Checkpoints(run, home, journal, progress.step)
-    with journal, stop.training(run.pipeline, home.folder):
+    with journal, stop.training(run.pipeline, home.folder), run.accounted():
         try:
             fit(run, journal, checkpoints, progress.step, automatic)
         except Replan as replan:
             checkpoints.save(replan.step, references=True)
             run.close()
             raise
-    summary = _conclude(run, journal, home, screen)
+    with run.accounted():
+        summary = _conclude(run, journal, home, screen)
     stop.complete(home.folder)
     return summary
 

@@ -31,6 +31,7 @@ _OWN = (
     "data.validation",
     "model.path",
     "device",
+    "pipeline.coding",
     "threads",
     "out",
     "checkpoint.dir",

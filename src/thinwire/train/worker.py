@@ -8,7 +8,6 @@ import datetime
 import json
 import logging
 import os
-import re
 import signal
 import sys
 import threading
@@ -25,6 +24,7 @@ import torch.distributed as dist
 from rich.console import Console
 
 import thinwire as tw
+from thinwire import devices
 from thinwire.console import plugins as extend
 from thinwire.console.streams import lasting
 from thinwire.console.words import full_disk_line, one_line
@@ -36,6 +36,7 @@ from thinwire.train.commands.evaluate import score
 from thinwire.train.commands.generate import generate
 from thinwire.train.commands.requests import DoctorRequest, EvalRequest, GenerateRequest, from_json
 from thinwire.train.feasibility import consistency as check
+from thinwire.train.feasibility import device as this_device
 from thinwire.train.feasibility import spec_checks
 from thinwire.train.loop import train
 from thinwire.train.machines.stop import (
@@ -52,7 +53,7 @@ from thinwire.train.machines.torchrun import Ranks
 from thinwire.train.machines.workers import reason_writer
 from thinwire.train.report import overview as report
 from thinwire.train.run import data_ranks as sharing
-from thinwire.train.run import ranks, threads
+from thinwire.train.run import out_of_memory, ranks, threads
 from thinwire.train.run import run_folder as home
 from thinwire.train.run.build import RankPlace, planned
 from thinwire.train.run.elastic import Seat
@@ -205,6 +206,8 @@ def _checked_run(
         )
     complete = check.resolved(config, start.world_size)
     complete = spec_checks.check_plan(complete, quiet=start.rank != 0)
+    if request is None and start.local_rank == 0 and (line := this_device.unused(config.device)):
+        say(f"thinwire: {line}")
     if isinstance(request, GenerateRequest):
         work(complete, resume_from, True, start, request)
         return
@@ -261,7 +264,7 @@ def _failure(
     )
     by_user = isinstance(error, ConfigError)
     text = full_disk_line(error, folder) or one_line(error)
-    if (memory_line := _out_of_memory_line(error, to_lower)) is not None:
+    if (memory_line := out_of_memory.explanation(error, to_lower)) is not None:
         expected, text = True, memory_line
     kind = "" if expected else f"{type(error).__name__}: "
     return {
@@ -271,18 +274,6 @@ def _failure(
         "consequence": isinstance(error, tw.LinkError | TransportError),
         "time": time.time(),
     }
-
-
-def _out_of_memory_line(error: BaseException | None, to_lower: str) -> str | None:
-    """Return the message for a failed allocation on the CPU, for which torch has no exception
-    class; None for other errors."""
-    while error is not None:
-        if isinstance(error, MemoryError) or "DefaultCPUAllocator" in str(error):
-            match = re.search(r"allocate (\d+) bytes", str(error))
-            amount = f"{int(match[1]) / 1e9:,.1f} GB more" if match else "more"
-            return f"out of memory: there is no room for {amount}; lower {to_lower}"
-        error = error.__cause__ or error.__context__
-    return None
 
 
 def _listen(stop: Stop) -> None:
@@ -311,7 +302,7 @@ def work(
     # on any error torch logs the whole schedule, page after page; the error itself says more
     logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
     torch.set_num_threads(threads.default_threads(config, start.local_world_size))
-    device = _device(config.device, start.local_rank)
+    device = devices.activate(this_device.chosen(config.device, start.local_rank))
     place = RankPlace(
         start.rank,
         start.world_size,
@@ -395,14 +386,3 @@ def _settle_threads(config: Config, folder: home.RunFolder, start: Start, screen
         torch.set_num_threads(count)
         folder.note(threads=count)
         screen.print(f"threads {count} instead of {most}, since the cores have other work")
-
-
-def _device(name: str, local_rank: int) -> torch.device:
-    if name == "cuda":
-        name = f"cuda:{local_rank % torch.cuda.device_count()}"
-    device = torch.device(name)
-    if device.type == "cuda":
-        if device.index >= torch.cuda.device_count():
-            raise ConfigError(f"--device {name}: there are {torch.cuda.device_count()} devices")
-        torch.cuda.set_device(device)
-    return device

@@ -27,7 +27,7 @@ class Scored:
     at rank ``ranks[column]``. The last row has all channels; column 0 is not decomposed."""
 
     def __init__(self, weight: Tensor, squares: Tensor, channels: Channels | None) -> None:
-        squares = squares.flatten(1).double().cpu()
+        squares = squares.flatten(1).cpu().double()
         squares = squares + 1e-3 * squares.mean() + 1e-30  # what a few batches miss is not free
         self.channels = channels or Channels(1, ())
         self._rows = squares.mean(1, keepdim=True).sqrt().float()

@@ -22,6 +22,7 @@ class EdgeEnd:
 
     def __init__(self, outgoing: LinkSender, incoming: LinkReceiver) -> None:
         self.outgoing, self.incoming = outgoing, incoming
+        incoming.coding = outgoing.coding
         #: The other end, if it is in this process.
         self.peer: EdgeEnd | None = None
         self._share()

@@ -7,9 +7,9 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from thinwire import devices
 from thinwire.codecs.base import within
 from thinwire.counters import Gained, gain_db
 
@@ -29,9 +29,9 @@ class Fidelity:
     def add(self, x: Tensor, y: Tensor, lengths: Sequence[int] | None) -> None:
         """Add ``x`` [rows, …], which is received as ``y``; only ``lengths[i]`` values of row i, or
         all."""
-        sent, arrived = (t.detach().reshape(len(x), -1).to(torch.float64) for t in (x, y))
+        sent, arrived = (devices.in_float64(t.detach().reshape(len(x), -1)) for t in (x, y))
         if lengths is not None:
-            valid = within(lengths, sent.shape[1], x.device)
+            valid = within(lengths, sent.shape[1], sent.device)
             sent, arrived = sent[valid], arrived[valid]
         if not sent.numel():
             return

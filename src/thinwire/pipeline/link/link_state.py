@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import hashlib
 import math
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
@@ -41,7 +42,10 @@ class Names:
 
 
 class LinkEnd(ABC):
-    """The common part of both ends of a directed link."""
+    """The common part of both ends of a directed link.
+
+    ``device``: where it codes and keeps its state, which need not be where the stage computes.
+    """
 
     role: ClassVar[str]
 
@@ -60,6 +64,8 @@ class LinkEnd(ABC):
         self.transport, self.peer, self.place, self.channel = transport, peer, place, channel
         self.scheme, self.boundaries = scheme, list(boundaries)
         self.timers, self.names, self.device = timers, names, device
+        #: Held while a message is coded. The two links of an edge share it, and some state.
+        self.coding = threading.Lock()
         self.plan = StepPlan(0, False, ())
         #: Micro-batches of the step that are not sent, as the receiver still has their values.
         self.resting: frozenset[int] = frozenset()

@@ -94,7 +94,8 @@ class LinkReceiver(LinkEnd):
         self.timers.wait_s += time.perf_counter() - start
         arrived = time.thread_time()
         try:
-            tensors = self._fast_path(microbatch, data) or self._tensors(microbatch, data)
+            with self.coding:
+                tensors = self._fast_path(microbatch, data) or self._tensors(microbatch, data)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
         self.transport.release(handle)  # decoded tensors do not refer to it
@@ -112,7 +113,8 @@ class LinkReceiver(LinkEnd):
         start = time.thread_time()
         shape = self.plan.shape(boundary, self.plan.microbatches[microbatch].rows)
         visit = self.visit(boundary, microbatch, shape)
-        x = self.states[boundary.index].recall(visit, shape, boundary.dtype)
+        with self.coding:
+            x = self.states[boundary.index].recall(visit, shape, boundary.dtype)
         self.timers.decode_s += time.thread_time() - start
         return x.to(self.device)
 

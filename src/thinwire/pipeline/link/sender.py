@@ -1,21 +1,27 @@
-"""The sending end of a link: encode, frame, send, count."""
+"""The sending end of a link: encode, frame, send, count.
+
+The tensors of an accelerator are copied to the host once. The transport's sender thread waits for
+the copy and encodes it, while the stage goes on computing.
+"""
 
 from __future__ import annotations
 
 import math
 import operator
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from thinwire import frame, native
+from thinwire import devices, frame, native
 from thinwire.counters import LinkCounters, Tally, add_gains
-from thinwire.errors import NonFiniteError
-from thinwire.frame import Direction, Kind, Section
+from thinwire.errors import NonFiniteError, reason_of
+from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Message, TransportError
+from thinwire.network.transport import Content, Parts
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.fidelity import Fidelity
 from thinwire.pipeline.link.link_state import LinkEnd
@@ -45,6 +51,35 @@ class _Draft:
         self.payload = native.address(self.hashed, head_nbytes)
 
 
+class _Deferred:
+    """A micro-batch on its way to the host, as the sender thread takes it: event and message."""
+
+    def __init__(self, link: LinkSender, microbatch: int, tensors: Sequence[Tensor | None]) -> None:
+        self._link, self._microbatch = link, microbatch
+        self._tensors, self._copied = devices.download(tensors)
+        self._is_inference = torch.is_inference_mode_enabled()
+        self.encoded = threading.Event()
+
+    def synchronize(self) -> None:
+        """Do nothing: ``message`` waits for the copy, so that it can report an error of it."""
+
+    def message(self) -> Any:
+        """Return the message or, after an error, the frame that tells the receiver about it."""
+        link, tensors, self._tensors = self._link, self._tensors, []
+        try:
+            if link.error_in_thread is None:
+                if self._copied is not None:
+                    self._copied.synchronize()
+                with torch.inference_mode(self._is_inference), torch.no_grad():
+                    return link.encoded(self._microbatch, tensors)[0]
+        except Exception as error:  # noqa: BLE001  raised again in the thread that trains
+            link.error_in_thread = error
+        finally:
+            self.encoded.set()
+        reason = reason_of(link.error_in_thread, link.transport.address)
+        return link.abort_frame(self._microbatch, *reason)
+
+
 class LinkSender(LinkEnd):
     """The sending end of one directed link."""
 
@@ -65,6 +100,9 @@ class LinkSender(LinkEnd):
         self._unsent: set[int] = set()
         self._drafts: dict[int, _Draft] = {}
         self._declared: set[tuple[Any, ...]] = set()  # tensors that were checked already
+        self._last: _Deferred | None = None
+        #: What the sender thread has raised while it encoded.
+        self.error_in_thread: Exception | None = None
         #: Where the first non-finite gradient of this step occurred.
         self.flagged = ""
         #: The coding error of this step, if measured.
@@ -91,22 +129,42 @@ class LinkSender(LinkEnd):
         if microbatch in self.resting:
             self._count_rest(microbatch)
             return
-        start = time.thread_time()
         if len(tensors) != len(self.boundaries):
             raise ValueError(
                 f"{self.names.here}: {len(tensors)} boundary tensors, "
                 f"{len(self.boundaries)} were declared in output_args"
             )
-        message: Any = self._fast_path(microbatch, tensors[0])
-        ready = None
-        if message is None:
-            message, ready = self._message(microbatch, tensors)
-        self.timers.encode_s += time.thread_time() - start
+        message: Any
+        if self.device.type != "cpu" or all(x is None or x.is_cpu for x in tensors):
+            self.finish()
+            message, ready = self.encoded(microbatch, tensors)
+        elif self.transport.in_process:  # its receiver is next in this thread anyway
+            message, ready = _Deferred(self, microbatch, tensors).message(), None
+        else:
+            ready = self._last = _Deferred(self, microbatch, tensors)
+            message = ready.message
         try:
             self.transport.send(self.peer, self.channel_of(microbatch), message, ready)
         except TransportError as error:
             raise self.error(microbatch, "to", error) from error
         self._unsent.discard(microbatch)
+
+    def finish(self) -> None:
+        """Wait until the sender thread has encoded all that was sent, and raise its error."""
+        if self._last is not None:
+            self._last.encoded.wait()
+            self._last = None
+        if self.error_in_thread is not None:
+            raise self.error_in_thread
+
+    def encoded(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
+        """Return a micro-batch's message, and the device event after which it is complete."""
+        with self.coding:
+            start = time.thread_time()
+            fast = self._fast_path(microbatch, tensors[0])
+            result = self._message(microbatch, tensors) if fast is None else (fast, None)
+            self.timers.encode_s += time.thread_time() - start
+        return result
 
     def _count_rest(self, microbatch: int) -> None:
         """Count a micro-batch that is not sent, as the receiver has its values."""
@@ -140,7 +198,7 @@ class LinkSender(LinkEnd):
         return message
 
     def _message(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
-        """Return a micro-batch's message, and the device event after which it is complete."""
+        """Encode a message on the general path."""
         message, out, first = None, None, 0
         if self.device.type == "cpu":
             rows = self.plan.microbatches[microbatch].rows
@@ -163,7 +221,7 @@ class LinkSender(LinkEnd):
             message.end = first + sum([s.payload.numel() for s in sections]) + frame.CHECKSUM_BYTES
             total = message.end - message.start
         else:
-            content, ready = _to_host(sections, lambda: frame.build(place, sections))
+            content, ready = _to_host(place, sections)
             total = frame.nbytes(sections)
         self.counters.count(sections, total, values, self.plan.train)
         return content, ready
@@ -261,11 +319,14 @@ class LinkSender(LinkEnd):
     def abort(self, kind: str, why: str) -> None:
         """Tell the receiver, in place of every message that it still expects, that none will
         come."""
-        section = frame.abort_section(kind, why)
         for microbatch in sorted(self._unsent):
-            parts = frame.build(self.place_of(microbatch), [section])
+            parts = self.abort_frame(microbatch, kind, why)
             self.transport.send(self.peer, self.channel_of(microbatch), parts)
         self._unsent.clear()
+
+    def abort_frame(self, microbatch: int, kind: str, why: str) -> Parts:
+        """Return the frame that takes the place of a micro-batch's message after an error."""
+        return frame.build(self.place_of(microbatch), [frame.abort_section(kind, why)])
 
 
 def _value_bytes(boundaries: Sequence[Boundary]) -> float:
@@ -285,15 +346,11 @@ def _in_line(sections: list[Section], message: Message, first: int) -> bool:
     return True
 
 
-def _to_host(sections: list[Section], build: Callable[[], list[memoryview]]) -> tuple[Any, Any]:
-    """Return (message, ready event); device payloads are copied to pinned memory without
-    blocking."""
-    if all(s.payload.device.type == "cpu" for s in sections):
-        return build(), None
-    for section in sections:
-        if section.payload.device.type != "cpu":
-            pinned = torch.empty(section.payload.shape, dtype=torch.uint8, pin_memory=True)
-            section.payload = pinned.copy_(section.payload, non_blocking=True)
-    event = torch.cuda.Event()
-    event.record()
-    return build, event
+def _to_host(place: Place, sections: list[Section]) -> tuple[Content, torch.Event | None]:
+    """Return the message of ``sections``, and the event after which a device's payloads are on the
+    host."""
+    payloads, copied = devices.download([section.payload for section in sections])
+    for section, payload in zip(sections, payloads, strict=True):
+        assert payload is not None
+        section.payload = payload
+    return lambda: frame.build(place, sections), copied

@@ -241,6 +241,7 @@ def _sample(
     if kept is None:
         return _Sample([column[::every] for column in ids], values[::every], shown)
     index = torch.arange(len(shown), device=values.device) * every
+    kept = kept.to(values.device)
     is_kept = torch.isin(index, kept)
     index = torch.searchsorted(kept, index[is_kept])
     return _Sample([column[index] for column in ids], values[index], shown[is_kept])

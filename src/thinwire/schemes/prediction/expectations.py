@@ -57,6 +57,15 @@ class Expectations:
         self._ids: dict[tuple[int, int, int], list[Tensor]] = {}
         self._checked_contexts: set[object] = set()
 
+    def most_bytes(self, ids: Mapping[str, int], width: int) -> int:
+        """Return the bytes to which the tables grow, for vectors of ``width`` values.
+
+        ``ids``: how many different values each tensor of the context has, by name.
+        """
+        counts = [max([ids.get(name, 1) for name in one.takes], default=1) for one in self._by.ids]
+        rows = sum(min(1 << count.bit_length(), MOST_IDS) for count in counts)
+        return len(self._all) * rows * width * 8  # a sum in int32, and a mean in float32
+
     def check_context(self, context: Context, shape: Sequence[int]) -> None:
         """Raise ValueError if ``context`` does not fit a micro-batch's tensor of ``shape``."""
         key = tuple(shape), *((name, tensor.shape) for name, tensor in context.items())

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from thinwire import devices
 from thinwire.doctor.link import glance_at_link
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
 from thinwire.simulation import Compute, Edge, Message, Network, Route, with_depth
@@ -105,7 +106,7 @@ class Depth:
     def _memory(self) -> tuple[int, int, int]:
         """Return the bytes that this rank holds, has held at most, and may still take."""
         place = self._run.place
-        if place.device.type == "cuda":
-            free, _ = torch.cuda.mem_get_info()
-            return torch.cuda.memory_reserved(), torch.cuda.max_memory_reserved(), free
+        if (memory := devices.memory(place.device)) is not None:
+            count = 1 if ":" in self._run.config.device else torch.accelerator.device_count()
+            return memory.used, memory.peak, memory.free // -(-place.local_world_size // count)
         return *resident_memory(), (available_memory() or 0) // place.local_world_size

@@ -16,6 +16,7 @@ from rich.console import Console
 from torch import Tensor, nn
 
 import thinwire as tw
+from thinwire import devices
 from thinwire.console.bar import tracked
 from thinwire.console.screen import console, say, waiting
 from thinwire.console.words import one_line
@@ -25,7 +26,7 @@ from thinwire.schemes.base import Visit
 from thinwire.train.commands import export
 from thinwire.train.commands.evaluate import evaluation_plan
 from thinwire.train.commands.requests import AS_TRAINED, OFF
-from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility import consistency, device, spec_checks
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.report.journal import Journal
 from thinwire.train.run import run_folder, statistics
@@ -53,7 +54,8 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
     torch.set_num_threads(config.threads or torch.get_num_threads())
     screen, parts, scores = console(config.json), export.first_replica(folder), {}
     with waiting(screen, "reading the data …"):
-        data, place = task_of(config).load(config), RankPlace(0, 1, torch.device(config.device))
+        data = task_of(config).load(config)
+    place = RankPlace(0, 1, devices.activate(device.chosen(config.device)))
 
     @waiting(screen, "building the model …")
     def loaded(plan: PlanConfig) -> Run:

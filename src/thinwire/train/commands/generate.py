@@ -13,6 +13,7 @@ from thinwire.console.words import counted
 from thinwire.models import TextGenerator, Token
 from thinwire.train.commands.requests import GenerateRequest
 from thinwire.train.folder import weights
+from thinwire.train.run import out_of_memory
 from thinwire.train.run.build import RankPlace, build_transports
 from thinwire.train.run.run_folder import RunFolder
 from thinwire.train.saved.latest import choose
@@ -33,8 +34,9 @@ def generate(
     choice, _ = choose(home, place.rank, place.world_size)
     if choice is None:
         raise ConfigError(f"{home.folder} has no complete checkpoint to generate with")
-    (stage,) = speech.model.stages([place.rank])
-    module: Any = stage.to(place.device).eval()
+    with out_of_memory.accounted(place.device):
+        (stage,) = speech.model.stages_on([place.rank], place.device)
+    module: Any = stage.eval()
     tensors = speech.model.named_tensors([stage])
     weights.fill(fetched(tensors, first_replica(choice), place.rank), tensors)
     transport, _, _ = build_transports(config, place)

@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from thinwire import devices
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console, say, small_table, waiting
 from thinwire.console.words import one_line
@@ -22,6 +23,7 @@ from thinwire.models.shrinking.compress import Shrunk, check, collaborative_comp
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.commands import export
 from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility.device import chosen
 from thinwire.train.folder.metrics import write_json
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.settings import by_name, resumed_settings, spelling
@@ -85,7 +87,7 @@ def _write_shrunk(
     config: Config, weights: Mapping[str, Tensor], budget: float, method: str, folder: Path
 ) -> Shrunk:
     torch.set_num_threads(config.threads or torch.get_num_threads())
-    task, device = task_of(config), torch.device(config.device)
+    task, device = task_of(config), devices.activate(chosen(config.device))
     with waiting(screen := console(config.json), "reading the data and the model …"):
         data = task.load(config)
         model, samples = task.model(config, data), task.split(config, data).training

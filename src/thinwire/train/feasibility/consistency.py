@@ -8,12 +8,10 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
-import re
 from pathlib import Path
 
 from thinwire.console.words import counted, listed, typed
-from thinwire.spec import nearest
-from thinwire.train.feasibility import replication
+from thinwire.train.feasibility import device, replication
 from thinwire.train.feasibility.replication import V_SHAPED
 from thinwire.train.machines import point
 from thinwire.train.settings.by_name import settings
@@ -66,9 +64,7 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
         if size is not None:
             parse_size(size, name)
     min_bytes(config)
-    if not re.fullmatch(r"cpu|cuda(:\d+)?", config.device):
-        close = nearest(config.device, ("cpu", "cuda"))
-        raise ConfigError(f"--device: unknown device '{config.device}'{close}")
+    device.check_name(config.device)
     task.check_size(
         config,
         config.nproc or 1 if world_size is None else int(os.environ.get("LOCAL_WORLD_SIZE", "1")),

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from thinwire.console import plugins
 from thinwire.console.words import counted, one_line
 from thinwire.spec import nearest
-from thinwire.train.feasibility import replication, traffic
+from thinwire.train.feasibility import device, replication, traffic
 from thinwire.train.settings.config import (
     BY_EPOCHS,
     IMAGE_CLASSIFIER,
@@ -73,11 +73,7 @@ def check_plan(config: Config, quiet: bool = False) -> Config:
                 f"--train.compile: torch has no backend '{config.train.compile}'{close}; usual is "
                 "inductor"
             )
-    if config.device.startswith("cuda") and not torch.cuda.is_available():
-        raise ConfigError(
-            f"--device {config.device}: this torch ({torch.__version__}) finds no CUDA device; "
-            "use --device cpu"
-        )
+    device.chosen(config.device)
     return config
 
 

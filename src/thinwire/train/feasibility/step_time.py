@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire import devices
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
 from thinwire.simulation import (
@@ -136,8 +137,10 @@ def stage_costs(
 
 
 def _timed(stage: nn.Module, given: Sequence[torch.Tensor]) -> float:
+    devices.synchronize(given[0].device)
     start = time.perf_counter()
     stage(*given)
+    devices.synchronize(given[0].device)
     return time.perf_counter() - start
 
 

@@ -14,8 +14,10 @@ from typing import Any
 import torch
 
 import thinwire as tw
+from thinwire import devices
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.console.words import counted
+from thinwire.schemes.prediction import form_of
 from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
 from thinwire.train.feasibility import step_time
@@ -25,11 +27,13 @@ from thinwire.train.settings.quantities import parse_size
 from thinwire.train.tasks.base import Model
 from thinwire.train.tasks.memory import available_memory
 from thinwire.train.tasks.stage import BuiltInStage
+from thinwire.units import bytes_text as bytes_text
 
 #: Copies of a reference on disk at most: the current one, those of the two checkpoints that are
 #: kept, and one of a checkpoint whose saving was interrupted.
 _COPIES = 4
 _DAY = 86400
+_LARGE_TABLES = 100_000_000  # bytes
 
 
 def remembers(spec: str) -> bool:
@@ -131,13 +135,48 @@ def storage_of(
 
 def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int) -> None:
     available = available_memory()
-    if available is None or config.device != "cpu" or needed * local_ranks <= available // 2:
+    if available is None or needed * local_ranks <= available // 2:
         return
     raise ConfigError(
         f"the references of {need.named} take {bytes_text(needed)} on each of "
         f"{local_ranks} ranks here, more than half of the {bytes_text(available)} of RAM that "
         "are available; set --ref.budget, as 2gb: what is beyond goes to disk"
     )
+
+
+def check_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -> None:
+    """Raise ConfigError if references that are kept on an accelerator would crowd out the model."""
+    memory = devices.memory(device)
+    needed = _remembered_share(need, storage) * need.total
+    if memory is not None and storage.ram is None and needed > memory.free // 2:
+        raise ConfigError(
+            f"the references of {need.named} take {bytes_text(needed)}, more than half of the "
+            f"{bytes_text(memory.free)} that are free on {device}; leave --pipeline.coding out, "
+            "or set --ref.budget"
+        )
+
+
+def checked_tables(config: Config, model: Model, rank: int, local_ranks: int) -> str | None:
+    """Describe the prediction tables of ``rank`` if they are large.
+
+    Raises ConfigError if they cannot fit into this machine's RAM.
+    """
+    plan, total = plan_of(config.plan), 0
+    for link in step_time.links_of(config):
+        for scheme in plan.schemes(link.edge) or ():
+            if rank in (link.upper, link.lower) and (learned := scheme.sender().learned):
+                ids = {"token": model.vocabulary, "target": model.outputs(1).shape[-1]}
+                width = form_of(model.boundary(link.edge, 1).shape)[2]
+                total += (link.upper, link.lower).count(rank) * learned.most_bytes(ids, width)
+    available = available_memory()
+    if available is not None and total * local_ranks > available:
+        raise ConfigError(
+            f"the prediction tables take up to {bytes_text(total)} on each of {local_ranks} ranks "
+            f"here, but {bytes_text(available)} of RAM are available; --forward tile needs none"
+        )
+    if total < _LARGE_TABLES:
+        return None
+    return f"predictions: their tables take up to {bytes_text(total)} of RAM a rank"
 
 
 def _check_disk(need: StorageNeed, disk: int | None, folder: Path, local_ranks: int) -> None:
@@ -160,25 +199,27 @@ def sentence(
     storage: tw.Storage,
     stages: Sequence[BuiltInStage],
     device: torch.device,
+    kept_on: torch.device = devices.CPU,
 ) -> str | None:
     """Describe what a rank stores, where, and the most it writes per day; None if it stores
     nothing.
 
-    ``stages``: those of this rank, which are timed.
+    ``stages``: those of this rank, which are timed on ``device``. ``kept_on``: where references
+    are.
     """
     if not need.ends or not need.samples:
         return None
     ends = "one end of a link" if need.ends == 1 else f"{need.ends} ends of links"
     text = f"references: {need.named} at {ends}, {bytes_text(need.total)} a rank"
-    available = available_memory()
-    memory = "" if available is None else f" ({bytes_text(available)} available)"
+    on_device = devices.memory(kept_on)
+    available = available_memory() if kept_on.type == "cpu" else on_device and on_device.free
+    memory = "in RAM" if kept_on.type == "cpu" else f"on {kept_on}"
+    memory += f" ({bytes_text(available)} available)" if available else ""
     room = _remembered_share(need, storage)
     limit = "" if room >= 1 else f"; there is room for {100 * room:.0f} % of the samples"
     is_spilled = _spilled_share(need, storage) > 0
     if not is_spilled and not config.checkpoint.every:
-        return (
-            f"{text}{limit}. They are in RAM{memory}; none goes to disk unless the run is stopped"
-        )
+        return f"{text}{limit}. They are {memory}; none goes to disk unless the run is stopped"
     location = _location(config, storage, is_spilled, memory)
     step_s = step_time.least_step_s(config, model, room, stages, device)
     bytes_per_day = written_a_step(config, need, storage) * _DAY / step_s
@@ -191,14 +232,14 @@ def sentence(
 def _location(config: Config, storage: tw.Storage, is_spilled: bool, memory: str) -> str:
     """Describe where references are stored, for a run that writes some to disk."""
     if storage.folder is None:
-        return f"They are in RAM{memory}, each checkpoint has a copy"
+        return f"They are {memory}, each checkpoint has a copy"
     on_disk = f"in {storage.folder} ({bytes_text(_free(storage.folder))} free)"
     if not is_spilled or storage.ram is None:
-        return f"They are in RAM{memory}, and what checkpoints need of them {on_disk}"
+        return f"They are {memory}, and what checkpoints need of them {on_disk}"
     disk_contents = (
         "the others and what checkpoints need" if config.checkpoint.every else "the others"
     )
-    return f"Up to {bytes_text(storage.ram)} of them are in RAM{memory}, {disk_contents} {on_disk}"
+    return f"Up to {bytes_text(storage.ram)} of them are {memory}, {disk_contents} {on_disk}"
 
 
 def written_a_step(config: Config, need: StorageNeed, storage: tw.Storage) -> float:
@@ -284,12 +325,3 @@ def _free(folder: Path) -> int:
     while not folder.exists() and folder != folder.parent:
         folder = folder.parent
     return shutil.disk_usage(folder).free
-
-
-def bytes_text(count: float) -> str:
-    """Format a number of bytes: ``17.2 kB``."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if count < 999.5:
-            return f"{count:.3g} {unit}"
-        count /= 1000
-    return f"{count:,.3g} TB"

@@ -22,7 +22,7 @@ from thinwire.network import interfaces
 from thinwire.network.sealed import dialling
 from thinwire.network.sealed.key import Key
 from thinwire.train import launch
-from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility import consistency, device, spec_checks
 from thinwire.train.joining import inputs, member
 from thinwire.train.machines import lines, point, processes
 from thinwire.train.machines.stop import heeded, say
@@ -59,6 +59,8 @@ def start(config: Config, request: StartRequest) -> int:
     from thinwire.train.run import run_folder
 
     check_targets(config)
+    if not request.script and (line := device.unused(config.device)):
+        say(f"thinwire: {line}")
     offer = _offer(config, request)
     config, folder = by_name.build(offer["settings"]), Path()
     if not (request.script or request.examines):

@@ -22,6 +22,7 @@ from thinwire.network import interfaces
 from thinwire.network.sealed.dialling import Address, Caller, WrongKey, spawn
 from thinwire.network.sealed.key import Key
 from thinwire.train import launch
+from thinwire.train.feasibility import device
 from thinwire.train.folder.metrics import METRICS
 from thinwire.train.joining import inputs
 from thinwire.train.joining.conversation import SILENT_S, TICK_S, Conversation, below
@@ -41,7 +42,7 @@ _OF_THE_STARTER = ("out", "checkpoint.dir", "link.interface", "link.ports", "jso
 
 
 def versions() -> dict[str, str]:
-    """Return what all machines need alike; builds of torch for other devices work together."""
+    """Return the releases here. Those of torch may differ, since each gives the golden bytes."""
     return {"thinwire": thinwire.__version__, "torch": metadata.version("torch").partition("+")[0]}
 
 
@@ -148,12 +149,16 @@ class Member(Conversation):
             sources = [inputs.Source(*source) for source in offer["sources"]]
             values |= await inputs.localized(sources, self._own, self, console(True))
             offer["script"][:1] = [values.pop("script")] if offer["script"] else []
-            self._config = dataclasses.replace(by_name.build(values), out=None)
-            load_and_check(self._config, trains=not offer["script"])
+            config = dataclasses.replace(by_name.build(values), out=None)
+            self._config = load_and_check(config, not offer["script"], "device" in self._own)
+            is_open = "device" not in self._own and not offer["script"]
+            if is_open and (line := device.unused(self._config.device)):
+                self.on_say(line)
             if offer["run"]:
                 self._folder = self._own_folder(offer["folder"], offer["run"])
                 self.on_say(
-                    f"ready, with the folder {self._folder}; progress shows on {offer['host']}"
+                    f"ready on {device.chosen(self._config.device)}, with the folder "
+                    f"{self._folder}; progress shows on {offer['host']}"
                 )
         self.tell("ready", parts=[[*part] for part in self._parts()])
 
@@ -161,7 +166,10 @@ class Member(Conversation):
         host, ahead = offer["host"], time.time() - offer["time"]
         for name, here in versions().items():
             if here != (there := offer["versions"][name]):
-                raise ConfigError(f"{name} is {here} here and {there} on {host}; install the same")
+                difference = f"{name} is {here} here and {there} on {host}"
+                if name != "torch":
+                    raise ConfigError(f"{difference}; install the same")
+                self.on_say(f"note: {difference}; that works if both give the same bytes")
         if others := offer["settings"].keys() ^ {entry.name for entry in by_name.settings()}:
             raise ConfigError(
                 f"thinwire here and on {host} differ in {min(others)}; install the same"
@@ -298,21 +306,24 @@ class Member(Conversation):
         self.tell("failed", code=code, why=why, killed=is_killed, consequence=is_consequence)
 
 
-def load_and_check(config: Config, trains: bool) -> None:
-    """Import what the ranks need, and refuse a machine that can't do its part, or whose codecs
-    give other bytes than everybody's."""
+def load_and_check(config: Config, trains: bool, is_own_device: bool = True) -> Config:
+    """Import what the ranks need, and refuse a machine that can't do its part, whose device does
+    not work, or whose codecs give other bytes than everybody's.
+
+    Returns the settings, with ``auto`` for a device that is another machine's and is missing here.
+    """
     processes.preload(["numpy", "thinwire.train.joining.rank", *launch.modules_of(config)])
     import torch
 
-    from thinwire import selftest
-    from thinwire.native import library
+    from thinwire import golden
     from thinwire.train.feasibility import consistency, spec_checks
 
     torch.set_num_threads(1)  # or this process could not fork
+    if not is_own_device:
+        config = dataclasses.replace(config, device=device.here(config.device))
     if trains:
         spec_checks.check_plan(consistency.resolved(config, config.processes))
-    for result in selftest.check(library.level()):
-        if not result.ok:
-            raise ConfigError(
-                f"{result.spec} gives other bytes here than elsewhere; see thinwire selftest"
-            )
+        device.check_works(config.device)
+    if difference := golden.first_difference():
+        raise ConfigError(f"{difference}; see thinwire selftest")
+    return config

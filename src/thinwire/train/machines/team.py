@@ -10,7 +10,6 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from importlib import metadata
 from typing import Any
 
 import thinwire
@@ -38,6 +37,7 @@ _OWN = (
     "link.interface",
     "model.path",
     "out",
+    "pipeline.coding",
     "plugin",
     "ref.budget",
     "ref.disk",
@@ -186,8 +186,6 @@ def describe(config: Config) -> Machine:
     except OSError as error:
         raise ConfigError(f"can't read a plugin: {error}") from None
     versions = {"thinwire": thinwire.__version__}
-    with contextlib.suppress(metadata.PackageNotFoundError):  # built where it lies
-        versions["torch"] = metadata.version("torch")
     return Machine(socket.gethostname(), versions=versions, settings=settings, plugins=digest)
 
 

@@ -261,7 +261,7 @@ class Journal:
         exchange = replicas.take_timers()
         later = exchange["wall_s"] if replicas.exchanges_later else exchange.get("united_s", 0.0)
         timers = self._run.pipeline.take_timers() | {
-            "optimizer_s": after_s - later,
+            "optimizer_s": max(after_s, self._run.stopwatch.take()) - later,
             "exchange_s": exchange["wall_s"],
             "average_s": exchange["cpu_s"],
         }

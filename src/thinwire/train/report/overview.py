@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 import thinwire as tw
+from thinwire import devices
 from thinwire.console.screen import LiveLine as LiveLine
 from thinwire.console.screen import console as console
 from thinwire.console.screen import say, small_table
@@ -62,7 +63,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
         f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}\n"
         f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}\n"
         f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
-        f"{config.device}"
+        f"{devices.kind_of('auto') if config.device == 'auto' else config.device}"
     )
     if config.parallel.data > 1:
         shown += f"\n{replicas_text(config)}"

@@ -188,13 +188,13 @@ def _for_codec(config: Config) -> str:
 def _for_compute(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
     nproc, stages, replicas = config.ranks, config.num_stages, config.parallel.data
     cores = os.cpu_count() or 1
-    has_cores = stages > 1 and stages * replicas <= cores and config.device == "cpu"
+    has_cores = stages > 1 and stages * replicas <= cores and config.is_on_cpu
     if config.link.transport == "memory" and has_cores:
         return f"--link.transport gloo --nproc {stages * replicas}"
     task = task_of(config)
     can_be_cut = config.pipeline.cuts is None and task.blocks(config) >= 2 * stages
     twice = 2 * (config.nproc or 1)  # of each machine
-    more = config.device == "cpu" and cores >= twice and can_be_cut
+    more = config.is_on_cpu and cores >= twice and can_be_cut
     if more and config.link.transport == "gloo":
         return f"--nproc {twice}"
     if not links and nproc > 1 and not config.plan.auto:  # torch's own operations on all edges

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import math
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire import optimizers
+from thinwire import devices, optimizers
 from thinwire.console.words import counted, listed
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.network.sealed.group import transport_of
@@ -24,7 +25,7 @@ from thinwire.train.feasibility.placement import TILE_ON_A_V, V, placed
 from thinwire.train.feasibility.replication import unused_settings
 from thinwire.train.feasibility.traffic import small_ones_raw
 from thinwire.train.folder import checkpoint_part, weights
-from thinwire.train.run import precision, ranks
+from thinwire.train.run import fast_edges, out_of_memory, precision, ranks
 from thinwire.train.run.elastic import Seat
 from thinwire.train.run.replicas import Groups, Replicas, groups_of
 from thinwire.train.run.slices import Slices
@@ -148,6 +149,15 @@ class Run:
         tensors = self.model.named_tensors(self.stages)
         own = entries if self.slices is None else self.slices.own(entries, tensors)
         weights.apply(own, tensors, self.optimizer)
+
+    def accounted(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which a failed allocation says what holds the memory."""
+        return out_of_memory.accounted(self.place.device, self.stages, self.optimizer)
+
+    @functools.cached_property
+    def stopwatch(self) -> devices.Stopwatch:
+        """Times the optimizer on the device."""
+        return devices.Stopwatch(self.place.device)
 
     @functools.cached_property
     def course(self) -> Course:
@@ -307,6 +317,7 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
     if config.parallel.shards == "fixed":  # it meets no others
         count = -(-count // config.parallel.data)
     need = storage.need_of(config, model, place.position, count, variants)
+    tables = storage.checked_tables(config, model, place.position, place.local_world_size)
     kept = storage.storage_of(
         config, need, own / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk
     )
@@ -330,6 +341,9 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         config, place, task, model, stages, transport, kept, others, groups, slices
     )
     ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
+    kept_on = pipeline.references_device
+    storage.check_device(need, kept, kept_on)
+    lines = [storage.sentence(config, model, need, kept, stages, place.device, kept_on), tables]
     return Run(
         config,
         place,
@@ -343,7 +357,7 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         others,
         groups,
         busy_s,
-        storage.sentence(config, model, need, kept, stages, place.device),
+        "\n".join(filter(None, lines)) or None,
         precision.Scale(config.train.precision == "fp16"),
         slices,
     )
@@ -381,7 +395,9 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     indices = tw.stages_of_rank(
         config.pipeline.schedule, place.position, config.ranks, config.num_stages
     )
-    return [precision.prepared(s.to(place.device), config.train) for s in model.stages(indices)]
+    with out_of_memory.accounted(place.device):
+        stages = model.stages_on(indices, place.device)
+    return [precision.prepared(stage, config.train) for stage in stages]
 
 
 def build_pipeline(
@@ -398,7 +414,7 @@ def build_pipeline(
 ) -> tw.Pipeline:
     """torch's schedule over our stages, with the plan of the configuration on every link."""
     rows = config.microbatch_rows
-    wrapped = []
+    wrapped, edge_groups = [], fast_edges.groups(config, place.own, place.device)
     for stage in stages:
         args, outputs = model.tensors(stage.stage_index, config.num_stages, rows)
         wrapped.append(
@@ -410,6 +426,7 @@ def build_pipeline(
                 input_args=args,
                 output_args=outputs,
                 group=groups.pipeline,
+                edge_groups=edge_groups,
             )
         )
     schedule = tw.build_schedule(
@@ -433,6 +450,7 @@ def build_pipeline(
         skip_frozen=config.pipeline.skip_frozen,
         reducer=replicas.reducer,
         slices=slices,
+        coding=config.pipeline.coding,
     )
 
 

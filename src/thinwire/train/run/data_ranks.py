@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
-from thinwire import plugins
+from thinwire import golden, plugins
 from thinwire.train.run import ranks
 from thinwire.train.settings.config import (
     BY_EPOCHS,
@@ -60,10 +60,14 @@ def share(config: Config, data: Data | None, rank: int, world_size: int) -> tupl
 
 
 def agree(config: Config, data: Data | None) -> None:
-    """Raise ConfigError on all ranks if any has other settings, data or plugins than rank 0."""
+    """Raise ConfigError on all ranks if any has other settings, data or plugins than rank 0.
+
+    Ranks may have different releases of torch, if each gives the golden bytes.
+    """
     shared = dataclasses.replace(
         config,
         device="cpu",
+        pipeline=dataclasses.replace(config.pipeline, coding="host"),
         model=dataclasses.replace(config.model, path=None),
         data=dataclasses.replace(config.data, path=None, mix=(), validation=DataConfig.validation),
         checkpoint=CheckpointConfig(config.checkpoint.every),
@@ -77,14 +81,17 @@ def agree(config: Config, data: Data | None) -> None:
         "settings": hashlib.sha256(to_toml(shared).encode()).digest(),
         task_of(config).noun: bytes(32) if data is None else bytes.fromhex(data.sha256),
         "plugins": plugins.digest(config.plugin),
+        "torch": hashlib.sha256(torch.__version__.partition("+")[0].encode()).digest(),
     }
     digest_rows = torch.frombuffer(bytearray(b"".join(digests.values())), dtype=torch.uint8).view(
         -1, 32
     )
     digests_of_ranks = [torch.empty_like(digest_rows) for _ in range(dist.get_world_size())]
     dist.all_gather(digests_of_ranks, digest_rows)
+    if any(not torch.equal(rows[-1], digest_rows[-1]) for rows in digests_of_ranks):
+        _check_golden_bytes()
     for rank, digests_of_rank in enumerate(digests_of_ranks):
-        for part, subject in enumerate(digests):
+        for part, subject in enumerate([*digests][:-1]):
             # all ranks compare the same digests, so all raise the same error
             if not torch.equal(digests_of_rank[part], digests_of_ranks[0][part]):
                 hosts = ranks.gather_json(socket.gethostname())
@@ -94,3 +101,11 @@ def agree(config: Config, data: Data | None) -> None:
                 raise ConfigError(
                     f"{name} has other {subject} than {first_name}; give all the same"
                 )
+
+
+def _check_golden_bytes() -> None:
+    """Raise ConfigError on all ranks if the codecs of any give other bytes (collective)."""
+    own = [golden.first_difference(), socket.gethostname(), torch.__version__]
+    for difference, host, release in ranks.gather_json(own):
+        if difference:
+            raise ConfigError(f"{host}, with torch {release}: {difference}; see thinwire selftest")

@@ -125,7 +125,7 @@ class ElasticSteps(LocalSteps):
             with peers.shared():
                 if peers is not before:
                     self._averager = Averager(
-                        self._model.trained,
+                        self._examples(),
                         peers,
                         self._averager.exchange,
                         self._seed + self._steps,

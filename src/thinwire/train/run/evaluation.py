@@ -62,7 +62,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
 
     Replicas share them while they are alike; of those that train by themselves each evaluates all.
     """
-    config, device, shares = run.config, run.place.device, run.replicas.alike
+    config, shares = run.config, run.replicas.alike
     if run.slices is not None:
         run.slices.begin(None, codec)
     run.replicas.unite()
@@ -77,8 +77,8 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     for batch in tracked("validating", batches, len(samples) / rows):
         part = run.sized(batch, samples)
         result = run.pipeline.eval(
-            *part.entering(device),
-            target=part.target.to(device),
+            *part.entering(),
+            target=part.target,
             lengths=part.lengths,
             codec=codec,
             context=run.context_of(part) if codec else None,

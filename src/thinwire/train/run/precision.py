@@ -18,6 +18,8 @@ _PATIENCE = 2000  # steps without an overflow after which the scale is doubled
 def prepared(stage: BuiltInStage, config: TrainConfig) -> BuiltInStage:
     """Apply the run's precision and compiler to ``stage``; its outputs stay in float32."""
     dtype = _DTYPES.get(config.precision)
+    if config.precision == "tf32":
+        torch.backends.cuda.matmul.fp32_precision = "tf32"
     if dtype is not None:
         device = next((p.device.type for p in stage.parameters()), "cpu")
         forward = torch.autocast(device, dtype)(stage.forward)

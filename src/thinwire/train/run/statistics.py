@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from thinwire import devices
 from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
 from thinwire.train.settings.config import ConfigError
@@ -34,7 +35,7 @@ class _Sums:
     def add(self, x: Tensor) -> None:
         """``x`` [rows, channels, …]."""
         over = [d for d in range(x.dim()) if d != 1]
-        wide = x.detach().to(torch.float64)
+        wide = devices.in_float64(x.detach())
         self.count += x.numel() // x.shape[1]
         self.total = self.total + wide.sum(over)
         self.squares = self.squares + wide.square().sum(over)
@@ -49,7 +50,6 @@ def layers(modules: Iterable[nn.Module]) -> list[_BatchNorm]:
 def estimate(run: Run, codec: bool, samples: int) -> None:
     """Replace the running statistics of all stages by those of ``samples`` training samples, with
     or without the plan's codecs on the links (collective)."""
-    device = run.place.device
     training = run.samples.training
     norms = layers(run.stages)
     sums = [_Sums() for _ in norms]
@@ -60,8 +60,8 @@ def estimate(run: Run, codec: bool, samples: int) -> None:
             epoch, numbers, _ = next(upcoming)
             part = run.sized(training.batch(numbers, epoch), training)
             run.pipeline.eval(
-                *part.entering(device),
-                target=part.target.to(device),
+                *part.entering(),
+                target=part.target,
                 lengths=part.lengths,
                 codec=codec,
                 context=run.context_of(part) if codec else None,

@@ -35,7 +35,9 @@ def take_step(
     optimizer.zero_grad(set_to_none=True)
     result = closure()
     if run.scale.fits(result.overflow):
-        optimizer.step()
+        run.stopwatch.begin_step()
+        with run.stopwatch.running():
+            optimizer.step()
     return result
 
 
@@ -56,13 +58,13 @@ def _passes(
     measured: bool,
 ) -> StepResult:
     """Run the forward and backward pass of a batch, whose loss is divided by ``count``."""
-    training, device = run.samples.training, run.place.device
+    training = run.samples.training
     samples = run.sized(training.batch(part.numbers, part.epoch), training)
     if run.slices is not None:
         run.slices.begin(step, codec=step > run.dense_steps)
     return run.pipeline.step(
-        *samples.entering(device),
-        target=samples.target.to(device),
+        *samples.entering(),
+        target=samples.target,
         sample_ids=samples.sample_ids,
         lengths=samples.lengths,
         next_sample_ids=(

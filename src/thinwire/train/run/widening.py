@@ -34,7 +34,7 @@ def widening(config: Config) -> contextlib.AbstractContextManager[Any]:
     """Return the context in which a run computes; ``torch.compile`` chooses its own kernels."""
     mkldnn, precision = torch.ops.mkldnn, config.train.precision
     has_bf16 = precision == "bf16" or config.model.dtype == "bfloat16"
-    if config.device != "cpu" or config.train.compile or not (has_bf16 or precision == "fp16"):
+    if not config.is_on_cpu or config.train.compile or not (has_bf16 or precision == "fp16"):
         return contextlib.nullcontext()
     is_fast = torch.backends.mkldnn.is_available() and (
         mkldnn._is_mkldnn_bf16_supported() if has_bf16 else mkldnn._is_mkldnn_fp16_supported()

@@ -24,6 +24,8 @@ from safetensors.torch import save_file
 import thinwire as tw
 from thinwire.console.bar import expected
 from thinwire.data_parallel.background import Background
+from thinwire.devices import generator_states as generator_states
+from thinwire.devices import set_generator_states as set_generator_states
 from thinwire.pipeline.references import rows_of
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.feasibility import storage
@@ -258,18 +260,3 @@ def _clear(folder: Path) -> None:
         lock = FolderLock(folder)
         shutil.rmtree(folder)
         lock.release()
-
-
-def generator_states(device: torch.device) -> dict[str, torch.Tensor]:
-    """The states of torch's global random generators, uint8, by device type."""
-    states = {"rng.cpu": torch.get_rng_state()}
-    if device.type == "cuda":
-        states["rng.cuda"] = torch.cuda.get_rng_state(device)
-    return states
-
-
-def set_generator_states(states: dict[str, torch.Tensor], device: torch.device) -> None:
-    """Restore the result of ``generator_states``; devices missing from it are left unchanged."""
-    torch.set_rng_state(states["rng.cpu"])
-    if device.type == "cuda" and "rng.cuda" in states:
-        torch.cuda.set_rng_state(states["rng.cuda"], device)

@@ -363,6 +363,12 @@ class PipelineConfig:
         "with Ahead1F1B, forward passes that a stage runs ahead for each stage after it; none: as "
         "links, compute and memory suggest",
     )
+    coding: str = setting(
+        "host",
+        "where a stage on a GPU codes its links and keeps references; device is used only on a "
+        "CUDA device that gives the same bytes as the CPU",
+        ("host", "device"),
+    )
     #: Whether the schedule of a resolved configuration may still become V1F1B; no setting.
     is_open: bool = dataclasses.field(default=False, compare=False)
 
@@ -414,7 +420,11 @@ class Config:
         "torch's threads in a process; none: OMP_NUM_THREADS, else an equal share of the cores "
         "that are idle when the run begins",
     )
-    device: str = setting("cpu", "where a stage computes: cpu, cuda or cuda:N")
+    device: str = setting(
+        "cpu",
+        "where this machine's stages compute: cpu, cuda, cuda:N, mps or xpu; auto takes an "
+        "accelerator if there is one",
+    )
     out: str | None = setting(None, "the run folder; none: a new one under runs/")
     plugin: tuple[str, ...] = setting((), PLUGIN_HELP)
     compare: bool = setting(False, "run uncompressed fp32 and bf16 as well, and compare")
@@ -432,6 +442,15 @@ class Config:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "plugin", tuple(self.plugin))  # JSON has lists
+
+    @property
+    def is_on_cpu(self) -> bool:
+        """Whether this machine's stages compute on its CPU; for ``auto`` this imports torch."""
+        if self.device != "auto":
+            return self.device == "cpu"
+        from thinwire import devices
+
+        return devices.kind_of(self.device) == "cpu"
 
     @property
     def replica_batch(self) -> int:

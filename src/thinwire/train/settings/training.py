@@ -60,8 +60,8 @@ class TrainConfig:
     precision: str = setting(
         "fp32",
         "what a stage multiplies in, its weights in fp32; fp16 scales the loss, and leaves out "
-        "steps whose gradient overflows",
-        ("fp32", "bf16", "fp16"),
+        "steps whose gradient overflows; tf32 is fp32 with the faster products of NVIDIA's GPUs",
+        ("fp32", "tf32", "bf16", "fp16"),
     )
     compile: str | None = setting(
         None, "compile stages with this backend of torch.compile, as inductor; none: run as written"

@@ -18,6 +18,7 @@ from thinwire.train.tasks import cuts
 _QUICK = 256, 64  # samples to train, and to validate and test on, with --quick
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor, nn
 
     import thinwire as tw
@@ -131,6 +132,15 @@ class Model(ABC):
     @abstractmethod
     def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
         """Some of its stages on the CPU, with the weights that any other split starts from."""
+
+    def stages_on(self, indices: Sequence[int], device: torch.device) -> list[BuiltInStage]:
+        """Return the same as ``stages``, on ``device``."""
+        return [stage.to(device) for stage in self.stages(indices)]
+
+    @property
+    def vocabulary(self) -> int:
+        """The number of different tokens in its inputs; the built-in GPT reads bytes."""
+        return 256
 
     @abstractmethod
     def inputs(self, rows: int) -> Tensor:

@@ -31,7 +31,7 @@ class Batch:
     lengths: Tensor | None  # None: all positions of all rows
     decoder_inputs: Tensor | None = None
 
-    def entering(self, device: torch.device) -> tuple[Tensor, ...]:
+    def entering(self, device: torch.device | None = None) -> tuple[Tensor, ...]:
         """What enters the first stage."""
         given = (self.inputs, self.decoder_inputs)
         return tuple(x.to(device) for x in given if x is not None)

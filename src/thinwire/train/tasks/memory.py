@@ -27,7 +27,7 @@ def check_size(config: Config, local_processes: int) -> None:
     memory = physical_memory()
     if memory is None:
         return
-    on_cpu, parameters = config.device == "cpu", _parameters(config)
+    on_cpu, parameters = config.is_on_cpu, _parameters(config)
     trained = parameters - _frozen_parameters(config)
     weights = _FROZEN_BYTES * parameters
     weights += (_TRAINED_BYTES - _FROZEN_BYTES) * trained if on_cpu else 0

@@ -23,7 +23,7 @@ class ImageClassifier(Classifier):
     path = Vision.path
     context = frozenset({"target"})
     outlines = False
-    to_lower = "--train.batch, or set --train.recompute or --lora.rank"
+    to_lower = "--train.batch, or set --train.recompute, or --lora.rank with --model.dtype nf4"
 
     def load(self, config: Config, shared: Path | None = None) -> Data:
         from thinwire.models.watched import example_of

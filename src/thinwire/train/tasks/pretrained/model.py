@@ -249,15 +249,24 @@ class Pretrained(Model):
             return ""
         return f", of which LoRA trains {self.trained:,},"
 
+    @property
+    def vocabulary(self) -> int:
+        config: Any = base_of(self.whole).config
+        return getattr(config.get_text_config(), "vocab_size", 1)
+
     def stages(self, indices: Sequence[int]) -> list[Any]:
+        return self.stages_on(indices, torch.device("cpu"))
+
+    def stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
+        """Load the stages tensor by tensor, so that the host never holds a whole one."""
         own = [self._stages[index] for index in indices]
         assert self.config.model.path is not None
         if is_kept(self.config.model.path):  # the run's own weights are about to follow
-            return self.allocated(indices)
+            return [stage.to(device) for stage in self.allocated(indices)]
         with _told(self.config.model.path):
             files = Files(self.config.model.path)
             form = self.config.model.dtype if self.config.model.dtype in QUANTIZED else None
-            materialise(own, base_of(self.whole), files, seed=self.config.train.seed, form=form)
+            materialise(own, base_of(self.whole), files, device, self.config.train.seed, form)
         for stage in own:
             stage.train()
         return own

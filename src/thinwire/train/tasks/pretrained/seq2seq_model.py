@@ -53,6 +53,7 @@ class _Generator:
         """Up to ``most`` tokens that answer ``prompt``, int64 [positions]."""
         times = _Times()
         settings = {"max_new_tokens": most, "num_beams": 1, **self._sampling}
+        prompt = prompt.to(next(self._whole.parameters()).device)
         found = self._whole.generate(prompt[None], streamer=times, **settings)
         for token, seconds in zip(found[0][1:].tolist(), times.seconds, strict=True):
             yield Token(token, seconds, seconds)

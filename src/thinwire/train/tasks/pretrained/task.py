@@ -32,7 +32,10 @@ class Causal(Task):
     path = "a text file, a table as .jsonl, .csv or .parquet, or a folder of them"
     context = frozenset({"token", "target"})
     predicts, outlines, perplexity = False, True, True
-    to_lower = "--model.context, --train.batch, or set --train.recompute or --lora.rank"
+    to_lower = (
+        "--model.context or --train.batch, or set --train.recompute, or --lora.rank with "
+        "--model.dtype nf4"
+    )
 
     def check(self, config: Config) -> None:
         lacking = [name for name in _NEEDED if importlib.util.find_spec(name) is None]

@@ -98,7 +98,7 @@ class Vision(Task):
         shared out among the processes; on a GPU it is the GPU that tells."""
         memory, rows = physical_memory(), config.microbatch_rows
         needed = 4 * rows * kept(config.model.kind, height, width) // config.ranks
-        if memory is not None and config.device == "cpu" and needed > memory:
+        if memory is not None and config.is_on_cpu and needed > memory:
             raise ConfigError(
                 f"{counted(rows, 'image')} of {height}×{width} in a micro-batch need "
                 f"{needed / 1e9:,.1f} GB for activations in each process, but this machine has "

@@ -1,0 +1,312 @@
+"""Accelerators: choose one, copy tensors to and from it, and read its memory, clock and generator.
+
+Everything that depends on the kind of a device is here, and uses ``torch.accelerator``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+CPU = torch.device("cpu")
+#: Backends whose events any thread may wait for. Timed events of MPS can block or fail.
+_WITH_EVENTS = ("cuda", "xpu")
+#: Without timed events, the first two steps and then one in so many wait for the device.
+_TIMED_EVERY = 10
+#: MPS reads the source of an upload when the copy runs, so sources are kept until the next wait.
+_uploading: list[Tensor] = []
+_MOST_UPLOADS = 256
+
+
+def kind_of(name: str) -> str:
+    """Return the device type that a name such as ``cuda:1`` or ``auto`` means on this machine."""
+    if name != "auto":
+        return name.partition(":")[0]
+    return (torch.accelerator.current_accelerator(check_available=True) or CPU).type
+
+
+def choose(name: str, local_rank: int = 0) -> torch.device:
+    """Return the device of a process, without initializing it.
+
+    Args:
+        name: ``cpu``, ``auto``, or a type of accelerator with an optional index, as in ``cuda:1``.
+        local_rank: Without an index, the processes of a machine take its devices in turn.
+
+    Raises:
+        ValueError: If this machine has no such device.
+    """
+    kind, colon, index = (kind_of(name), *name.partition(":")[1:])
+    if name in ("cpu", "auto") and kind == "cpu":
+        return CPU
+    if not kind or kind == "cpu" or (colon and not index.isdecimal()):
+        raise ValueError("write auto, cpu, cuda, cuda:N, mps or xpu")
+    if kind != (found := kind_of("auto")):
+        other = "cpu" if found == "cpu" else f"{found} or cpu"
+        raise ValueError(f"this torch ({torch.__version__}) finds no {kind} device; use {other}")
+    count = torch.accelerator.device_count()
+    if index and int(index) >= count:
+        existing = f"{kind}:0" + (f" to {kind}:{count - 1}" if count > 1 else "")
+        raise ValueError(f"this machine has only {existing}")
+    return torch.device(kind, int(index) if index else local_rank % count)
+
+
+def indexed(device: torch.device) -> torch.device:
+    """Return ``device`` as its tensors name it: ``cuda`` becomes the current CUDA device."""
+    if device.type in ("cpu", "meta"):
+        return device
+    return torch.empty(0, device=device).device
+
+
+def activate(device: torch.device) -> torch.device:
+    """Make ``device`` the current one of this thread, and return it."""
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(device)
+    return device
+
+
+def describe(device: torch.device) -> str:
+    """Return a device with its product name, if torch knows it: ``cuda:0 (NVIDIA L4)``."""
+    name = getattr(torch.get_device_module(device), "get_device_name", None)
+    return str(device) if name is None else f"{device} ({name(device)})"
+
+
+def fault_of(name: str) -> str:
+    """Try a copy, and a small forward and backward pass, on the device ``name``.
+
+    Returns:
+        What is wrong, in one line; empty if the results are those of the CPU.
+    """
+
+    def gradient(x: Tensor) -> Tensor:
+        x = x.clone().requires_grad_()
+        (x @ x.T).softmax(-1).square().sum().backward()
+        assert x.grad is not None
+        return x.grad.cpu()
+
+    x = torch.arange(64 * 64).remainder(101).view(64, 64) / 200 - 0.25
+    try:
+        there = upload(x, activate(choose(name)))
+        (back,), copied = download([there])
+        if copied is not None:
+            copied.synchronize()
+        if back is None or not torch.equal(back, x):
+            return "a tensor comes back from it changed"
+        error = (gradient(there) - gradient(x)).norm() / gradient(x).norm()
+    except (RuntimeError, ValueError) as failure:
+        return " ".join(str(failure).split())
+    return (
+        "" if error < 0.01 else f"its gradients differ from the CPU's by {error:.2g} of their norm"
+    )
+
+
+def synchronize(device: torch.device) -> None:
+    """Wait until the device has done all queued work."""
+    if device.type != "cpu":
+        torch.accelerator.synchronize(device)
+        _uploading.clear()
+
+
+# Arithmetic.
+
+
+@functools.cache
+def has_float64(device: torch.device) -> bool:
+    """Return whether the device computes in float64; Apple's GPUs and some of Intel's do not."""
+    try:
+        return float(torch.ones(2, dtype=torch.float64, device=device).sum()) == 2
+    except (TypeError, RuntimeError):
+        return False
+
+
+def in_float64(x: Tensor) -> Tensor:
+    """Return ``x`` in float64, on the host if its device lacks that dtype."""
+    return (x if has_float64(x.device) else x.cpu()).double()
+
+
+def squared_norms(tensors: Sequence[Tensor]) -> list[float]:
+    """Return the sum of the squares of each tensor, with a single wait for their device.
+
+    Sums are accumulated in float64 where the device has it, and in float32 elsewhere.
+    """
+    norms = [
+        torch.linalg.vector_norm(
+            x.detach(), dtype=torch.float64 if has_float64(x.device) else torch.float32
+        )
+        for x in tensors
+    ]
+    return [norm**2 for norm in numbers(norms)]
+
+
+def numbers(scalars: Sequence[Tensor]) -> list[float]:
+    """Return the values of tensors with one element each, with a single wait for their device."""
+    if len({x.device for x in scalars}) != 1 or scalars[0].is_cpu:
+        return [x.item() for x in scalars]
+    values: list[float] = torch.stack([x.detach().reshape(()) for x in scalars]).tolist()
+    _uploading.clear()
+    return values
+
+
+# Copies.
+
+
+def download(tensors: Sequence[Tensor | None]) -> tuple[list[Tensor | None], torch.Event | None]:
+    """Start to copy tensors to the host.
+
+    Returns:
+        The copies, and an event to wait for before reading them. It is None if they are complete.
+    """
+    device = next((x.device for x in tensors if x is not None and not x.is_cpu), CPU)
+    is_deferred = device.type in _WITH_EVENTS
+    copies = [None if x is None else x.detach().to(CPU, non_blocking=is_deferred) for x in tensors]
+    if any(x is not None and not x.is_cpu and x.numel() for x in tensors):
+        _uploading.clear()
+    return copies, _recorded(device) if is_deferred else None
+
+
+def _recorded(device: torch.device, timed: bool = False) -> torch.Event:
+    event = torch.Event(device, enable_timing=timed)
+    event.record(torch.accelerator.current_stream(device))  # which need not be the current device
+    return event
+
+
+def upload(x: Tensor, device: torch.device) -> Tensor:
+    """Return ``x`` on ``device``, without waiting for queued work; do not change ``x`` later."""
+    if not x.is_cpu or device.type == "cpu":
+        return x.to(device)
+    if device.type not in _WITH_EVENTS:
+        if len(_uploading) >= _MOST_UPLOADS:
+            synchronize(device)
+        _uploading.append(x)
+    return x.to(device, non_blocking=True)
+
+
+def moved(tensors: Sequence[Tensor | None], device: torch.device) -> Sequence[Tensor | None]:
+    """Return 1-D tensors, all of one device, on ``device``; a single copy moves them all."""
+    present = [x for x in tensors if x is not None]
+    if not present or present[0].device == device:
+        return tensors
+    joined = present[0] if len(present) == 1 else torch.cat(present)
+    parts = iter(joined.to(device).split([x.numel() for x in present]))
+    return [None if x is None else next(parts) for x in tensors]
+
+
+# Time.
+
+
+class Stopwatch:
+    """Measures how long a device works on what is launched inside ``running``.
+
+    Events time the work without a wait. On a device without timed events, some steps wait for it
+    and are measured by the clock, and the others count the mean of the last measured step.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._events: deque[tuple[torch.Event, torch.Event]] = deque()
+        self._seconds = 0.0
+        self._steps = 0
+        self._waits = True
+        self._measured: list[float] = []
+
+    def begin_step(self, counts: bool = True) -> None:
+        """Start a step; one that does not count, such as an evaluation, is never waited for."""
+        self._waits = counts and (self._steps == 0 or self._steps % _TIMED_EVERY == 1)
+        self._steps += counts
+        if self._waits:
+            self._measured = []
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Count the work that is launched inside the block."""
+        device = self._device
+        if _times_events(device):
+            self._collect()
+            start = _recorded(device, timed=True)
+            yield
+            self._events.append((start, _recorded(device, timed=True)))
+            return
+        began = time.perf_counter()
+        yield
+        if device.type == "cpu":
+            self._seconds += time.perf_counter() - began
+        elif self._waits:
+            synchronize(device)
+            self._measured.append(time.perf_counter() - began)
+            self._seconds += self._measured[-1]
+        else:
+            self._seconds += sum(self._measured) / max(len(self._measured), 1)
+
+    def take(self) -> float:
+        """Return the seconds since the last call; unfinished work counts in the next one."""
+        self._collect()
+        seconds, self._seconds = self._seconds, 0.0
+        return seconds
+
+    def _collect(self) -> None:
+        while self._events and self._events[0][1].query():
+            start, end = self._events.popleft()
+            self._seconds += start.elapsed_time(end) / 1e3
+
+
+@functools.cache
+def _times_events(device: torch.device) -> bool:
+    if device.type not in _WITH_EVENTS:
+        return False
+    try:
+        start, end = _recorded(device, timed=True), _recorded(device, timed=True)
+        end.synchronize()
+        start.elapsed_time(end)
+    except RuntimeError:  # not every driver can
+        return False
+    return True
+
+
+# Memory.
+
+
+class Memory(NamedTuple):
+    """Bytes of an accelerator: in this process's tensors now and at most, free, and in all."""
+
+    used: int
+    peak: int
+    free: int
+    total: int
+
+
+def memory(device: torch.device) -> Memory | None:
+    """Return the memory of an accelerator; None if torch does not report it."""
+    backend = torch.get_device_module(device)
+    with contextlib.suppress(RuntimeError, AttributeError):  # as for the CPU
+        if device.type == "mps":  # which shares the host's RAM, and records no peak
+            used, total = backend.current_allocated_memory(), backend.recommended_max_memory()
+            reserved = backend.driver_allocated_memory()
+            return Memory(used, reserved, max(total - used, 0), total)
+        used, (free, total) = backend.memory_allocated(device), backend.mem_get_info(device)
+        cached = backend.memory_reserved(device) - used
+        return Memory(used, backend.max_memory_allocated(device), free + cached, total)
+    return None
+
+
+# Random numbers.
+
+
+def generator_states(device: torch.device) -> dict[str, Tensor]:
+    """Return the states of the global generators of the CPU and of ``device``, as uint8."""
+    states = {"rng.cpu": torch.get_rng_state()}
+    if device.type != "cpu":
+        states[f"rng.{device.type}"] = torch.get_device_module(device).get_rng_state(device)
+    return states
+
+
+def set_generator_states(states: Mapping[str, Tensor], device: torch.device) -> None:
+    """Restore the result of ``generator_states``; a device that it lacks is left unchanged."""
+    torch.set_rng_state(states["rng.cpu"])
+    if device.type != "cpu" and (state := states.get(f"rng.{device.type}")) is not None:
+        torch.get_device_module(device).set_rng_state(state, device)

@@ -1,0 +1,252 @@
+"""The commands on an accelerator, in two processes: each run ends at the loss of the CPU's."""
+
+import contextlib
+import json
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from tests.devices.common import (
+    CLOSE,
+    DEVICES,
+    KIND,
+    document,
+    losses,
+    machine,
+    on_an_accelerator,
+    on_cuda,
+    simulated,
+    started,
+    thinwire,
+)
+from tests.distributed.runs import TINY, text_in
+from tests.distributed.test_pretrained import options as llama_on_chats
+from tests.models import saved
+from thinwire.train.folder.metrics import read_metrics
+
+pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]
+
+REPLICAS = ["--nproc=2", "--parallel.data=2", "--pipeline.microbatches=2"]
+LOCAL_STEPS = [*REPLICAS, "--parallel.sync-every=4"]
+#: These run on each device.
+USUAL = {
+    "one epoch": ["--train.epochs=1"],
+    "three epochs": ["--train.measure-every=2"],
+    "replicas": REPLICAS,
+    "local steps": LOCAL_STEPS,
+    "off": ["--forward=off", "--backward=off"],
+}
+#: These run on the last one.
+OTHERS = {
+    "tied weights": ["--model.tied", "--pipeline.schedule=1F1B"],
+    "a V": ["--model.tied", "--pipeline.schedule=V1F1B"],
+    "a split backward pass": ["--pipeline.schedule=ZBV"],
+    "a frozen stage": ["--train.frozen=2"],
+    "one process": ["--parallel.inprocess"],
+    "predicted gradients": ["--backward=predicted(int4,by=target+activation)"],
+    "a shared mask": ["--forward=topk:0.3", "--backward=topk:0.3,mask=shared"],
+    "references on disk": ["--ref.budget=60kb", "--checkpoint.every=5"],
+    "overlapping local steps": [*LOCAL_STEPS, "--parallel.overlap=1", "--parallel.fragments=2"],
+    "low rank": [*REPLICAS, "--gradients=powersgd:2"],
+    "gossip": [*REPLICAS, "--gradients=choco(int4)"],
+    "one-bit Adam": [*REPLICAS, "--train.optimizer=onebit-adam:warmup=4"],
+    "HALP": ["--train.optimizer=halp", "--train.clip=0", "--train.epochs=1"],
+    "tensor parallelism": ["--nproc=2", "--parallel.tensor=2"],
+}
+
+
+def gpt(folder, *words):
+    return [*TINY, f"--data.path={text_in(folder)}", *words]
+
+
+def beside_the_cpu(folder, words, device):
+    """Train on the CPU and on ``device``, compare all losses, and return what the latter shows."""
+    thinwire("train", *words, "--device=cpu", "--out=cpu", cwd=folder)
+    out, err = thinwire("train", *words, f"--device={device}", "--out=there", cwd=folder)
+    assert f" on {device}\n" in out
+    assert losses(folder / "there") == pytest.approx(losses(folder / "cpu"), abs=CLOSE)
+    return out + err
+
+
+@pytest.mark.parametrize(
+    ("case", "device"),
+    [*((c, d) for c in USUAL for d in DEVICES), *((c, DEVICES[-1]) for c in OTHERS)],
+)
+def test_a_run_has_the_losses_of_the_cpu(case, device, tmp_path):
+    shown = beside_the_cpu(tmp_path, gpt(tmp_path, *(USUAL | OTHERS)[case]), device)
+    assert bool(re.search("edge 0 is (sent raw instead of off|off: NCCL)", shown)) == (case == "off")
+
+
+def test_the_first_command_of_the_readme_runs_as_users_start_it(tmp_path):
+    words = ["train", "--quick", "--train.steps=3", "--device=auto", "--out=run"]
+    done = subprocess.run(
+        [sys.executable, "-m", "thinwire", *words],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert f" on {KIND}\n" in done.stdout
+    assert losses(tmp_path / "run")[-1] < losses(tmp_path / "run")[0]
+
+
+def test_the_default_is_the_cpu_and_one_line_names_the_accelerator(tmp_path):
+    out, err = thinwire("train", *gpt(tmp_path, "--train.steps=1"), cwd=tmp_path)
+    assert " on cpu\n" in out
+    assert err.count(f"--device {KIND} would use its accelerator") == 1
+
+
+def test_a_device_that_is_not_there_is_one_line(tmp_path):
+    _, err = thinwire("train", "--quick", f"--device={KIND}:7", cwd=tmp_path, code=2)
+    assert err.startswith(f"thinwire: error: --device {KIND}:7: this machine has only {KIND}:0")
+    assert len(err.splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--forward=delta(int4)", "--model.dropout=0.1"],
+        ["--forward=predicted(tile,by=token+previous)"],
+        [*LOCAL_STEPS, "--parallel.overlap=1"],
+        pytest.param(["--forward=delta(int4)", "--pipeline.coding=device"], marks=on_cuda),
+    ],
+    ids=" ".join,
+)
+def test_a_stopped_run_resumes_as_if_nothing_had_happened(words, tmp_path):
+    words = gpt(tmp_path, *words, "--train.steps=40", f"--device={DEVICES[-1]}")
+    thinwire("train", *words, "--out=whole", cwd=tmp_path)
+    with started("train", *words, "--out=parts", cwd=tmp_path) as first:
+        while first.poll() is None and len(read_metrics(tmp_path / "parts")) < 6:
+            time.sleep(0.01)
+        first.send_signal(signal.SIGINT)
+        assert first.wait(100) == 130, first.communicate()
+    out, _ = thinwire("train", "--resume=parts", cwd=tmp_path)
+    assert "dropped" not in out
+    assert losses(tmp_path / "parts") == pytest.approx(losses(tmp_path / "whole"), abs=CLOSE)
+
+
+def used(folder, run, device, prompt):
+    """Return what ``eval`` and ``generate`` give for a run."""
+    scores = thinwire("eval", run, "--nproc=2", f"--device={device}", "--json", cwd=folder)[0]
+    text = document("generate", run, prompt, "--tokens=6", f"--device={device}", cwd=folder)["text"]
+    return [float(loss) for loss in re.findall(r'"loss": ([\d.]+)', scores)], text
+
+
+def assert_used_alike(folder, device, prompt):
+    scores, text = used(folder, "there", device, prompt)
+    expected_scores, expected_text = used(folder, "cpu", "cpu", prompt)
+    assert scores
+    assert scores == pytest.approx(expected_scores, abs=CLOSE)
+    assert text == expected_text
+
+
+def assert_exported_alike(folder):
+    for run in ("cpu", "there"):
+        thinwire("export", run, f"--out={run}-model", cwd=folder)
+    found, expected = (load_file(folder / f"{r}-model/model.safetensors") for r in ("there", "cpu"))
+    torch.testing.assert_close(found, expected, atol=10 * CLOSE, rtol=0)
+
+
+def test_a_run_with_predictions_is_evaluated_continued_and_exported(tmp_path):
+    beside_the_cpu(tmp_path, gpt(tmp_path, "--train.epochs=1"), DEVICES[-1])
+    assert_used_alike(tmp_path, DEVICES[-1], "mak")
+    assert_exported_alike(tmp_path)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "int8", "nf4"])
+def test_lora_on_padded_chats_has_the_losses_of_the_cpu(dtype, tmp_path):
+    words = ["--lora.rank=2", f"--model.dtype={dtype}", "--train.recompute", "--train.epochs=2"]
+    beside_the_cpu(tmp_path, llama_on_chats(tmp_path, *words), DEVICES[-1])
+    if dtype == "nf4":
+        assert_used_alike(tmp_path, DEVICES[-1], "red green")
+        assert_exported_alike(tmp_path)
+
+
+def test_an_encoder_decoder_trains_and_answers(tmp_path):
+    model = saved.save(tmp_path / "t5", "T5ForConditionalGeneration", decoder_start_token_id=0)
+    rows = [{"source": text, "target": text[::-1]} for text in saved.texts(24)]
+    (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    words = [f"--model.path={model}", "--data.path=pairs.jsonl", "--model.dropout=0"]
+    words += ["--train.batch=8", "--train.steps=3", "--link.rate=none", "--threads=1"]
+    beside_the_cpu(tmp_path, words, DEVICES[-1])
+    assert_used_alike(tmp_path, DEVICES[-1], "red green")
+
+
+@pytest.mark.parametrize("precision", ["bf16", "fp16", "tf32"])
+def test_a_lower_precision_stays_near_float32(precision, tmp_path):
+    words = gpt(tmp_path, "--train.epochs=1", f"--device={KIND}")
+    exact = document("train", *words, cwd=tmp_path)["val_loss"]
+    found = document("train", *words, f"--train.precision={precision}", cwd=tmp_path)["val_loss"]
+    assert found == pytest.approx(exact, abs=0.05)
+
+
+def test_doctor_and_auto_measure_on_the_device(tmp_path):
+    words = gpt(tmp_path, f"--device={DEVICES[-1]}", "--train.epochs=1")
+    assert "stage" in thinwire("doctor", *words, cwd=tmp_path)[0]
+    thinwire("train", *words, "--forward=auto", "--backward=auto", "--out=run", cwd=tmp_path)
+    assert losses(tmp_path / "run")[-1] < losses(tmp_path / "run")[0]
+
+
+def launched(stack, words, folder, environment):
+    command = [sys.executable, "-m", "thinwire", *words]
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    process = stack.enter_context(subprocess.Popen(command, cwd=folder, env=environment, **output))
+    stack.callback(process.kill)
+    return process
+
+
+@simulated
+@pytest.mark.parametrize(
+    ("other", "words"),
+    [
+        ("mps" if KIND == "cuda" else "cuda", []),
+        ("cpu", ["--forward=off", "--backward=off"] if KIND == "cuda" else LOCAL_STEPS[1:]),
+    ],
+)
+def test_a_machine_with_another_device_joins(other, words, tmp_path):
+    words = gpt(tmp_path, *words)
+    thinwire("train", *words, "--nproc=2", "--device=cpu", "--out=cpu", cwd=tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    key = {"THINWIRE_KEY": "a" * 24}
+    words += [f"--address={address}", "--link.interface=lo", f"--device={KIND}", "--out=there"]
+    with contextlib.ExitStack() as stack:
+        first = launched(stack, ["start", *words], tmp_path, machine(KIND) | key)
+        second = launched(stack, ["join", address], tmp_path, machine(other) | key)
+        shown = [process.communicate(timeout=300)[0] for process in (first, second)]
+    assert (first.returncode, second.returncode) == (0, 0), shown
+    assert f"ready on {other}" in shown[1]
+    assert losses(tmp_path / "there") == pytest.approx(losses(tmp_path / "cpu"), abs=CLOSE)
+
+
+@simulated
+@pytest.mark.parametrize(
+    ("memory", "holder"),
+    [(3e5, "for the weights of this process's stages"), (8e6, r"of weights.* of activations")],
+)
+def test_out_of_memory_names_what_took_it_and_what_helps(memory, holder, tmp_path):
+    words = ["train", "--quick", f"--device={KIND}", "--forward=int8", "--nproc=2"]
+    with contextlib.ExitStack() as stack:
+        process = launched(stack, words, tmp_path, machine(KIND, memory))
+        shown = process.communicate(timeout=200)[0]
+    assert process.returncode == 1
+    assert "Traceback" not in shown
+    line = shown.splitlines()[-1]
+    assert re.search(rf"no room for [1-9][\d.]* [kM]?B more on {KIND}:\d .*{holder}", line), shown
+    assert all(s in line for s in ("--pipeline.cuts", "--pipeline.microbatches", "precision"))
+
+
+def test_selftest_reports_on_the_device(tmp_path):
+    report = document("selftest", f"--device={DEVICES[-1]}", cwd=tmp_path)
+    assert report["ok"]
+    names = {check["name"] for check in report["device"]}
+    assert names >= {"device", "kernels", "run", "resume", "memory", "codecs"}
