@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
+import os
+import socket
+import subprocess
+import sys
 
 import pytest
 
 from tests import test_plan
+from tests.blocks import ROOT
 from tests.distributed import test_automatic, test_data_parallel, test_frozen, test_losses
 from tests.distributed.pool import Pool
+from tests.distributed.runs import TINY, text_in
 from tests.distributed.setup import Case, merged, run
 from tests.pipeline import test_engine
 from thinwire.pipeline.engine import SCHEDULES, SINGLE
+from thinwire.train.folder.metrics import read_metrics
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -34,3 +41,27 @@ def test_a_schedule_trains_as_on_torchs_own_stages(pool: Pool, schedule: str) ->
     assert merged(exact) == merged(stock)
     assert coded[0].losses == pytest.approx(exact[0].losses, rel=1e-2)
     assert coded[0].losses != exact[0].losses
+
+
+@pytest.mark.parametrize("starts_here", [True, False])
+def test_a_machine_with_the_pinned_release_is_in_the_same_run(starts_here, tmp_path) -> None:
+    pinned = ROOT / ".venv" / "bin" / "python"
+    if not pinned.exists():
+        pytest.skip("make test sets up the environment with the pinned release")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    words = [*TINY, f"--data.path={text_in(tmp_path)}", "--train.epochs=1", "--out=run"]
+    commands = ["start", *words, f"--address={address}", "--link.interface=lo"], ["join", address]
+    environment = os.environ | {"THINWIRE_KEY": "a" * 24, "PYTHONPATH": str(ROOT / "src")}
+    pythons = [sys.executable, pinned][:: 1 if starts_here else -1]
+    machines = [
+        subprocess.Popen([python, "-m", "thinwire", *command], cwd=tmp_path, env=environment)
+        for python, command in zip(pythons, commands, strict=True)
+    ]
+    try:
+        assert [machine.wait(200) for machine in machines] == [0, 0]
+    finally:
+        for machine in machines:
+            machine.kill()
+    losses = [record["loss"] for record in read_metrics(tmp_path / "run") if "loss" in record]
+    assert losses[-1] < losses[0]

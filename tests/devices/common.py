@@ -36,7 +36,7 @@ def _forking(words):
         return forks.command(words)
     with mock.patch(
         "thinwire.train.machines.processes.can_fork",
-        lambda: len(list(Path("/proc/self/task").iterdir())) == 1,
+        side_effect=lambda: len(list(Path("/proc/self/task").iterdir())) == 1,
     ):
         return forks.command(words)
 

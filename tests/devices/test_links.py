@@ -182,10 +182,11 @@ def test_the_default_plans_keep_their_budgets(pool, tmp_path, model, epochs, sta
     words += [f"--train.epochs={epochs}", "--train.batch=6", "--pipeline.microbatches=3"]
     results = pool.run(demands, words, tmp_path / "run", world_size=stages)
     for rank, (counts, _) in enumerate(results):
-        assert counts.calls["sync"] + counts.calls["event"] <= 4 * 3, counts.sites
+        waits = {site: n for site, n in counts.sites.items() if site[0] in ("sync", "event")}
+        assert sum(waits.values()) <= 4 * 3, waits
         assert {op for kind, op, _ in counts.sites if kind == "to_device"} == {"copy_"}
         links = 1 if rank in (0, stages - 1) else 2
-        assert counts.calls["to_host"] <= links * 3 + 2, counts.sites  # the loss and the norm
+        assert counts.calls["to_host"] <= links * 3 + 2  # the loss and the norm
     if model == "gpt":  # whose batches have one size
         assert all(len({*used[1:4]}) == 1 for _, used in results)
 

@@ -28,7 +28,9 @@ from tests.devices.common import (
 )
 from tests.distributed.runs import TINY, text_in
 from tests.distributed.test_pretrained import options as llama_on_chats
+from tests.images import idx_in
 from tests.models import saved
+from tests.train.pretrained import test_seq2seq
 from thinwire.train.folder.metrics import read_metrics
 
 pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]
@@ -56,7 +58,7 @@ OTHERS = {
     "overlapping local steps": [*LOCAL_STEPS, "--parallel.overlap=1", "--parallel.fragments=2"],
     "low rank": [*REPLICAS, "--gradients=powersgd:2"],
     "gossip": [*REPLICAS, "--gradients=choco(int4)"],
-    "one-bit Adam": [*REPLICAS, "--train.optimizer=onebit-adam:warmup=4"],
+    "one-bit Adam": [*REPLICAS, "--train.optimizer=onebit-adam(warmup=4)"],
     "HALP": ["--train.optimizer=halp", "--train.clip=0", "--train.epochs=1"],
     "tensor parallelism": ["--nproc=2", "--parallel.tensor=2"],
 }
@@ -70,7 +72,7 @@ def beside_the_cpu(folder, words, device):
     """Train on the CPU and on ``device``, compare all losses, and return what the latter shows."""
     thinwire("train", *words, "--device=cpu", "--out=cpu", cwd=folder)
     out, err = thinwire("train", *words, f"--device={device}", "--out=there", cwd=folder)
-    assert f" on {device}\n" in out
+    assert f" samples on {device}" in out
     assert losses(folder / "there") == pytest.approx(losses(folder / "cpu"), abs=CLOSE)
     return out + err
 
@@ -81,7 +83,9 @@ def beside_the_cpu(folder, words, device):
 )
 def test_a_run_has_the_losses_of_the_cpu(case, device, tmp_path):
     shown = beside_the_cpu(tmp_path, gpt(tmp_path, *(USUAL | OTHERS)[case]), device)
-    assert bool(re.search("edge 0 is (sent raw instead of off|off: NCCL)", shown)) == (case == "off")
+    assert bool(re.search("edge 0 is (sent raw instead of off|off: NCCL)", shown)) == (
+        case == "off"
+    )
 
 
 def test_the_first_command_of_the_readme_runs_as_users_start_it(tmp_path):
@@ -136,15 +140,14 @@ def test_a_stopped_run_resumes_as_if_nothing_had_happened(words, tmp_path):
 
 def used(folder, run, device, prompt):
     """Return what ``eval`` and ``generate`` give for a run."""
-    scores = thinwire("eval", run, "--nproc=2", f"--device={device}", "--json", cwd=folder)[0]
+    scores = document("eval", run, "--nproc=2", f"--device={device}", cwd=folder)["scores"]
     text = document("generate", run, prompt, "--tokens=6", f"--device={device}", cwd=folder)["text"]
-    return [float(loss) for loss in re.findall(r'"loss": ([\d.]+)', scores)], text
+    return [score["loss"] for score in scores], text
 
 
 def assert_used_alike(folder, device, prompt):
     scores, text = used(folder, "there", device, prompt)
     expected_scores, expected_text = used(folder, "cpu", "cpu", prompt)
-    assert scores
     assert scores == pytest.approx(expected_scores, abs=CLOSE)
     assert text == expected_text
 
@@ -172,13 +175,36 @@ def test_lora_on_padded_chats_has_the_losses_of_the_cpu(dtype, tmp_path):
 
 
 def test_an_encoder_decoder_trains_and_answers(tmp_path):
-    model = saved.save(tmp_path / "t5", "T5ForConditionalGeneration", decoder_start_token_id=0)
+    model = test_seq2seq.model(tmp_path / "t5", "T5ForConditionalGeneration")
     rows = [{"source": text, "target": text[::-1]} for text in saved.texts(24)]
     (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     words = [f"--model.path={model}", "--data.path=pairs.jsonl", "--model.dropout=0"]
     words += ["--train.batch=8", "--train.steps=3", "--link.rate=none", "--threads=1"]
     beside_the_cpu(tmp_path, words, DEVICES[-1])
     assert_used_alike(tmp_path, DEVICES[-1], "red green")
+
+
+def test_a_resnet_is_trained_recalibrated_compensated_and_shrunk(tmp_path):
+    words = ["--model.kind=resnet8", f"--data.path={idx_in(tmp_path)}", "--train.batch=16"]
+    words += ["--forward=topk:0.2", "--train.steps=6", "--link.rate=none", "--threads=1"]
+    beside_the_cpu(tmp_path, words, DEVICES[-1])
+    found = {}
+    for run, device in (("cpu", "cpu"), ("there", DEVICES[-1])):
+        given = run, f"--device={device}"
+        scores = document("eval", *given, "--recalibrate", cwd=tmp_path)["scores"]
+        repaired = document("compensate", *given, "--steps=5", cwd=tmp_path)["scores"]
+        thinwire("shrink", *given, f"--out={run}-small", cwd=tmp_path)
+        (file,) = (tmp_path / f"{run}-small").glob("*.safetensors")
+        norm = sum(float(x.float().square().mean()) for x in load_file(file).values())
+        found[run] = [scores[0]["loss"], repaired["compensated"]["loss"], norm]
+    assert found["there"] == pytest.approx(found["cpu"], rel=10 * CLOSE)
+
+
+def test_a_classifier_keeps_its_attention_mask(tmp_path):
+    words = [f"--model.path={saved.encoder(tmp_path / 'bert')}", "--model.dropout=0"]
+    words += [f"--data.path={saved.classified(tmp_path / 'a.jsonl')}", "--model.kind=classifier"]
+    words += ["--train.batch=8", "--train.steps=4", "--train.lr=1e-2", "--link.rate=none"]
+    beside_the_cpu(tmp_path, [*words, "--pipeline.microbatches=2", "--threads=1"], DEVICES[-1])
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16", "tf32"])
@@ -234,7 +260,7 @@ def test_a_machine_with_another_device_joins(other, words, tmp_path):
     [(3e5, "for the weights of this process's stages"), (8e6, r"of weights.* of activations")],
 )
 def test_out_of_memory_names_what_took_it_and_what_helps(memory, holder, tmp_path):
-    words = ["train", "--quick", f"--device={KIND}", "--forward=int8", "--nproc=2"]
+    words = ["train", "--quick", f"--device={KIND}", "--forward=int8"]
     with contextlib.ExitStack() as stack:
         process = launched(stack, words, tmp_path, machine(KIND, memory))
         shown = process.communicate(timeout=200)[0]

@@ -25,6 +25,7 @@ struct Hooks : Interface {
 bool runs_on_the_cpu(const c10::OperatorName& name) {
   // Convolutions choose their kernel by the device, and some of CUDA's have no CPU version.
   if (name.name == "aten::convolution" || name.name == "aten::convolution_backward") return true;
+  if (setup.type == at::kMPS && name.name == "aten::linalg_lu_solve") return false;  // torch has one
   const auto op = c10::Dispatcher::singleton().findOp(name);
   return name.name.starts_with("aten::") && op->hasKernelForDispatchKey(c10::DispatchKey::CPU);
 }
@@ -79,6 +80,14 @@ void fake_register(bool is_mps, int devices, int64_t capacity) {
 
 void fake_use_generator(c10::GeneratorImpl* generator) {
   fake::device_generator = at::Generator(c10::intrusive_ptr<c10::GeneratorImpl>::reclaim_copy(generator));
+}
+
+// Lets `storage` take over the memory of `other`, with as many of its own bytes as fit there.
+void fake_move_storage(c10::StorageImpl* storage, c10::StorageImpl* other) {
+  if (const size_t bytes = std::min(storage->nbytes(), other->nbytes()))
+    fake::device_memory.copy_data(other->mutable_data(), storage->data(), bytes);
+  std::swap(storage->mutable_data_ptr(), other->mutable_data_ptr());
+  storage->set_nbytes(other->nbytes());
 }
 
 void fake_observe(fake::Observer observer) { fake::observer = observer; }

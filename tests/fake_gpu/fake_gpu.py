@@ -58,6 +58,7 @@ def install(kind, count, memory):
         _bind_mps(torch, generator, memory)
     else:
         _bind_cuda(torch, generator, memory, count)
+    _bind_storage(torch, kind)
     _installed.kernels = torch.library.Library("aten", "IMPL")
     for key in (kind.upper(), f"Autograd{kind.upper()}"):
         _installed.kernels.impl("scaled_dot_product_attention", _attention, key)
@@ -113,15 +114,34 @@ def _bind_cuda(torch, generator, memory, count):
     torch.cuda.reset_peak_memory_stats = accelerator.reset_peak_memory_stats
 
 
+def _bind_storage(torch, kind):
+    """Supply the methods of a storage that deepcopy and FSDP2 call, and that a CPU build lacks."""
+    resize = torch.UntypedStorage.resize_
+
+    def clone(storage):
+        empty = torch.empty(storage.nbytes(), dtype=torch.uint8, device=storage.device)
+        return empty.untyped_storage().copy_(storage)
+
+    def resize_(storage, nbytes):
+        if storage.device.type != kind:
+            return resize(storage, nbytes)
+        other = torch.empty(nbytes, dtype=torch.uint8, device=storage.device).untyped_storage()
+        _installed.library.fake_move_storage(*(ctypes.c_void_p(s._cdata) for s in (storage, other)))
+        return storage
+
+    torch.UntypedStorage.clone, torch.UntypedStorage.resize_ = clone, resize_
+
+
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, **options):
     """Choose the kernel as the CPU does, so that attention is fused and has the CPU's values."""
     import torch
 
     aten, given = torch.ops.aten, (query, key, value)
     choice = aten._fused_sdp_choice(*given, attn_mask, dropout_p, is_causal, **options)
+    learns_mask = attn_mask is not None and attn_mask.requires_grad  # which the choice cannot see
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).where(attn_mask, -torch.inf)
-    if choice == int(torch._C._SDPBackend.MATH):
+    if learns_mask or choice == int(torch._C._SDPBackend.MATH):
         unfused = aten._scaled_dot_product_attention_math
         return unfused(*given, attn_mask, dropout_p, is_causal, **options)[0]
     fused = aten._scaled_dot_product_flash_attention_for_cpu

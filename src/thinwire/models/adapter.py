@@ -183,11 +183,17 @@ class Transformer(Adapter):
             if hasattr(module, "config"):
                 module.config = _shortened(module.config, len(names), first, stop)
         name = "inputs_embeds" if first else "input_ids"
+        flags = {module.is_causal for module in part.modules() if hasattr(module, "is_causal")}
+        is_causal = flags == {True} and getattr(model.config, "is_causal", True)
 
         def run(
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
         ) -> Any:
             (x,) = inputs
+            # No valid position attends to the padding behind it. Without a mask a GPU takes its
+            # fastest attention kernel, and transformers does not wait for the mask's values.
+            if is_causal and not (x.is_cpu or x.is_meta or self.masked):
+                lengths = None
             arguments = {name: x, "attention_mask": self._mask(x, lengths)}
             if cache is not None:
                 arguments["cache" if _calls_it_cache(stage) else "past_key_values"] = cache

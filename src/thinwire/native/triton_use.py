@@ -15,7 +15,7 @@ import shutil
 import torch
 from torch import Tensor
 
-from thinwire.native import library, noise, reference, triton_kernels
+from thinwire.native import delta_reference, library, noise, reference, triton_kernels
 from thinwire.native.reference import IntegerFormat
 from thinwire.native.tensors import DTYPES
 
@@ -25,6 +25,12 @@ MINIMUM_TRITON = (3, 6)
 _OLDEST_GPU = (8, 0)
 #: Positions in a row are int32 in the programs, with room for what is added to them.
 _MOST_VALUES = 2**30
+#: The formats of the default plans: of changes, of gradients on links, and between replicas.
+_TRIED = (
+    IntegerFormat(4, 128, symmetric=False, stochastic=False, std=False),
+    IntegerFormat(8, 128, symmetric=False, stochastic=False, std=False),
+    IntegerFormat(4, 128, symmetric=True, stochastic=True, std=False),
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -73,19 +79,33 @@ def why_not(device: torch.device) -> str:
 
 
 def _try(device: torch.device) -> str:
-    """Code a small tensor and compare with the twin; returns what is wrong, if anything."""
-    fmt = IntegerFormat(4, 128, symmetric=False, stochastic=False, std=False)
-    x = noise.uniform(torch.arange(2), 1024)
-    seeds = torch.zeros(2, dtype=torch.int64)
-    expected = torch.empty((2, reference.row_nbytes(1024, fmt)), dtype=torch.uint8)
-    reference.encode_rows(x, fmt, seeds, expected)
-    out, y = torch.empty_like(expected, device=device), torch.empty_like(x, device=device)
-    coded = triton_kernels.encode(x.to(device), None, fmt, seeds.to(device), out) < 0
-    same = coded and triton_kernels.decode(out, None, fmt, y) and torch.equal(out.cpu(), expected)
-    values = reference.decode_rows(expected, 1024, fmt)
-    if not (same and values is not None and torch.equal(y.cpu(), values)):
-        return "its bytes are not those of the torch twin: report this, with your GPU and Triton"
-    return ""
+    """Code small tensors and compare with the twin; returns what is wrong, if anything."""
+    if all(_agrees(fmt, device) for fmt in _TRIED):
+        return ""
+    return "its bytes are not those of the torch twin: report this, with your GPU and Triton"
+
+
+def _agrees(fmt: IntegerFormat, device: torch.device) -> bool:
+    """Return whether the kernels of values and of changes give the twin's bytes and values."""
+    x, before = noise.uniform(torch.arange(4), 1024).split(2)
+    seeds = torch.arange(2)
+    payloads = torch.empty((2, 2, reference.row_nbytes(1024, fmt)), dtype=torch.uint8)
+    reference.encode_rows(x, fmt, seeds, payloads[0])
+    values = reference.decode_rows(payloads[0], 1024, fmt)
+    after = delta_reference.delta_encode_rows(x, before, fmt, seeds, payloads[1])
+    assert values is not None and after is not None
+    out = torch.empty_like(payloads, device=device)
+    decoded = torch.empty((3, *x.shape), device=device)  # the values, and both ends' references
+    x, before, seeds = x.to(device), before.to(device), seeds.to(device)
+    sent, received = (before, decoded[1], torch.float32), (before, decoded[2], torch.float32)
+    return (
+        triton_kernels.encode(x, None, fmt, seeds, out[0]) < 0
+        and triton_kernels.decode(out[0], None, fmt, decoded[0])
+        and triton_kernels.delta_encode(x, None, fmt, seeds, out[1], *sent) < 0
+        and triton_kernels.delta_decode(out[1], (2, 1024), None, fmt, *received)
+        and torch.equal(out.cpu(), payloads)
+        and torch.equal(decoded.cpu(), torch.stack([values, after, after]))
+    )
 
 
 @functools.cache

@@ -71,6 +71,8 @@ class Scatter:
             return None
         if self.residual is None or len(self.residual.buffers[0]) < width:
             self.residual = Residual([width] * self._peers.size, self._kept, device)
+        if self.residual.buffers[0].device != device:  # it was restored from a file
+            self.restore(torch.stack(self.residual.buffers).to(device))
         return self.residual if len(self.residual.buffers[0]) == width else None
 
     def sum(self, parts: Tensor, seed: int, pieces: Pieces | None = None) -> Tensor | None:

@@ -29,7 +29,7 @@ from thinwire.train.commands.requests import AS_TRAINED, OFF
 from thinwire.train.feasibility import consistency, device, spec_checks
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.report.journal import Journal
-from thinwire.train.run import run_folder, statistics
+from thinwire.train.run import out_of_memory, run_folder, statistics
 from thinwire.train.run.build import RankPlace, Run, build
 from thinwire.train.run.evaluation import evaluate
 from thinwire.train.run.widening import widening
@@ -71,7 +71,8 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
         scores[name] = result.numbers
         say(screen, f"{options.split} loss with {forward_text(run.config.plan)}, {name}: {result}")
 
-    with writing(options.out) as temporary, process_group(), widening(config):
+    no_room = out_of_memory.refused("all stages are in this process; --device cpu may have room")
+    with writing(options.out) as temporary, process_group(), widening(config), no_room:
         score("as trained", loaded(trained))
         score("bare", run := loaded(used))
         try:

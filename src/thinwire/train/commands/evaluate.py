@@ -67,7 +67,7 @@ def score(
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         if request.recalibrate:
             _recalibrate(run, home, codec, request, screen)
-        with waiting(screen, "validating …"):
+        with waiting(screen, "validating …"), run.accounted():
             evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()
         scores.append({"codec": codec, "plan": forward_text(plan), **evaluation.numbers})

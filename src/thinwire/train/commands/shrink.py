@@ -26,6 +26,7 @@ from thinwire.train.feasibility import consistency, spec_checks
 from thinwire.train.feasibility.device import chosen
 from thinwire.train.folder.metrics import write_json
 from thinwire.train.folder.new_folder import writing
+from thinwire.train.run import out_of_memory
 from thinwire.train.settings import by_name, resumed_settings, spelling
 from thinwire.train.settings.config import KINDS, LANGUAGE, VISION, Config, ConfigError
 from thinwire.train.settings.model_kind import BUILT_IN
@@ -42,7 +43,7 @@ _HEADS = ("fc", "classifier*", "score")  # which other classes replace
 def shrink(source: str, given: Mapping[str, Any], budget: float, method: str, out: Path) -> int:
     """Shrink the model or run in ``source`` on the data that the settings ``given`` name, or on the
     run's; returns the exit code. Raises ConfigError."""
-    with writing(out) as folder:
+    with writing(out) as folder, out_of_memory.refused("lower --train.batch, or use --device cpu"):
         try:
             check(budget, method)
             values, weights = _source(source, given, folder / "whole")

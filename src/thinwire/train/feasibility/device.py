@@ -25,8 +25,7 @@ def check_name(name: str) -> None:
     """Raise ConfigError if ``name`` is no device on any machine."""
     if not re.fullmatch(rf"cpu|auto|({'|'.join(_ACCELERATORS)})(:[0-9]{{1,3}})?", name):
         close = nearest(name.lower(), ("cpu", "auto", *_ACCELERATORS))
-        advice = close or "; use auto, cpu, cuda, cuda:N, mps or xpu"
-        raise ConfigError(f"--device: unknown device '{name}'{advice}")
+        raise ConfigError(f"--device: unknown device '{name}'{close}")
 
 
 def chosen(name: str, local_rank: int = 0) -> torch.device:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from thinwire import devices
 from thinwire.console.words import listed
+from thinwire.train.settings.config import ConfigError
 from thinwire.units import bytes_text
 
 _IN_RAM = re.compile("DefaultCPUAllocator")
@@ -82,10 +83,29 @@ def _nbytes(values: Iterable[object]) -> int:
 
 
 def explanation(error: BaseException, to_lower: str) -> str | None:
-    """Return the line for a failed allocation; None for other errors.
+    """Return the line for a failed allocation in a run; None for other errors.
 
     ``to_lower``: the settings that make this kind of model smaller.
     """
+    advice = (
+        "Move layers to other stages with --pipeline.cuts; hold fewer activations with more "
+        "--pipeline.microbatches, --pipeline.ahead 1 or --train.precision bf16; or lower"
+    )
+    return (failure := _described(error)) and f"{failure}. {advice} {to_lower}"
+
+
+@contextlib.contextmanager
+def refused(advice: str) -> Iterator[None]:
+    """Turn a failed allocation into a ConfigError, for a command that has no workers."""
+    try:
+        yield
+    except Exception as error:
+        if (failure := _described(error)) is None:
+            raise
+        raise ConfigError(f"{failure}; {advice}") from None
+
+
+def _described(error: BaseException) -> str | None:
     if (failed := failed_allocation(error)) is None:
         return None
     amount = "more"
@@ -94,8 +114,4 @@ def explanation(error: BaseException, to_lower: str) -> str | None:
         amount = f"{nbytes / 1e9:,.1f} GB more" if nbytes >= 1e9 else f"{bytes_text(nbytes)} more"
     notes = [n.removeprefix(_NOTE) for n in getattr(failed, "__notes__", ()) if n.startswith(_NOTE)]
     where = notes[0] if notes else "in RAM" if _is_in_ram(failed) else "on the device"
-    return (
-        f"out of memory: there is no room for {amount} {where}. Move layers to other stages with "
-        "--pipeline.cuts; hold fewer activations with more --pipeline.microbatches, "
-        f"--pipeline.ahead 1 or --train.precision bf16; or lower {to_lower}"
-    )
+    return f"out of memory: there is no room for {amount} {where}"

@@ -1,0 +1,149 @@
+"""What concerns devices and needs none: their names, NCCL's groups, and memory on the host."""
+
+import dataclasses
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import thinwire as tw
+from tests.devices.common import KIND
+from tests.distributed import runs
+from tests.forks import done
+from thinwire import golden
+from thinwire.pipeline.placement import Placement
+from thinwire.train.feasibility import storage
+from thinwire.train.run import data_ranks, fast_edges, out_of_memory
+from thinwire.train.settings.config import ConfigError
+from thinwire.train.tasks.registry import task_of
+
+without_one = pytest.mark.skipif(KIND != "cpu", reason="this machine has an accelerator")
+
+
+@without_one
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["train", "--device=mps"], "finds no mps device; use cpu"),
+        (["train", "--device=xpu:1"], "finds no xpu device; use cpu"),
+        (["train", "--device=CUDA"], "unknown device 'CUDA'; did you mean 'cuda'"),
+        (["train", "--device=0"], "unknown device '0'; known: auto, cpu, cuda"),
+        (["selftest", "--device=cuda"], "finds no cuda device; use cpu"),
+        (["selftest", "--device=cuda:x"], "auto, cpu, cuda, cuda:N, mps or xpu"),
+    ],
+)
+def test_a_wrong_device_is_one_line(words, said, tmp_path):
+    (line,) = done(*words, cwd=tmp_path, code=2).stderr.splitlines()
+    assert said in line
+
+
+@without_one
+def test_auto_is_the_cpu_where_there_is_nothing_else(tmp_path):
+    words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--train.steps=1"]
+    assert " samples on cpu" in done("train", *words, "--device=auto", cwd=tmp_path).stdout
+
+
+def rank(device, carried=False, edges=()):
+    return {"torch": "2.13.0", "device": device, "carried": carried, "edges": edges}
+
+
+@pytest.mark.parametrize(
+    ("ranks", "raw"),
+    [
+        ([rank("cpu", True)] * 3, []),
+        ([rank("cuda", True)] * 3, []),
+        ([rank("cuda")] * 3, [0, 1]),
+        ([rank("cuda", edges=[0]), rank("cuda", edges=[0]), rank("mps")], [1]),
+        ([rank("cpu", True), rank("cpu", True), rank("cuda", True)], [1]),
+    ],
+)
+def test_an_edge_stays_off_only_where_torch_can_carry_it(ranks, raw):
+    sent = Placement(ranks, {0: 0, 1: 1, 2: 2}).as_sent(tw.Plan("off", "off"))
+    assert sent.edges == dict.fromkeys(raw, ("raw", "raw"))
+
+
+def with_groups(rank, size, words, folder, gpus):
+    """Train with gloo in the place of NCCL; return the members of the groups that carried edges."""
+    members, operation = set(), dist.P2POp
+
+    def noted(op, tensor, peer, group):
+        members.add(None if group is None else tuple(dist.get_process_group_ranks(group)))
+        return operation(op, tensor, peer, group)
+
+    with (
+        mock.patch.object(fast_edges, "_BACKEND", "gloo"),
+        mock.patch.object(fast_edges, "_gpu", return_value=gpus[rank]),
+        mock.patch("thinwire.pipeline.stage.dist", mock.Mock(P2POp=noted)),
+    ):
+        assert runs.run(rank, size, words, folder).how == "complete"
+    return members
+
+
+def test_ranks_with_different_gpus_get_a_group_for_their_edge(pool, tmp_path):
+    words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--train.steps=3"]
+    words += ["--forward=off", "--backward=off", "--pipeline.schedule=1F1B"]
+    plain, grouped = tmp_path / "plain", tmp_path / "grouped"
+    pool.run(runs.run, words, str(plain), world_size=4)
+    members = pool.run(with_groups, words, str(grouped), ["a", "b", "b", None], world_size=4)
+    assert members == [{(0, 1)}, {(0, 1)}, set(), set()]
+    assert runs.saved(grouped) == runs.saved(plain)
+
+
+def agreeing(rank, size, words, folder, digests):
+    config, data = runs._given(words, folder, size, resumed=False)
+    golden.difference.cache_clear()
+    try:
+        with (
+            mock.patch.object(torch, "__version__", f"2.{13 + rank}.0"),
+            mock.patch.dict(golden.CODECS, digests if rank else {}),
+        ):
+            return data_ranks.agree(config, data)
+    except ConfigError as error:
+        return str(error)
+    finally:
+        golden.difference.cache_clear()
+
+
+def test_releases_of_torch_may_differ_if_their_bytes_do_not(pool, tmp_path):
+    words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}"]
+    assert pool.run(agreeing, words, tmp_path / "run", {}) == [None, None]
+    for line in pool.run(agreeing, words, tmp_path / "run", {"int8": "0"}):
+        assert "with torch 2.14.0: int8 gives other bytes" in line
+
+
+def test_prediction_tables_that_exceed_the_ram_are_refused(tmp_path, monkeypatch):
+    words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--train.epochs=1"]
+    config, data = runs._given(words, tmp_path / "run", 2, resumed=False)
+    model = task_of(config).model(config, data)
+    needed = 2 * 512 * 16 * 8  # two tables of 257 ids, rounded up, with 8 bytes for 16 features
+    monkeypatch.setattr(storage, "available_memory", lambda: 2 * needed)
+    storage.checked_tables(config, model, 0, local_ranks=2)
+    with pytest.raises(ConfigError, match=r"prediction tables take up to 131 kB .* --forward tile"):
+        storage.checked_tables(config, model, 0, local_ranks=3)
+    plain = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward="tile"))
+    storage.checked_tables(plain, model, 0, local_ranks=3)
+
+
+@pytest.mark.parametrize(
+    ("error", "amount"),
+    [
+        (torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0"), "21 MB"),
+        (RuntimeError("MPS backend out of memory (…). Tried to allocate 256 bytes on"), "256 B"),
+        (torch.OutOfMemoryError("XPU out of memory. Tried to allocate 2.00 GiB."), "2.1 GB"),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling"), "for"),
+    ],
+)
+def test_the_errors_of_real_devices_are_recognized(error, amount):
+    assert f"{amount} more on the device" in out_of_memory.explanation(error, "--model.dim")
+
+
+def test_a_failed_allocation_in_ram_names_what_the_model_holds():
+    layer = torch.nn.Linear(500, 500, bias=False)
+    with (
+        pytest.raises(RuntimeError) as caught,
+        out_of_memory.accounted(layer.weight.device, [layer]),
+    ):
+        torch.empty(10**15, dtype=torch.uint8)
+    line = out_of_memory.explanation(caught.value, "--model.dim")
+    assert "in RAM, which holds 1 MB of weights and the activations" in line
