@@ -7,64 +7,30 @@ that of this machine's host name. On Debian and Ubuntu the latter is 127.0.1.1.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import ipaddress
-import os
 import socket
-import sys
-from collections.abc import Iterator
 from pathlib import Path
+
+import psutil
 
 GLOO = "GLOO_SOCKET_IFNAME"
 _ANYWHERE = "192.0.2.1"  # reserved for examples, so it has the default route; nothing is sent
 _DISCARD = 9  # a port number that getaddrinfo needs; nothing is sent
 
 
-class _Entry(ctypes.Structure):
-    """The fields of ``struct ifaddrs`` that are read."""
-
-
-_Entry._fields_ = [
-    ("next", ctypes.POINTER(_Entry)),
-    ("name", ctypes.c_char_p),
-    ("flags", ctypes.c_uint),
-    ("address", ctypes.c_void_p),
-]
-
-
 def addresses() -> list[tuple[str, str]]:
-    """Return (interface, IP address) in the system's order; empty if unavailable, as on Windows."""
-    first = ctypes.POINTER(_Entry)()
+    """Return (interface, IP address), those of IPv4 first; empty if the system doesn't tell."""
     try:
-        libc = ctypes.CDLL(None)
-        if libc.getifaddrs(ctypes.byref(first)) != 0:
-            return []
-    except (AttributeError, OSError, TypeError):
+        entries = psutil.net_if_addrs()
+    except OSError:
         return []
-    try:
-        return list(_listed(first))
-    finally:
-        libc.freeifaddrs(first)
-
-
-def _listed(entry: ctypes._Pointer[_Entry]) -> Iterator[tuple[str, str]]:
-    while entry:
-        if entry.contents.address:
-            address = _text(entry.contents.address)
-            if address is not None:
-                yield os.fsdecode(entry.contents.name), address
-        entry = entry.contents.next
-
-
-def _text(address: int) -> str | None:
-    """Return the IP address in a ``struct sockaddr``; None for another address family."""
-    head = ctypes.string_at(address, 2)
-    family = int.from_bytes(head, sys.byteorder) if sys.platform == "linux" else head[1]
-    if family == socket.AF_INET:
-        return socket.inet_ntop(socket.AF_INET, ctypes.string_at(address + 4, 4))
-    if family == socket.AF_INET6:
-        return socket.inet_ntop(socket.AF_INET6, ctypes.string_at(address + 8, 16))
-    return None
+    return [
+        (name, entry.address.partition("%")[0])  # a link-local address names its interface
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for name in entries
+        for entry in entries[name]
+        if entry.family == family
+    ]
 
 
 def interface_of(address: str) -> str | None:

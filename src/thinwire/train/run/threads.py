@@ -12,6 +12,8 @@ import socket
 import time
 from pathlib import Path
 
+import psutil
+
 from thinwire.train.run import ranks
 from thinwire.train.settings.config import Config
 
@@ -79,15 +81,11 @@ def _idle_cores(cores: set[int]) -> int:
         busy, total = (now - then for now, then in zip(_ticks(cores), before, strict=True))
     except (OSError, ValueError):
         return len(cores)
-    return int(len(cores) * (1 - busy / max(total, 1)) + _IDLE)
+    return int(len(cores) * (1 - busy / (total or 1)) + _IDLE)
 
 
-def _ticks(cores: set[int]) -> tuple[int, int]:
-    """Return the clock ticks for which these cores have been busy, and all."""
-    names, busy, total = {f"cpu{core}" for core in cores}, 0, 0
-    for name, *fields in map(str.split, Path("/proc/stat").read_text().splitlines()):
-        if name in names:
-            user, nice, system, idle, waiting = map(int, fields[:5])
-            busy += user + nice + system
-            total += user + nice + system + idle + waiting
-    return busy, total
+def _ticks(cores: set[int]) -> tuple[float, float]:
+    """Return the seconds for which these cores have been busy, and all."""
+    times = [spent for core, spent in enumerate(psutil.cpu_times(percpu=True)) if core in cores]
+    busy = sum(spent.user + getattr(spent, "nice", 0) + spent.system for spent in times)
+    return busy, busy + sum(spent.idle + getattr(spent, "iowait", 0) for spent in times)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
+import sys
 from pathlib import Path
+
+import psutil
 
 from thinwire.train.settings.config import Config, ConfigError
 
@@ -47,14 +49,16 @@ def check_size(config: Config, local_processes: int) -> None:
 def physical_memory() -> int | None:
     """Bytes of RAM; None where the system doesn't tell."""
     try:
-        return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    except (AttributeError, ValueError, OSError):
+        return psutil.virtual_memory().total
+    except OSError:
         return None
 
 
 def available_memory() -> int | None:
-    """Bytes of RAM that processes can still take; all of it where the system doesn't tell."""
-    available = _sizes("/proc/meminfo").get("MemAvailable", physical_memory())
+    """Bytes of RAM that processes can still take; None where the system doesn't tell."""
+    available = None
+    with contextlib.suppress(OSError):
+        available = psutil.virtual_memory().available
     with contextlib.suppress(OSError, ValueError, KeyError):  # no container, or one without a limit
         limit = int((_CONTAINER / "memory.max").read_text())
         used = dict(map(str.split, (_CONTAINER / "memory.stat").read_text().splitlines()))
@@ -64,16 +68,19 @@ def available_memory() -> int | None:
 
 def resident_memory() -> tuple[int, int]:
     """Bytes of RAM that this process holds, and has held at most; 0 if unknown."""
-    sizes = _sizes("/proc/self/status")
-    return sizes.get("VmRSS", 0), sizes.get("VmHWM", 0)
+    with contextlib.suppress(OSError, IndexError, psutil.Error):
+        held = psutil.Process().memory_info()
+        if sys.platform == "win32":  # psutil knows the peak only here
+            peak = held.peak_wset
+        elif sys.platform == "linux":  # getrusage would count the peak of the starting process
+            status = Path("/proc/self/status").read_bytes()
+            peak = 1024 * int(re.findall(rb"VmHWM:\s+(\d+) kB", status)[0])
+        else:
+            import resource
 
-
-def _sizes(file: str) -> dict[str, int]:
-    try:
-        text = Path(file).read_text(errors="replace")
-    except OSError:
-        return {}
-    return {name: 1024 * int(size) for name, size in re.findall(r"(\w+):\s+(\d+) kB", text)}
+            peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # in bytes on macOS
+        return held.rss, peak
+    return 0, 0
 
 
 def _parameters(config: Config) -> int:
