@@ -27,6 +27,7 @@ from typing import Any, BinaryIO, cast
 
 import zstandard
 
+from thinwire import disk
 from thinwire.data import hub
 from thinwire.data.table import LeftOut
 from thinwire.errors import DataError
@@ -331,7 +332,7 @@ class _Section(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         size = max(0, min(len(buffer), self._size - self._at))
-        content = os.pread(self.source.descriptor, size, self._first + self._at)
+        content = disk.read_at(self.source.descriptor, size, self._first + self._at)
         buffer[: len(content)] = content
         self._at += len(content)
         return len(content)

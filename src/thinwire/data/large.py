@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import itertools
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import weakref
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import psutil
+
+from thinwire import disk
 from thinwire.data import files, records
 from thinwire.data.columns import Wanted
 from thinwire.data.records import Records
@@ -75,7 +81,10 @@ def stored(request: Request, shared: Path | None = None) -> Records | None:
     asked = json.dumps(dataclasses.asdict(request))
     with contextlib.ExitStack() as stack:
         if shared is None:  # what is open is there until it is closed
-            shared = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="thinwire-")))
+            shared = Path(tempfile.mkdtemp(prefix="thinwire-"))
+            remove = stack.callback(functools.partial(shutil.rmtree, shared, ignore_errors=True))
+            # Windows deletes no open file: once more at the exit, after the records are closed
+            weakref.finalize(stored, remove)
         folder = shared / f"texts-{hashlib.sha256(asked.encode()).hexdigest()[:16]}"
         if not folder.exists():
             _store(asked, folder)
@@ -93,7 +102,7 @@ def _store(asked: str, folder: Path) -> None:
     if done.returncode:
         raise DataError(done.stdout or "reading the data was ended")
     with contextlib.suppress(OSError):  # another process was faster
-        own.rename(folder)
+        disk.patiently(own.rename, folder)
 
 
 def _opened(folder: Path) -> Records:
@@ -113,6 +122,7 @@ def _opened(folder: Path) -> Records:
 def main(folder: Path) -> int:
     """Do what ``_store`` asks for; returns the exit code, and prints what is wrong."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+    sys.stdout.reconfigure(encoding="utf-8")  # type: ignore[union-attr]
     asked = json.load(sys.stdin)
     request = Request(**{**asked, "wanted": Wanted(**asked["wanted"])})
     threading.Thread(target=_accompany, args=(request, folder, os.getppid()), daemon=True).start()
@@ -136,7 +146,7 @@ def _accompany(request: Request, folder: Path, parent: int) -> None:
     whole = f"some {request.size / 1e6:,.0f}"
     for second in itertools.count(1):
         time.sleep(1)
-        if os.getppid() != parent:
+        if os.getppid() != parent or not psutil.pid_exists(parent):  # Windows keeps the number
             os._exit(1)
         if second % _TOLD_S == 0:
             done = sum(path.stat().st_size for path in folder.glob("*/content"))
@@ -151,7 +161,7 @@ def _fill(folder: Path, request: Request) -> None:
     if "validation" not in parts:
         assert isinstance(found.train, StoredRecords)
         parts.add("validation")
-        (folder / "validation").rename(folder / "unused")
+        disk.patiently((folder / "validation").rename, folder / "unused")
         found.train.hold_out(folder / "validation", request.fraction, request.seed)
     about = {
         "parts": [name for name in PARTS if name in parts],

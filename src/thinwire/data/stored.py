@@ -20,6 +20,7 @@ from typing import Any, overload
 import numpy as np
 import xxhash
 
+from thinwire import disk
 from thinwire.data.record import Record
 
 _FLUSHED = 1 << 12  # records
@@ -46,7 +47,7 @@ class StoredRecords(Sequence[Record]):
         self._labels: list[str] = about["labels"]
         self._sources: list[tuple[str, str]] = [(path, word) for path, word in about["sources"]]
         self.rows = np.fromfile(folder / "rows", _ROW)
-        self._content = os.open(folder / "content", os.O_RDONLY)
+        self._content = disk.open_binary(folder / "content", os.O_RDONLY)
         weakref.finalize(self, os.close, self._content)
 
     def __len__(self) -> int:
@@ -138,7 +139,7 @@ class StoredRecords(Sequence[Record]):
         return StoredRecords(folder)
 
     def _read(self, row: Any) -> bytes:
-        return os.pread(self._content, int(row["size"]), int(row["start"]))
+        return disk.read_at(self._content, int(row["size"]), int(row["start"]))
 
     def _record(self, row: Any) -> Record:
         content: Any = self._read(row).decode()

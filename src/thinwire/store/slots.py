@@ -19,10 +19,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from thinwire import disk
 from thinwire.store.flush import flush
-
-_BINARY = getattr(os, "O_BINARY", 0)  # Windows changes line ends without it
-_seeking = threading.Lock()
 
 
 class Slot(NamedTuple):
@@ -81,7 +79,7 @@ class SlotFiles:
     def _file(self, size: int) -> _File:
         if size not in self._files:
             path = self._path(size)
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | _BINARY, 0o666)
+            descriptor = disk.open_binary(path, os.O_RDWR | os.O_CREAT)
             empty = np.zeros(0, dtype=np.bool_), np.zeros(0, dtype=np.uint32)
             self._files[size] = _File(descriptor, *empty, [])
         return self._files[size]
@@ -192,7 +190,7 @@ class SlotFiles:
             if slot.number >= len(file.live):
                 return
             try:
-                done = _write(file.descriptor, row, slot.number * slot.size)
+                done = disk.write_at(file.descriptor, row, slot.number * slot.size)
             except OSError as error:
                 where = self._path(slot.size)
                 text = f"can't write references to {where}: {error.strerror}"
@@ -202,7 +200,8 @@ class SlotFiles:
 
     def read(self, slot: Slot, row: memoryview) -> bool:
         """Read into ``row``, and return whether all of it was there. Raises OSError."""
-        return _read(self._files[slot.size].descriptor, row, slot.number * slot.size) == len(row)
+        descriptor = self._files[slot.size].descriptor
+        return disk.read_into(descriptor, row, slot.number * slot.size) == len(row)
 
     def sync(self) -> None:
         """Flush all writes to disk."""
@@ -214,23 +213,3 @@ class SlotFiles:
         for file in self._files.values():
             os.close(file.descriptor)
         self._files.clear()
-
-
-def _write(descriptor: int, row: memoryview, offset: int) -> int:
-    """Write ``row`` at ``offset``, safely among threads; returns the number of bytes written."""
-    if hasattr(os, "pwrite"):
-        return os.pwrite(descriptor, row, offset)
-    with _seeking:  # on Windows
-        os.lseek(descriptor, offset, os.SEEK_SET)
-        return os.write(descriptor, row)
-
-
-def _read(descriptor: int, row: memoryview, offset: int) -> int:
-    """Read at ``offset`` into ``row``, safely among threads; returns the number of bytes read."""
-    if hasattr(os, "preadv"):
-        return os.preadv(descriptor, [row], offset)
-    with _seeking:
-        os.lseek(descriptor, offset, os.SEEK_SET)
-        content = os.read(descriptor, len(row))
-    row[: len(content)] = content
-    return len(content)

@@ -21,6 +21,7 @@ from typing import Any
 
 import xxhash
 
+from thinwire.disk import patiently
 from thinwire.store.flush import flush
 from thinwire.train.folder.manifest import fault
 
@@ -125,7 +126,7 @@ def _finish(temporary: Path, target: Path, values: dict[str, Any]) -> Checkpoint
         flush(path)
     if os.path.lexists(target):
         delete(target)
-    temporary.rename(target)
+    patiently(temporary.rename, target)
     flush(target.parent)
     return CheckpointPart(target, manifest)
 
@@ -135,7 +136,7 @@ def delete(folder: Path) -> None:
     hidden = folder.with_name(f".{folder.name}.deleted")
     if os.path.lexists(hidden):
         _remove(hidden)
-    folder.rename(hidden)
+    patiently(folder.rename, hidden)
     _remove(hidden)
 
 

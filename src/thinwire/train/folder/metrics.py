@@ -11,6 +11,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from thinwire.disk import patiently
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.settings.spelling import CONFIG_FILE, to_toml
 
@@ -63,7 +64,7 @@ def write_atomically(path: Path, text: str) -> None:
             file.write(text)
             file.flush()
             os.fsync(file.fileno())
-        temporary.replace(path)
+        patiently(temporary.replace, path)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from safetensors import SafetensorError
 
+from thinwire.disk import patiently
 from thinwire.train.settings.config import ConfigError
 
 
@@ -33,7 +34,7 @@ def writing(out: Path) -> Iterator[Path]:
         shutil.rmtree(temporary, ignore_errors=True)
         temporary.mkdir(parents=True)
         yield temporary
-        temporary.rename(out)
+        patiently(temporary.rename, out)
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"--out {out}: {getattr(error, 'strerror', None) or error}") from None
     finally:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any
 
+from thinwire.disk import patiently
 from thinwire.network.sealed.dialling import spawn
 from thinwire.network.sealed.link import RECORD_BYTES, Link
 
@@ -107,7 +108,7 @@ def _writing(
             with temporary.open("wb") as file:
                 while data := (yield):
                     advance(file.write(data))
-            temporary.replace(path)
+            patiently(temporary.replace, path)
         finally:
             temporary.unlink(missing_ok=True)
 

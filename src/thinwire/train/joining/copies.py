@@ -12,6 +12,7 @@ from pathlib import Path
 
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console
+from thinwire.disk import patiently
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.joining.conversation import Conversation, below
 
@@ -53,7 +54,7 @@ class Copies:
                     *(m.fetch(p, bar.advance) for m, p in zip(machines, paths, strict=True))
                 )
             shutil.rmtree(self._whole, ignore_errors=True)
-            self._coming.rename(self._whole)
+            patiently(self._coming.rename, self._whole)
             self.step = step
         finally:
             for machine in machines:
@@ -77,5 +78,5 @@ class Copies:
         for part in [*self._whole.glob("rank-*/*")]:
             if not (place := self._home / part.relative_to(self._whole)).exists():
                 place.parent.mkdir(exist_ok=True)
-                part.rename(place)
+                patiently(part.rename, place)
         shutil.rmtree(self._whole, ignore_errors=True)

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import FrameType
 
 import thinwire as tw
+from thinwire.disk import patiently
 from thinwire.train.folder.metrics import write_json
 
 _SAME_S = 2.0  # torchrun passes on to its workers what the terminal has sent them already
@@ -157,7 +158,7 @@ def phase_writer(scratch: Path) -> Callable[[str, Path], None]:
 def phase_in(scratch: Path) -> tuple[str, Path] | None:
     """What a worker has noted last: a phase of ``Stop``, and the run folder."""
     try:
-        phase = json.loads((scratch / _PHASE).read_text(encoding="utf-8"))
+        phase = json.loads(patiently((scratch / _PHASE).read_bytes))
     except FileNotFoundError:
         return None
     return phase["phase"], Path(phase["folder"])
