@@ -54,8 +54,9 @@ _DAMAGE = (
 class File:
     """A file on a disk or in an archive.
 
-    ``name``: how people name it, ``reviews.zip/train.csv``; ``start``: gives its bytes from the
-    first on, by a stream that may be unable to go back; ``path``: where it lies as it is;
+    ``name``: how people name it, ``reviews.zip/train.csv``, with slashes on every system;
+    ``start``: gives its bytes from the first on, by a stream that may be unable to go back;
+    ``path``: where it lies as it is;
     ``named``: whether the user named this very file, rather than a folder that it is in.
     """
 
@@ -179,13 +180,18 @@ def _matches(part: str, left_out: LeftOver) -> Iterator[File]:
         return
     elif not glob.has_magic(part):
         raise DataError(f"there is no {part}")
-    elif not (roots := sorted(map(Path, glob.glob(str(path), recursive=True)))):  # noqa: PTH207
+    elif not (roots := matching(str(path))):
         raise DataError(f"no file matches {part}")
     for root in roots:
         if root.is_dir():
             yield from _below(root, left_out)
         else:
-            yield _on_disk(root, str(root), named=root == path)
+            yield _on_disk(root, root.as_posix(), named=root == path)
+
+
+def matching(pattern: str) -> list[Path]:
+    """The files and folders that match a pattern, in the same order on every system."""
+    return sorted(map(Path, glob.glob(pattern, recursive=True)), key=disk.by_name)  # noqa: PTH207
 
 
 def _on_disk(path: Path, name: str, named: bool = False) -> File:
@@ -206,11 +212,11 @@ def _below(root: Path, left_out: LeftOver) -> Iterator[File]:
         seen.add(real)
         paths.extend(Path(folder, name) for name in names)
     above = len(root.parts)
-    for path in sorted(paths):
+    for path in sorted(paths, key=disk.by_name):
         if why := _litter(path.parts[above:]):
-            left_out.add(str(path), why)
+            left_out.add(path.as_posix(), why)
         elif path.is_file():
-            yield _on_disk(path, str(path))
+            yield _on_disk(path, path.as_posix())
 
 
 def data_files(root: Path) -> list[Path]:

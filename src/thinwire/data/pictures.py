@@ -20,6 +20,7 @@ from thinwire.data.picture_files import (
     is_picture,
 )
 from thinwire.data.splits import Part, part_of
+from thinwire.disk import by_name
 from thinwire.errors import DataError
 
 _FIRST = (".png", ".jpg", ".jpeg")  # endings that the first release read
@@ -121,7 +122,7 @@ def validated(pictures: Pictures, path: str, label: str | None = None) -> Pictur
 
 def _below(name: str, path: str) -> tuple[str, ...]:
     """The folders of a file below ``path``; of several, below what these are in."""
-    roots = [part.strip().rstrip("/") for part in path.split(",")]
+    roots = [part.strip().rstrip("/") for part in places.slashed(path).split(",")]
     if len(roots) > 1 and not Path(path).exists():
         for root in roots:
             if name.startswith(root + "/"):
@@ -234,6 +235,6 @@ def _note_empty(found: list[Placed], classes: Sequence[str], left_out: LeftOver)
     """Say which folders beside those of classes have no picture."""
     above = {f.path.parents[len(place) - 1] for place, f in found if f.path and len(place) > 1}
     for folder in sorted(above):
-        for beside in sorted(folder.iterdir()):
+        for beside in sorted(folder.iterdir(), key=by_name):
             if beside.is_dir() and beside.name not in classes and beside.name[0] not in "._":
                 left_out.add(str(beside), "no picture in it")

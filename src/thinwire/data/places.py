@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
@@ -11,8 +12,14 @@ from thinwire.data.splits import Part, part_of
 _UNLABELLED = re.compile(r"unsup(ervised)?|unlabell?ed", re.IGNORECASE)
 
 
+def slashed(path: str) -> str:
+    """``path`` as it was typed, but with slashes on Windows too, as the names of files have."""
+    return path.replace(os.sep, "/")
+
+
 def below(name: str, path: str) -> tuple[str, ...]:
     """The folders and the file of ``name`` below what ``--data.path`` names."""
+    path = slashed(path)
     roots = [path, *(part.strip() for part in path.split(","))]
     for root in roots:
         folder = re.split(r"[*?\[]", root)[0]

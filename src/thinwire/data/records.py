@@ -114,7 +114,7 @@ class _Reader:
             opened = tuple(pairs.spread(table, self._wanted.text) for table in contents.tables)
             contents = dataclasses.replace(contents, tables=opened)
         self._left_out += contents.left_out
-        alone = len(contents.tables) == 1 and contents.tables[0].path == path
+        alone = len(contents.tables) == 1 and contents.tables[0].path == places.slashed(path)
         parts = [into or _part_of(table, path, alone) for table in contents.tables]
         ordered = sorted(zip(parts, contents.tables, strict=True), key=lambda p: p[0] != "train")
         without_text: list[tuple[Table, NoColumnError]] = []

@@ -116,6 +116,7 @@ def _writing(
 def below(folder: Path, name: str) -> Path:
     """Return the place of a file that another machine has named; raises OSError if that is outside
     ``folder``."""
-    if Path(name).is_absolute() or ".." in Path(name).parts or "\0" in name:
+    # on Windows "/a" and "C:a" are not absolute, yet they lead out of a folder
+    if Path(name).anchor or ".." in Path(name).parts or "\0" in name:
         raise OSError(f"the other machine names a file {name!r}")
     return folder / name

@@ -71,7 +71,7 @@ class Copies:
             if p.is_file()
         ]
         paths.sort(key=lambda path: path.name == checkpoint_part.MANIFEST)
-        return {str(path.relative_to(self._whole)): path for path in paths}
+        return {path.relative_to(self._whole).as_posix(): path for path in paths}
 
     def settle(self) -> None:
         """Put the copy among this machine's own parts, as a run on one machine has them."""

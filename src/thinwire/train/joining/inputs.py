@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import glob
 import hashlib
-import os
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +13,8 @@ from rich.console import Console
 from thinwire.console.bar import Bar, tracked
 from thinwire.console.screen import say
 from thinwire.data import hub
-from thinwire.data.files import data_files
+from thinwire.data.files import data_files, matching
+from thinwire.data.places import slashed
 from thinwire.train.joining.conversation import Conversation, below
 from thinwire.train.settings.config import Config, ConfigError
 
@@ -29,7 +28,8 @@ class Source(NamedTuple):
     ``roots``: the files and folders that this stands for, each with size and digest of the files
     below it, "." being itself. ``is_id``: it is on a hub. ``is_sent``: others may fetch it.
     ``relative``: the text as seen from the working folder, since a resumed run has absolute paths.
-    ``patterns``: its parts between commas, with ``~`` spelled out.
+    ``patterns``: its parts between commas, with ``~`` spelled out. All paths have slashes, also
+    those of Windows.
     """
 
     setting: str
@@ -56,8 +56,9 @@ def sources(
             is_sent = setting.partition(".")[0] in (*sent, "script", "plugin")
             is_id = not _roots(text)
             roots = _roots(text) or _of_hub(setting, text, is_sent)
-            listed = {str(root): _listing(root, setting == "model.path", screen) for root in roots}
-            spellings = text.removeprefix(f"{Path.cwd()}{os.sep}"), _patterns(text)
+            listed = {r.as_posix(): _listing(r, setting == "model.path", screen) for r in roots}
+            text = slashed(text)
+            spellings = text.removeprefix(f"{Path.cwd().as_posix()}/"), _patterns(text)
             is_sent &= bool(roots)
             found.append(Source(setting, text, suffix, listed, is_id, is_sent, *spellings))
     return found
@@ -66,12 +67,12 @@ def sources(
 def _roots(text: str) -> list[Path]:
     if (whole := Path(text).expanduser()).exists():
         return [whole]
-    matches = [sorted(glob.glob(p, recursive=True)) for p in _patterns(text)]  # noqa: PTH207
-    return [Path(path) for paths in matches for path in paths] if all(matches) else []
+    matches = [*map(matching, _patterns(text))]
+    return [path for paths in matches for path in paths] if all(matches) else []
 
 
 def _patterns(text: str) -> list[str]:
-    return [str(Path(part.strip()).expanduser()) for part in text.split(",") if part.strip()]
+    return [Path(part.strip()).expanduser().as_posix() for part in text.split(",") if part.strip()]
 
 
 def _of_hub(setting: str, text: str, is_sent: bool) -> list[Path]:
@@ -87,7 +88,7 @@ def _of_hub(setting: str, text: str, is_sent: bool) -> list[Path]:
 def _listing(root: Path, is_model: bool, screen: Console) -> dict[str, list[Any]]:
     files = [p for p in root.iterdir() if p.suffix in _OF_MODELS] if is_model else data_files(root)
     shown = tracked(f"reading {root.name}", sorted(files), len(files), screen)
-    return {str(path.relative_to(root)): mark for path in shown if (mark := fingerprint(path))}
+    return {p.relative_to(root).as_posix(): mark for p in shown if (mark := fingerprint(p))}
 
 
 def fingerprint(path: Path) -> list[Any] | None:
@@ -101,7 +102,7 @@ def fingerprint(path: Path) -> list[Any] | None:
 def offered(all_sources: list[Source]) -> dict[str, Path]:
     """Return the files that others may fetch."""
     roots = (item for source in all_sources if source.is_sent for item in source.roots.items())
-    return {str(Path(root, name)): Path(root, name) for root, files in roots for name in files}
+    return {f"{root}/{name}": Path(root, name) for root, files in roots for name in files}
 
 
 async def localized(
@@ -142,7 +143,7 @@ def _difference(source: Source, text: str) -> str | None:
             if (found := fingerprint(below(root, name))) != expected:
                 return f"{root / name} {'differs' if found else 'is missing'} here"
         for path in data_files(root) if source.setting != "model.path" else ():
-            if str(path.relative_to(root)) not in files:
+            if path.relative_to(root).as_posix() not in files:
                 return f"{path} is here, but not on the starting machine"
     return None
 
@@ -155,10 +156,10 @@ async def _fetched(source: Source, starter: Conversation, screen: Console) -> st
     places, lacking, total = [], {}, 0
     for root, files in source.roots.items():
         parts = _downwards(root)
-        places.append(folder.joinpath(*parts[-1:] if len(source.roots) == 1 else parts))
+        places.append(below(folder, "/".join(parts[-1:] if len(source.roots) == 1 else parts)))
         for name, expected in files.items():
             if fingerprint(path := below(places[-1], name)) != expected:
-                lacking[str(Path(root, name))], total = path, total + expected[0]
+                lacking[f"{root}/{name}"], total = path, total + expected[0]
     try:
         with Bar(f"fetching {Path(source.text).name}", total, screen) as bar:
             await starter.fetch(lacking, bar.advance)
@@ -168,9 +169,9 @@ async def _fetched(source: Source, starter: Conversation, screen: Console) -> st
         ) from None
     say(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}", whole=True)
     if len(places) > 1 and not source.is_id:  # a list of the names would break at their commas
-        places = [folder.joinpath(*_downwards(pattern)) for pattern in source.patterns]
+        places = [below(folder, "/".join(_downwards(pattern))) for pattern in source.patterns]
     return ",".join(map(str, places))
 
 
 def _downwards(path: str) -> list[str]:
-    return [part for part in Path(path).parts if part not in ("/", "..")]
+    return [part for part in Path(path).parts if part not in (Path(path).anchor, "..")]

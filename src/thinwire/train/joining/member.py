@@ -216,7 +216,9 @@ class Member(Conversation):
                 folder = disk.rank_folder(self.checkpoints, rank)
                 (folder / disk.HELD.format(int(step))).touch()
                 files += [*self._parts()[rank, step].rglob("*"), *folder.glob("*/*.rows")]
-            self.offered = {str(p.relative_to(self.checkpoints)): p for p in files if p.is_file()}
+            self.offered = {
+                p.relative_to(self.checkpoints).as_posix(): p for p in files if p.is_file()
+            }
             return {name: path.stat().st_size for name, path in self.offered.items()}
         return {}
 

@@ -29,6 +29,7 @@ from thinwire.data.record import Record
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
 from thinwire.data.table import by_reason
+from thinwire.disk import by_name
 from thinwire.errors import DataError
 from thinwire.train.settings.config import ConfigError, DataConfig
 from thinwire.train.tasks import batches
@@ -230,7 +231,7 @@ def documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
             if fault := flaw(content):
                 raise ConfigError(f"--data.path: {root} is {fault}")
             return {root.name: content}, {}
-        files = sorted(file for file in root.rglob("*") if file.is_file())
+        files = sorted((file for file in root.rglob("*") if file.is_file()), key=by_name)
     except OSError as error:
         raise ConfigError(f"--data.path: can't read {path}: {error.strerror}") from None
     found: dict[str, bytes] = {}
