@@ -6,13 +6,14 @@ input. It names the current input with ``on``, and states conditions with ``need
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import dataclasses
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import Any, Generic, Literal, NoReturn, TypeVar
+from typing import Generic, Literal, NoReturn, TypeVar
 
 T = TypeVar("T")
 Status = Literal["passed", "failed", "not applicable"]
@@ -131,14 +132,17 @@ def _limited(seconds: float) -> Iterator[None]:
     def over(number: int, frame: FrameType | None) -> NoReturn:
         raise _Overtime
 
-    main = threading.current_thread() is threading.main_thread()
-    if not main or not hasattr(signal, "setitimer"):
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before: Any = signal.signal(signal.SIGALRM, over)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
-    try:
+    with contextlib.ExitStack() as afterwards:
+        number = getattr(signal, "SIGALRM", signal.SIGTERM)  # which nobody sends on Windows
+        afterwards.callback(signal.signal, number, signal.signal(number, over))
+        if hasattr(signal, "setitimer"):
+            signal.setitimer(signal.ITIMER_REAL, seconds)
+            afterwards.callback(signal.setitimer, signal.ITIMER_REAL, 0)
+        else:  # this interrupts Python code, but no call that blocks
+            timer = threading.Timer(seconds, _thread.interrupt_main, [number])
+            timer.start()
+            afterwards.callback(timer.cancel)
         yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)

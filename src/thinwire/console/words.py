@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import errno
+import shlex
+import subprocess
+import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,6 +15,11 @@ FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
 def typed(value: Any) -> str:
     """Format a setting's value as it is typed on the command line: ``true``, ``none``."""
     return str(value).lower() if isinstance(value, bool | None) else str(value)
+
+
+def shell_line(*words: str) -> str:
+    """Join words as this system's shell reads them; cmd.exe knows no single quotes."""
+    return subprocess.list2cmdline(words) if sys.platform == "win32" else shlex.join(words)
 
 
 def counted(count: int, noun: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire.console.errors import ConfigError
 from thinwire.console.screen import console, waiting
+from thinwire.console.words import shell_line
 from thinwire.train.arguments import in_file, read_settings
 from thinwire.train.feasibility import consistency, spec_checks
 from thinwire.train.machines.mistakes import telling
@@ -122,7 +122,7 @@ def _plan(
         replaced = ("links", "json", "machines", "address", *best.settings)
         repeated = _without_options(arguments, *replaced)
         repeated += _resets(settings, best.settings)
-        report.show(screen, machines, candidates, best, shlex.join(repeated))
+        report.show(screen, machines, candidates, best, shell_line(*repeated))
         if config.lora.rank is not None and len(machines.sites) > 1:
             screen.print(report.on_adapters(work, candidates, config.model.dtype), soft_wrap=True)
         if busy_note is not None:

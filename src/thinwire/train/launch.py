@@ -12,7 +12,6 @@ import json
 import os
 import pkgutil
 import shutil
-import signal
 import sys
 import tempfile
 import time
@@ -38,7 +37,7 @@ from thinwire.train.feasibility import spec_checks
 from thinwire.train.machines import processes
 from thinwire.train.machines.stop import (
     at_once_line,
-    heeded,
+    handled,
     held,
     phase_in,
     resume_command,
@@ -253,7 +252,8 @@ def _launch(
 ) -> int:
     """Run this machine's workers; ``folder``: of the run, None if another machine creates it."""
     store = team.share_store()
-    with _Signals(scratch) as signals:
+    signals = _Signals(scratch)
+    with handled(signals.take):
         job = {
             "settings": by_name.values_of(config),
             "folder": None if folder is None else str(folder),
@@ -332,17 +332,8 @@ class _Signals:
         self.number: int | None = None  # of the signal that asked
         self._asked_at = 0.0
         self._scratch = scratch
-        self._previous: dict[int, Any] = {}
 
-    def __enter__(self) -> _Signals:
-        self._previous = {number: signal.signal(number, self._take) for number in heeded()}
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        for number, handler in self._previous.items():
-            signal.signal(number, handler)
-
-    def _take(self, number: int, frame: FrameType | None) -> None:
+    def take(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
         if self.number is not None and now - self._asked_at < _SAME_S:
             return
@@ -355,10 +346,9 @@ class _Signals:
 
 def show_cursor() -> None:
     """Show the terminal's cursor again, which a killed worker may have left hidden."""
-    for stream in (sys.stdout, sys.stderr):
+    for to_stderr, stream in ((False, sys.stdout), (True, sys.stderr)):
         if stream.isatty():
-            stream.write("\x1b[?25h")
-            stream.flush()
+            console(to_stderr).show_cursor()  # older consoles of Windows know no escape codes
 
 
 def _wait(

@@ -40,6 +40,18 @@ class WrongKey(OSError):
     """The listener has another key, or is no thinwire."""
 
 
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Return an event loop of the same kind on every system. The default one of Windows ties each
+    socket to a completion port, which then refuses the duplicates that ``Door`` hands on."""
+    return asyncio.SelectorEventLoop()
+
+
+def run(work: Coroutine[Any, Any, int]) -> int:
+    """Like ``asyncio.run``, but in a loop that can carry links."""
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        return runner.run(work)
+
+
 def spawn(work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
     """Start a task that nobody awaits; the loop alone would not keep it."""
     _TASKS.add(task := asyncio.create_task(work))

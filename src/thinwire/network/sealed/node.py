@@ -55,7 +55,7 @@ class Node:
         self._slots: dict[tuple[str, int], collections.deque[Slot]] = {}
         self._unclaimed_bytes = 0
         self._changed = threading.Condition()
-        self._loop = asyncio.new_event_loop()
+        self._loop = dialling.new_loop()
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="thinwire-links", daemon=True
         )

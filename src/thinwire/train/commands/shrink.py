@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fnmatch
 import json
-import shlex
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,7 +15,7 @@ from torch import Tensor
 
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console, say, small_table, waiting
-from thinwire.console.words import one_line
+from thinwire.console.words import one_line, shell_line
 from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
 from thinwire.models.shrinking.layers import LAYOUT
@@ -147,7 +146,7 @@ def _show(shrunk: Shrunk, out: Path, as_json: bool) -> None:
         table.add_row(name, f"{before:,}", f"{after:,}", f"{100 * after / before:.1f} %")
     table.add_row("loss", f"{shrunk.before.loss:.4f}", f"{shrunk.after.loss:.4f}")
     screen.print(table)
-    say(screen, f"fine-tune it with: thinwire train {shlex.quote(str(out / RECIPE))}", whole=True)
+    say(screen, f"fine-tune it with: thinwire train {shell_line(str(out / RECIPE))}", whole=True)
     if as_json:
         figures = {"before": shrunk.before._asdict(), "after": shrunk.after._asdict()}
         print(json.dumps(vars(shrunk) | figures | {"model": str(out)}, indent=2))

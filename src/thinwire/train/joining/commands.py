@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import getpass
 import json
@@ -17,7 +18,7 @@ from typing import Any
 
 from thinwire.console.screen import console, waiting
 from thinwire.console.streams import lasting
-from thinwire.console.words import counted
+from thinwire.console.words import counted, shell_line
 from thinwire.network import interfaces
 from thinwire.network.sealed import dialling
 from thinwire.network.sealed.key import Key
@@ -25,7 +26,7 @@ from thinwire.train import launch
 from thinwire.train.feasibility import consistency, spec_checks
 from thinwire.train.joining import inputs, member
 from thinwire.train.machines import lines, point, processes
-from thinwire.train.machines.stop import heeded, say
+from thinwire.train.machines.stop import handled, say
 from thinwire.train.machines.team import Team, address_of
 from thinwire.train.settings import by_name
 from thinwire.train.settings.config import Config, ConfigError
@@ -73,11 +74,14 @@ def start(config: Config, request: StartRequest) -> int:
 
     async def lead() -> int:
         host, port, *_ = listener.getsockname()
-        own = _member(("127.0.0.1" if host in ("::", "0.0.0.0") else host, port), key, {}, folder)
+        own = member.Member(
+            ("127.0.0.1" if host in ("::", "0.0.0.0") else host, port), key, {}, folder
+        )
         hub = Hub(config, offer, folder, request.nodes, own)
-        return (await asyncio.gather(own.attend(), hub.lead(listener, key)))[0]
+        with _interrupting(own):
+            return (await asyncio.gather(own.attend(), hub.lead(listener, key)))[0]
 
-    code = asyncio.run(lead())
+    code = dialling.run(lead())
     if code and offer["run"] and request.resume is None:
         run_folder.discard_unbegun(folder)
     return code
@@ -95,16 +99,17 @@ def join(address: str, key_text: str | None, own: Mapping[str, Any]) -> int:
     key = _key(key_text or os.environ.get(member.KEY) or _asked_key())
 
     async def attend() -> int:
-        return await _member((str(min(found)[4][0]), place.port), key, own).attend()
+        machine = member.Member((str(min(found)[4][0]), place.port), key, own)
+        with _interrupting(machine):
+            return await machine.attend()
 
-    return asyncio.run(attend())
+    return dialling.run(attend())
 
 
-def _member(*given: Any) -> member.Member:
-    own = member.Member(*given)
-    for number in heeded():
-        asyncio.get_running_loop().add_signal_handler(number, own.interrupt, number)
-    return own
+def _interrupting(own: member.Member) -> contextlib.AbstractContextManager[None]:
+    """Pass signals on to ``own`` in the running loop, whose own handlers Windows lacks."""
+    loop = asyncio.get_running_loop()
+    return handled(lambda number, _: loop.call_soon_threadsafe(own.interrupt, number))
 
 
 def _asked_key() -> str:
@@ -215,4 +220,4 @@ def _inputs(config: Config, request: StartRequest, scratch: Path) -> dict[str, A
 def _again(folder: Path, request: StartRequest) -> str:
     words = ["thinwire", "start", "--resume", str(folder), "--nodes", str(request.nodes)]
     words += ["--address", request.address] if request.address else []
-    return shlex.join(words + (["--send", ",".join(request.sent)] if request.sent else []))
+    return shell_line(*words, *(["--send", ",".join(request.sent)] if request.sent else []))

@@ -28,7 +28,7 @@ from thinwire.train.joining.conversation import SILENT_S, TICK_S, Conversation, 
 from thinwire.train.machines import lines, processes
 from thinwire.train.machines.stop import held, phase_in, say, stopped_by
 from thinwire.train.machines.team import address_of
-from thinwire.train.machines.workers import Worker, first_reason, stop_all
+from thinwire.train.machines.workers import Worker, first_reason, stop_all, was_killed
 from thinwire.train.settings import by_name
 from thinwire.train.settings.config import Config, ConfigError
 
@@ -296,7 +296,7 @@ class Member(Conversation):
             self.tell("ended", code=max(worker.process.returncode for worker in workers))
             return
         why, code, is_consequence = first_reason(failed, scratch)
-        is_killed = any(worker.process.returncode < 0 for worker in failed)
+        is_killed = any(was_killed(worker, scratch) for worker in failed)
         self.tell("failed", code=code, why=why, killed=is_killed, consequence=is_consequence)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import dataclasses
 import json
 import os
@@ -15,6 +16,8 @@ TICK_S = 0.1
 ANSWER_S = 4.0  # for another machine to answer
 #: The kernel asks every other second whether the other end is there, also while Python is busy.
 _ALIVE = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 8000}
+_ALIVE["TCP_KEEPALIVE"] = _ALIVE["TCP_KEEPIDLE"]  # its name on macOS
+_WINSOCK = 10_000  # the first number of its errors
 
 
 async def exchange(
@@ -76,7 +79,10 @@ def reason(error: OSError) -> str:
     """Return the system's reason for a failed connection."""
     if error.errno is None:
         return f"nothing came within {ANSWER_S:g} s"
-    return os.strerror(error.errno).lower()
+    # the C library of Windows has no texts for the errors of sockets
+    is_winsock = error.errno >= _WINSOCK
+    describe = getattr(ctypes, "FormatError", os.strerror) if is_winsock else os.strerror
+    return str(describe(error.errno)).lower().rstrip(".")
 
 
 async def why_closed(address: str, port: int) -> str:

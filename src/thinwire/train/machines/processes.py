@@ -182,12 +182,15 @@ def start(
     if can_fork():
         return Forked(run, stderr, others)
     command = [sys.executable, "-m", "thinwire", *words]
+    # Ctrl-C reaches all processes of a console on Windows, except those in a group of their own
+    flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
     if stderr is None:
-        return subprocess.Popen(command, stdin=subprocess.PIPE)
+        return subprocess.Popen(command, stdin=subprocess.PIPE, creationflags=flags)
     with stderr.open("wb") as stderr_file:
         return subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=stderr_file,
+            creationflags=flags,
         )

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shlex
 import signal
 import sys
 import time
@@ -18,6 +17,7 @@ from pathlib import Path
 from types import FrameType
 
 import thinwire as tw
+from thinwire.console.words import shell_line
 from thinwire.disk import patiently
 from thinwire.train.folder.metrics import write_json
 
@@ -104,6 +104,17 @@ def heeded() -> list[signal.Signals]:
 
 
 @contextlib.contextmanager
+def handled(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    """Give the signals that stop a run to ``handler`` while inside."""
+    before = {number: signal.signal(number, handler) for number in heeded()}
+    try:
+        yield
+    finally:
+        for number, earlier in before.items():
+            signal.signal(number, earlier)
+
+
+@contextlib.contextmanager
 def held() -> Iterator[None]:
     """Block what a terminal sends: processes and threads that are started meanwhile never see it,
     this one later."""
@@ -172,8 +183,8 @@ def say(line: str) -> None:
 def resume_command(folder: Path, address: str | None = None) -> str:
     """What is typed to go on with a run that was started without torchrun; on each machine, where
     several meet at ``address``."""
-    where = "" if address is None else f" --address {shlex.quote(address)}"
-    return f"thinwire train --resume {shlex.quote(str(folder))}{where}"
+    where = "" if address is None else f" --address {shell_line(address)}"
+    return f"thinwire train --resume {shell_line(str(folder))}{where}"
 
 
 def torchrun_command(folder: Path, world_size: int, local_world_size: int) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-import shlex
 import socket
 import sys
 import time
@@ -15,7 +14,7 @@ from typing import Any
 
 import thinwire
 from thinwire import plugins
-from thinwire.console.words import one_line, typed
+from thinwire.console.words import one_line, shell_line, typed
 from thinwire.network import interfaces
 from thinwire.train.machines import agreement
 from thinwire.train.machines.machine import Machine
@@ -156,7 +155,7 @@ def gathered(config: Config, words: Sequence[str]) -> Iterator[Team]:
         return
     # its store warns of every machine whose own address has no name
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-    line = shlex.join(["thinwire", *words])
+    line = shell_line("thinwire", *words)
     meeting = Meeting(parse(config.address), config.machines or 2, describe(config), line)
     try:
         yield Team(config, meeting)

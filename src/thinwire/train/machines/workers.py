@@ -35,7 +35,7 @@ class Worker:
     def tell(self, number: int) -> None:
         """Write a byte to its stdin: the first one starts its job, later ones are signals."""
         assert self.process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has just ended
+        with contextlib.suppress(OSError):  # it has just ended; on Windows that is EINVAL
             os.write(self.process.stdin.fileno(), bytes([number]))
 
     @property
@@ -63,6 +63,13 @@ def first_reason(failed: list[Worker], scratch: Path) -> tuple[str, int, bool]:
         tail = first.stderr.read_text("utf-8", "replace").splitlines()[-_TAIL_LINES:]
         print("\n".join(tail), file=sys.stderr)
     return reason["message"], int(reason["code"]), reason["consequence"]
+
+
+def was_killed(worker: Worker, scratch: Path) -> bool:
+    """Return whether a failed worker was ended from outside. Windows has no exit code for that;
+    there it is one that has reported no reason."""
+    is_silent = sys.platform == "win32" and "silent" in _reason(worker, scratch)
+    return is_silent or worker.process.returncode < 0
 
 
 def reason_writer(scratch: Path, rank: int) -> Callable[[dict[str, Any]], None]:
@@ -96,6 +103,7 @@ def _reason(worker: Worker, scratch: Path) -> dict[str, Any]:
         "code": 1,
         "expected": False,
         "consequence": False,
+        "silent": True,
         "time": time.time(),
     }
 

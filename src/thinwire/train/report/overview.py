@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ import thinwire as tw
 from thinwire.console.screen import LiveLine as LiveLine
 from thinwire.console.screen import console as console
 from thinwire.console.screen import say, small_table
-from thinwire.console.words import counted, listed
+from thinwire.console.words import counted, listed, shell_line
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network.sealed.group import SealedGroup
 from thinwire.page import report as page
@@ -142,7 +141,7 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     for line in (*results(summary), *chosen, *notes(summary), summary["bound"]["brief"]):
         say(screen, line)
     say(screen, f"report: {folder / page.REPORT}", whole=True)
-    details = f"thinwire inspect {shlex.quote(str(folder))}"
+    details = f"thinwire inspect {shell_line(str(folder))}"
     say(screen, f"run folder: {folder}; details: {details}", whole=True)
 
 
