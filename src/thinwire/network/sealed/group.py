@@ -37,7 +37,8 @@ def init_process_group(node: Node, names: Sequence[str], deadline: float) -> Non
         return groups[-1]
 
     dist.Backend.register_backend(_BACKEND, create, extended_api=True, devices=["cpu", "cuda"])
-    store = dist.HashStore()  # type: ignore[attr-defined]  # public, but not exported
+    # torch demands a store, which these groups never use; for Windows it has no HashStore
+    store = getattr(dist, "HashStore", dist.Store)()  # type: ignore[attr-defined]  # not exported
     dist.init_process_group(
         _BACKEND, store=store, rank=names.index(node.card.name), world_size=len(names)
     )
