@@ -102,8 +102,9 @@ def read(folder: Path, written: Mapping[str, Any], names: Iterable[str]) -> dict
         for key in states.keys():  # noqa: SIM118  no mapping: it can't be iterated over
             keys_of.setdefault(key.rpartition("/")[0], []).append(key)
         for name in names:
+            # an optimizer keeps its tensors, and Windows deletes no file that they still map
             optimizer_state = {
-                k.rpartition("/")[2]: states.get_tensor(k) for k in keys_of.get(name, [])
+                k.rpartition("/")[2]: states.get_tensor(k).clone() for k in keys_of.get(name, [])
             }
             entries[name] = Entry(values.get_tensor(name), optimizer_state)
     for key, number in written["numbers"].items():
