@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import os
+import signal
 import subprocess
 import sys
-from pathlib import Path
+import tarfile
+from pathlib import Path, PureWindowsPath
+
+import pytest
+
+from tests import forks, systems
+from tests.chaos import KEY, Cluster
+from tests.distributed.runs import TINY, text_in
+from thinwire import disk
+from thinwire.check import requirement
+from thinwire.data import files, places
+from thinwire.data.record import Record
+from thinwire.data.stored import Writer
+from thinwire.train.folder.metrics import read_metrics
+from thinwire.train.joining import conversation
 
 TRAIN = (
     "train --model.layers 2 --model.dim 16 --model.heads 2 --model.context 16 --train.batch 8 "
@@ -19,7 +35,7 @@ COMMANDS = {
     "check --spec int4": (0, "0 failed"),
     "bench codecs --sizes 64K --codecs int4 --ops encode --rounds 1": (0, "kernels: eager"),
     "bench pipeline": (2, "thinwire: error: thinwire bench pipeline needs Linux"),
-    TRAIN: (0, "thinwire: note: train is tested on Linux, not on Windows"),
+    TRAIN: (0, "thinwire: note: Windows is supported, but was tested only under Wine"),
 }
 
 
@@ -53,3 +69,94 @@ def test_what_macos_lacks_is_not_asked_for() -> None:
     )
     assert "check --spec int4: 0\n" in result.stderr
     assert "needs Linux, whose kernel shapes its link\nbench pipeline: 2\n" in result.stderr
+
+
+def on(system: str, folder: Path, *words: str) -> forks.Fork:
+    folder.mkdir(exist_ok=True)
+    run = functools.partial(systems.command, system, *words)
+    return forks.Fork(run, folder, {"THINWIRE_KEY": KEY})
+
+
+@pytest.mark.parametrize("system", ["win32", "darwin"])
+def test_one_process_resumes_a_run_and_deletes_the_checkpoint_that_it_read(system, tmp_path):
+    text_in(tmp_path)
+    forks.done(*TRAIN.split(), cwd=tmp_path)
+    with on(system, tmp_path, "train", "--resume=run", "--train.steps=5") as process:
+        _, err = process.communicate(100)
+    assert process.returncode == 0, err
+    assert read_metrics(tmp_path / "run")[-1]["step"] == 5
+    assert not (tmp_path / "run/rank-0/step-00000002").exists()
+
+
+@pytest.mark.parametrize(("starts", "joins"), [("win32", "darwin"), ("darwin", "win32")])
+def test_start_and_join_train_on_sent_data_and_save_at_ctrl_c(starts, joins, tmp_path):
+    with Cluster(tmp_path) as cluster:
+        with tarfile.open(tmp_path / "texts.tar", "w") as archive:
+            archive.add(text_in(tmp_path), "text.txt")
+        (tmp_path / "first").mkdir()
+        (tmp_path / "texts.tar").rename(tmp_path / "first/texts.tar")
+        address = f"127.0.0.1:{cluster.port}"
+        words = [*TINY, "--data.path=texts.tar", "--send=data", "--steps=100000", "--out=run"]
+        words += ["--link.interface=lo", f"--address={address}"]
+        cluster.started += [
+            cluster.enter_context(on(starts, tmp_path / "first", "start", *words)),
+            cluster.enter_context(on(joins, tmp_path / "second", "join", address)),
+        ]
+        cluster.until(cluster.losses, 100)
+        cluster.started[1].send_signal(signal.SIGINT)
+        assert [machine.wait(60) for machine in cluster.started] == [130, 130], cluster.shown()
+        assert "Traceback" not in cluster.shown()
+        assert [*cluster.run.glob("copy/rank-1/step-*/manifest.json")], cluster.shown()
+
+
+def test_archives_and_stored_records_are_read_without_pread(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "pread")
+    with tarfile.open(tmp_path / "texts.tar.gz", "w:gz") as archive:
+        archive.add(text := text_in(tmp_path), "text.txt")
+    (file,) = files.find(str(tmp_path / "texts.tar.gz"), files.LeftOver())
+    assert file.head(100) == Path(text).read_bytes()[:100]
+    writer = Writer(tmp_path / "stored")
+    for content in ("one\r\n", "two"):
+        writer.append(Record(content, None, "a.txt"))
+    stored = writer.close()
+    assert (stored.text(1), stored.text(0)) == (b"two", b"one\r\n")
+
+
+def test_a_rename_waits_for_readers_on_windows_only(monkeypatch):
+    refusals = [PermissionError()] * 3
+
+    def rename():
+        if refusals:
+            raise refusals.pop()
+        return "renamed"
+
+    with pytest.raises(PermissionError):
+        disk.patiently(rename)
+    monkeypatch.setattr(sys, "platform", "win32")
+    assert disk.patiently(rename) == "renamed"
+
+
+def test_files_of_windows_have_the_same_order_and_classes(monkeypatch):
+    paths = sorted(map(PureWindowsPath, ["apple.txt", "Zebra.txt"]), key=disk.by_name)
+    assert [path.name for path in paths] == ["Zebra.txt", "apple.txt"]
+    with monkeypatch.context() as windows:
+        windows.setattr(os, "sep", "\\")
+        found = places.below("C:/texts/good/a.txt", "C:\\texts")
+    assert found == ("good", "a.txt")
+
+
+@pytest.mark.parametrize("name", ["/a", "C:a", "C:/a", "a\\..\\..\\b", "//host/share/a"])
+def test_another_machine_names_no_file_outside_a_folder_of_windows(name, monkeypatch):
+    monkeypatch.setattr(conversation, "Path", PureWindowsPath)
+    with pytest.raises(OSError, match="the other machine names a file"):
+        conversation.below(PureWindowsPath("received"), name)
+
+
+def test_a_check_has_a_time_limit_without_sigalrm(monkeypatch):
+    monkeypatch.setattr(requirement, "LIMIT_S", 0.05)
+    endless = requirement.Requirement("ends", "an end", lambda _: any(False for _ in iter(int, 1)))
+    with monkeypatch.context() as windows:
+        windows.delattr(signal, "SIGALRM")
+        windows.delattr(signal, "setitimer")
+        result = requirement.evaluate(endless, None)
+    assert result.found == "it still ran after 0.05 s"

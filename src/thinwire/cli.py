@@ -111,6 +111,11 @@ COMMANDS = {
         "check that this machine computes the same bytes as all others", "thinwire.selftest:run"
     ),
 }
+_TRIED = {
+    "darwin": "macOS is supported, but was tested only in a simulation under Linux",
+    "win32": "Windows is supported, but was tested only under Wine; its codecs are slower",
+}
+_UNTRIED = "this system is untested; Linux, macOS and Windows are supported"
 _EXAMPLES = """
 examples:
   thinwire train                                    the embedded text, two processes, 100 Mbit/s
@@ -131,8 +136,7 @@ def _run(words: list[str]) -> int:
     module, _, function = COMMANDS[name].function.partition(":")
     if COMMANDS[name].is_run and sys.platform != "linux" and os.environ.get("RANK", "0") == "0":
         # under torchrun many processes begin, of which one says it
-        system = {"darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
-        print(f"thinwire: note: {name} is tested on Linux, not on {system}", file=sys.stderr)
+        print(f"thinwire: note: {_TRIED.get(sys.platform, _UNTRIED)}", file=sys.stderr)
     code: int = getattr(importlib.import_module(module), function)(arguments)
     return code
 
