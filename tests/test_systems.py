@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tarfile
 from pathlib import Path, PureWindowsPath
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,6 +21,7 @@ from thinwire.check import requirement
 from thinwire.data import files, places
 from thinwire.data.record import Record
 from thinwire.data.stored import Writer
+from thinwire.network.gloo import GlooTransport
 from thinwire.train.folder.metrics import read_metrics
 from thinwire.train.joining import conversation
 
@@ -35,7 +37,7 @@ COMMANDS = {
     "check --spec int4": (0, "0 failed"),
     "bench codecs --sizes 64K --codecs int4 --ops encode --rounds 1": (0, "kernels: eager"),
     "bench pipeline": (2, "thinwire: error: thinwire bench pipeline needs Linux"),
-    TRAIN: (0, "thinwire: note: Windows is supported, but was tested only under Wine"),
+    TRAIN: (0, "thinwire: note: Windows was tested only under Wine"),
 }
 
 
@@ -107,6 +109,13 @@ def test_start_and_join_train_on_sent_data_and_save_at_ctrl_c(starts, joins, tmp
         assert [machine.wait(60) for machine in cluster.started] == [130, 130], cluster.shown()
         assert "Traceback" not in cluster.shown()
         assert [*cluster.run.glob("copy/rank-1/step-*/manifest.json")], cluster.shown()
+
+
+@pytest.mark.parametrize("system", ["win32", "darwin"])
+def test_gloo_between_processes_is_refused_since_it_would_hang(system, monkeypatch):
+    monkeypatch.setattr(sys, "platform", system)
+    with pytest.raises(ValueError, match="--nproc 1, or with thinwire start"):
+        GlooTransport(SimpleNamespace(rank=lambda: 0, size=lambda: 2))
 
 
 def test_archives_and_stored_records_are_read_without_pread(tmp_path, monkeypatch):

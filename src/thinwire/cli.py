@@ -112,10 +112,10 @@ COMMANDS = {
     ),
 }
 _TRIED = {
-    "darwin": "macOS is supported, but was tested only in a simulation under Linux",
-    "win32": "Windows is supported, but was tested only under Wine; its codecs are slower",
+    "darwin": "macOS was tested only in a simulation under Linux; see docs/machines.md",
+    "win32": "Windows was tested only under Wine; see docs/machines.md",
 }
-_UNTRIED = "this system is untested; Linux, macOS and Windows are supported"
+_UNTRIED = "this system is untested; see docs/machines.md"
 _EXAMPLES = """
 examples:
   thinwire train                                    the embedded text, two processes, 100 Mbit/s

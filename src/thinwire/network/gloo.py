@@ -2,7 +2,8 @@
 
 gloo transfers nothing before the receive is posted, does not tell a message's length, and aborts
 the process on a message larger than its buffer. Each message therefore begins with its length in 8
-bytes, and senders respect the announced maximum.
+bytes, and senders respect the announced maximum. On macOS and Windows gloo is built on libuv, where
+a receive waits until its buffer is full, so this transport connects no processes there.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import re
 import struct
+import sys
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -45,8 +47,9 @@ class GlooTransport(Transport):
     """Messages over a gloo process group; addresses are positions in ``ranks``.
 
     ``group``: an existing gloo group; None creates one over ``ranks`` (default: all), which is
-    collective among these. Raises ValueError if this rank is not one of them, and TransportError
-    with the name of a rank that is gone, or does not call this within ``deadline`` seconds.
+    collective among these. Raises ValueError if this rank is not one of them or if there are
+    several on macOS or Windows, and TransportError with the name of a rank that is gone, or does
+    not call this within ``deadline`` seconds.
     """
 
     overhead_bytes = _LENGTH.size + 2 * _GLOO_HEADER
@@ -65,6 +68,11 @@ class GlooTransport(Transport):
             if not dist.is_initialized():
                 raise ValueError("GlooTransport needs torch.distributed.init_process_group first")
             group = _group_of(ranks or list(range(dist.get_world_size())), deadline)
+        if group.size() > 1 and sys.platform in ("darwin", "win32"):
+            raise ValueError(
+                "gloo can't carry messages of varying length on macOS and Windows; train with "
+                "--nproc 1, or with thinwire start, which takes --nodes 1 on a single machine"
+            )
         self._group = group
         self.address, self.size = group.rank(), group.size()
         self._pending: deque[tuple[dist.Work, Message]] = deque()
