@@ -112,6 +112,11 @@ COMMANDS = {
         "thinwire.selftest:run",
     ),
 }
+_TRIED = {
+    "darwin": "macOS was tested only in a simulation under Linux; see docs/machines.md",
+    "win32": "Windows was tested only under Wine; see docs/machines.md",
+}
+_UNTRIED = "this system is untested; see docs/machines.md"
 _EXAMPLES = """
 examples:
   thinwire train                                    the embedded text, two processes, 100 Mbit/s
@@ -132,8 +137,7 @@ def _run(words: list[str]) -> int:
     module, _, function = COMMANDS[name].function.partition(":")
     if COMMANDS[name].is_run and sys.platform != "linux" and os.environ.get("RANK", "0") == "0":
         # under torchrun many processes begin, of which one says it
-        system = {"darwin": "macOS", "win32": "Windows"}.get(sys.platform, sys.platform)
-        print(f"thinwire: note: {name} is tested on Linux, not on {system}", file=sys.stderr)
+        print(f"thinwire: note: {_TRIED.get(sys.platform, _UNTRIED)}", file=sys.stderr)
     code: int = getattr(importlib.import_module(module), function)(arguments)
     return code
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any
 
+from thinwire.disk import patiently
 from thinwire.network.sealed.dialling import spawn
 from thinwire.network.sealed.link import RECORD_BYTES, Link
 
@@ -107,7 +108,7 @@ def _writing(
             with temporary.open("wb") as file:
                 while data := (yield):
                     advance(file.write(data))
-            temporary.replace(path)
+            patiently(temporary.replace, path)
         finally:
             temporary.unlink(missing_ok=True)
 
@@ -115,6 +116,7 @@ def _writing(
 def below(folder: Path, name: str) -> Path:
     """Return the place of a file that another machine has named; raises OSError if that is outside
     ``folder``."""
-    if Path(name).is_absolute() or ".." in Path(name).parts or "\0" in name:
+    # on Windows "/a" and "C:a" are not absolute, yet they lead out of a folder
+    if Path(name).anchor or ".." in Path(name).parts or "\0" in name:
         raise OSError(f"the other machine names a file {name!r}")
     return folder / name

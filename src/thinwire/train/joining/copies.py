@@ -12,6 +12,7 @@ from pathlib import Path
 
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console
+from thinwire.disk import patiently
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.joining.conversation import Conversation, below
 
@@ -53,7 +54,7 @@ class Copies:
                     *(m.fetch(p, bar.advance) for m, p in zip(machines, paths, strict=True))
                 )
             shutil.rmtree(self._whole, ignore_errors=True)
-            self._coming.rename(self._whole)
+            patiently(self._coming.rename, self._whole)
             self.step = step
         finally:
             for machine in machines:
@@ -70,12 +71,12 @@ class Copies:
             if p.is_file()
         ]
         paths.sort(key=lambda path: path.name == checkpoint_part.MANIFEST)
-        return {str(path.relative_to(self._whole)): path for path in paths}
+        return {path.relative_to(self._whole).as_posix(): path for path in paths}
 
     def settle(self) -> None:
         """Put the copy among this machine's own parts, as a run on one machine has them."""
         for part in [*self._whole.glob("rank-*/*")]:
             if not (place := self._home / part.relative_to(self._whole)).exists():
                 place.parent.mkdir(exist_ok=True)
-                part.rename(place)
+                patiently(part.rename, place)
         shutil.rmtree(self._whole, ignore_errors=True)
