@@ -45,7 +45,7 @@ def pretend(system: str) -> None:
     """Be ``win32`` or ``darwin``, as far as Python tells."""
     import rich.console  # noqa: F401
     import torch.distributed.pipelining
-    import torch.utils.checkpoint  # noqa: F401
+    import torch.utils.checkpoint
 
     platform.uname()  # kept for later
     sys.platform = system
@@ -62,6 +62,7 @@ def pretend(system: str) -> None:
         sys.modules[name] = None  # type: ignore[assignment]
     _hide(signal, _SIGNALS)
     _hide(os, _OS)
+    _hide(torch.distributed, ("HashStore",))
     ctypes.CDLL = _no_library  # type: ignore[assignment, misc]
     asyncio.SelectorEventLoop.add_signal_handler = _not_implemented
     asyncio.SelectorEventLoop.connect_read_pipe = _not_implemented

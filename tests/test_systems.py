@@ -10,18 +10,19 @@ import sys
 import tarfile
 from pathlib import Path, PureWindowsPath
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from tests import forks, systems
 from tests.chaos import KEY, Cluster
+from tests.distributed import runs
 from tests.distributed.runs import TINY, text_in
 from thinwire import disk
 from thinwire.check import requirement
 from thinwire.data import files, places
 from thinwire.data.record import Record
 from thinwire.data.stored import Writer
-from thinwire.network.gloo import GlooTransport
 from thinwire.train.folder.metrics import read_metrics
 from thinwire.train.joining import conversation
 
@@ -111,11 +112,17 @@ def test_start_and_join_train_on_sent_data_and_save_at_ctrl_c(starts, joins, tmp
         assert [*cluster.run.glob("copy/rank-1/step-*/manifest.json")], cluster.shown()
 
 
-@pytest.mark.parametrize("system", ["win32", "darwin"])
-def test_gloo_between_processes_is_refused_since_it_would_hang(system, monkeypatch):
-    monkeypatch.setattr(sys, "platform", system)
-    with pytest.raises(ValueError, match="--nproc 1, or with thinwire start"):
-        GlooTransport(SimpleNamespace(rank=lambda: 0, size=lambda: 2))
+def _trained_on(rank, size, system, words, folder):
+    with mock.patch("thinwire.network.gloo.sys", SimpleNamespace(platform=system)):
+        return runs.run(rank, size, words, folder).how
+
+
+def test_two_replicas_of_two_stages_train_alike_with_lengths_sent_apart(pool, tmp_path):
+    words = [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2", "--train.steps=8"]
+    for system in ("linux", "darwin"):
+        ends = pool.run(_trained_on, system, words, str(tmp_path / system), world_size=4)
+        assert ends == ["complete"] * 4
+    runs.assert_equal_runs(tmp_path / "darwin", tmp_path / "linux")
 
 
 def test_archives_and_stored_records_are_read_without_pread(tmp_path, monkeypatch):

@@ -93,7 +93,8 @@ def _agrees(fmt: IntegerFormat, device: torch.device) -> bool:
     reference.encode_rows(x, fmt, seeds, payloads[0])
     values = reference.decode_rows(payloads[0], 1024, fmt)
     after = delta_reference.delta_encode_rows(x, before, fmt, seeds, payloads[1])
-    assert values is not None and after is not None
+    assert values is not None
+    assert after is not None
     out = torch.empty_like(payloads, device=device)
     decoded = torch.empty((3, *x.shape), device=device)  # the values, and both ends' references
     x, before, seeds = x.to(device), before.to(device), seeds.to(device)

@@ -3,7 +3,8 @@
 gloo transfers nothing before the receive is posted, does not tell a message's length, and aborts
 the process on a message larger than its buffer. Each message therefore begins with its length in 8
 bytes, and senders respect the announced maximum. On macOS and Windows gloo is built on libuv, where
-a receive waits until its buffer is full, so this transport connects no processes there.
+a receive waits until its buffer is full. There the length is a message of its own, and the rest is
+received once the length has been read.
 """
 
 from __future__ import annotations
@@ -31,25 +32,24 @@ _GLOO_HEADER = 48
 _MIN_TIMEOUT = 0.001
 #: The tag of messages that tell ranks that all of them are present.
 _MEETING_TAG = 0x7477
+#: Added to the channel of what follows a length that is sent apart; no channel has this bit.
+_BODY = 1 << 28
 
 
 class _GlooHandle(Handle):
     def __init__(
-        self, source: int, channel: int, max_bytes: int, into: Message, group: dist.ProcessGroup
+        self, source: int, channel: int, max_bytes: int, into: Message, work: dist.Work
     ) -> None:
         super().__init__(source, channel, max_bytes)
-        self.into = into
-        with _explained(f"nothing can arrive from {source}"):
-            self.work = group.recv([into.buffer[: _LENGTH.size + max_bytes]], source, channel)
+        self.into, self.work = into, work
 
 
 class GlooTransport(Transport):
     """Messages over a gloo process group; addresses are positions in ``ranks``.
 
     ``group``: an existing gloo group; None creates one over ``ranks`` (default: all), which is
-    collective among these. Raises ValueError if this rank is not one of them or if there are
-    several on macOS or Windows, and TransportError with the name of a rank that is gone, or does
-    not call this within ``deadline`` seconds.
+    collective among these. Raises ValueError if this rank is not one of them, and TransportError
+    with the name of a rank that is gone, or does not call this within ``deadline`` seconds.
     """
 
     overhead_bytes = _LENGTH.size + 2 * _GLOO_HEADER
@@ -68,17 +68,17 @@ class GlooTransport(Transport):
             if not dist.is_initialized():
                 raise ValueError("GlooTransport needs torch.distributed.init_process_group first")
             group = _group_of(ranks or list(range(dist.get_world_size())), deadline)
-        if group.size() > 1 and sys.platform in ("darwin", "win32"):
-            raise ValueError(
-                "gloo can't carry messages of varying length on macOS and Windows; train with "
-                "--nproc 1, or with thinwire start, which takes --nodes 1 on a single machine"
-            )
         self._group = group
         self.address, self.size = group.rank(), group.size()
-        self._pending: deque[tuple[dist.Work, Message]] = deque()
+        self._pending: deque[tuple[list[dist.Work], Message]] = deque()
+        self._sends_length_apart = sys.platform in ("darwin", "win32")
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
-        return _GlooHandle(source, channel, max_bytes, self.room(max_bytes), self._group)
+        into = self.room(max_bytes)
+        first = into.buffer[: _LENGTH.size + (0 if self._sends_length_apart else max_bytes)]
+        with _explained(f"nothing can arrive from {source}"):
+            work = self._group.recv([first], source, channel)
+        return _GlooHandle(source, channel, max_bytes, into, work)
 
     def wait(self, handle: Handle, timeout: float) -> memoryview:
         assert isinstance(handle, _GlooHandle)
@@ -90,6 +90,10 @@ class GlooTransport(Transport):
             raise TransportError(
                 f"{length} bytes announced by {handle.source}, at most {handle.max_bytes} expected"
             )
+        if self._sends_length_apart and length:
+            body = handle.into.buffer[_LENGTH.size : _LENGTH.size + length]
+            with _explained(f"nothing arrived from {handle.source}", timeout):
+                _wait(self._group.recv([body], handle.source, handle.channel + _BODY), timeout)
         return view[_LENGTH.size : _LENGTH.size + length]
 
     def release(self, handle: Handle) -> None:
@@ -99,17 +103,22 @@ class GlooTransport(Transport):
     def _send(self, target: int, channel: int, message: Message) -> None:
         message.prepend(_LENGTH.pack(message.end - message.start))
         content = message.buffer[message.start : message.end]
+        parts = {channel: content}
+        if self._sends_length_apart:
+            parts = {channel: content[: _LENGTH.size], channel + _BODY: content[_LENGTH.size :]}
         # gloo reports completion in wait() only, so buffers are kept until flush
         with _explained(f"a message to {target} could not be sent"):
-            self._pending.append((self._group.send([content], target, channel), message))
+            works = [self._group.send([x], target, tag) for tag, x in parts.items() if len(x)]
+        self._pending.append((works, message))
 
     def flush(self, timeout: float) -> None:
         super().flush(timeout)
         end = time.monotonic() + timeout
         while self._pending:  # after a lost connection, the next call goes on with the rest
-            work, message = self._pending.popleft()
+            works, message = self._pending.popleft()
             with _explained("a message was not taken", timeout):
-                _wait(work, end - time.monotonic())
+                for work in works:
+                    _wait(work, end - time.monotonic())
             self.recycle(message)
 
     def drain(self, timeout: float) -> None:

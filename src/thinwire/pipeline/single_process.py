@@ -4,7 +4,9 @@ in one."""
 from __future__ import annotations
 
 import contextlib
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -13,13 +15,17 @@ import torch.distributed as dist
 @contextlib.contextmanager
 def process_group() -> Iterator[dist.ProcessGroup]:
     """Provide a default process group inside the block; there must be none yet."""
-    store = dist.HashStore()  # type: ignore[attr-defined]  # public, but not exported
-    dist.init_process_group("gloo", store=store, rank=0, world_size=1)
-    try:
+    with contextlib.ExitStack() as afterwards:
+        options: dict[str, Any]
+        if hasattr(dist, "HashStore"):
+            options = {"store": dist.HashStore()}
+        else:  # on Windows
+            folder = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
+            options = {"init_method": f"file://{Path(afterwards.enter_context(folder), 'store')}"}
+        dist.init_process_group("gloo", rank=0, world_size=1, **options)
+        afterwards.callback(dist.destroy_process_group)
         assert dist.group.WORLD is not None
         yield dist.group.WORLD
-    finally:
-        dist.destroy_process_group()
 
 
 @contextlib.contextmanager

@@ -39,6 +39,7 @@ from thinwire.train.feasibility import consistency as check
 from thinwire.train.feasibility import device as this_device
 from thinwire.train.feasibility import spec_checks
 from thinwire.train.loop import train
+from thinwire.train.machines.processes import starter_pipe
 from thinwire.train.machines.stop import (
     Stop,
     Stopped,
@@ -281,7 +282,7 @@ def _listen(stop: Stop) -> None:
 
     Exits when stdin closes, since the starting process is gone.
     """
-    while number := os.read(0, 1):
+    while number := os.read(starter_pipe(), 1):
         stop.ask(number[0])
     os._exit(1)
 

@@ -4,6 +4,7 @@ import, else as new processes."""
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import importlib
 import os
@@ -43,14 +44,26 @@ def preload(modules: Iterable[str]) -> None:
             importlib.import_module(module)
 
 
+@functools.cache
+def starter_pipe() -> int:
+    """Return a descriptor of the pipe that was stdin, which is empty from now on. While a thread
+    reads a descriptor on Windows, all other calls on it block, and some libraries make such a call
+    on stdin when they are loaded."""
+    pipe = os.dup(0)
+    with Path(os.devnull).open("rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    return pipe
+
+
 def stand_by(modules: Iterable[str], clean_up: Callable[[], None] = lambda: None) -> None:
     """Import ``modules``, and wait for a byte on stdin; cleans up and exits if that closes."""
 
     def read() -> None:
-        if not os.read(0, 1):
+        if not os.read(starter_pipe(), 1):
             clean_up()
             os._exit(1)
 
+    starter_pipe()  # before anything is imported
     reader = threading.Thread(target=read, daemon=True)
     reader.start()
     preload(modules)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from thinwire.disk import patiently
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.feasibility import consistency
 from thinwire.train.folder import checkpoint_part, metrics
@@ -60,7 +61,7 @@ class RunFolder:
         self.note(steps=steps, parts=elsewhere, plan=dataclasses.asdict(plan))
         summary = self.folder / metrics.SUMMARY
         if summary.exists():
-            summary.rename(self.folder / f"summary-before-{steps}-steps.json")
+            summary.replace(self.folder / f"summary-before-{steps}-steps.json")
 
     @property
     def gradients(self) -> str | None:
@@ -101,7 +102,7 @@ class RunFolder:
 def read(folder: Path) -> dict[str, Any]:
     """The content of ``run.json``. Raises ConfigError if ``folder`` is no run's."""
     try:
-        content: dict[str, Any] = json.loads((folder / _RUN).read_text(encoding="utf-8"))
+        content: dict[str, Any] = json.loads(patiently((folder / _RUN).read_bytes))
         if not _is_sound(content):
             raise ValueError
         return content

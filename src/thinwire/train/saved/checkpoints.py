@@ -12,6 +12,7 @@ import dataclasses
 import functools
 import math
 import shutil
+import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -258,5 +259,7 @@ def _clear(folder: Path) -> None:
     """Delete an unused folder of a rank, unless another run has locked it."""
     with contextlib.suppress(OSError, FolderInUseError):
         lock = FolderLock(folder)
-        shutil.rmtree(folder)
+        shutil.rmtree(folder, ignore_errors=True)
         lock.release()
+        if sys.platform == "win32":  # where the lock's file stays while it is open
+            shutil.rmtree(folder)
