@@ -10,6 +10,7 @@ received once the length has been read.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import re
 import struct
 import sys
@@ -32,8 +33,9 @@ _GLOO_HEADER = 48
 _MIN_TIMEOUT = 0.001
 #: The tag of messages that tell ranks that all of them are present.
 _MEETING_TAG = 0x7477
-#: Added to the channel of what follows a length that is sent apart; no channel has this bit.
-_BODY = 1 << 28
+#: A length that is sent apart has the number of its message from this bit on. What follows it has
+#: that number as its tag, added to one that no channel reaches, so that it can be awaited any time.
+_NUMBER_BIT, _NUMBERS, _BODY = 40, 1 << 24, 1 << 28
 
 
 class _GlooHandle(Handle):
@@ -72,6 +74,7 @@ class GlooTransport(Transport):
         self.address, self.size = group.rank(), group.size()
         self._pending: deque[tuple[list[dist.Work], Message]] = deque()
         self._sends_length_apart = sys.platform in ("darwin", "win32")
+        self._numbers = itertools.count()
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
         into = self.room(max_bytes)
@@ -86,6 +89,9 @@ class GlooTransport(Transport):
             _wait(handle.work, timeout)
         view = handle.into.view
         (length,) = _LENGTH.unpack_from(view)
+        number, length = (
+            divmod(length, 1 << _NUMBER_BIT) if self._sends_length_apart else (0, length)
+        )
         if length > handle.max_bytes:
             raise TransportError(
                 f"{length} bytes announced by {handle.source}, at most {handle.max_bytes} expected"
@@ -93,7 +99,7 @@ class GlooTransport(Transport):
         if self._sends_length_apart and length:
             body = handle.into.buffer[_LENGTH.size : _LENGTH.size + length]
             with _explained(f"nothing arrived from {handle.source}", timeout):
-                _wait(self._group.recv([body], handle.source, handle.channel + _BODY), timeout)
+                _wait(self._group.recv([body], handle.source, _BODY + number), timeout)
         return view[_LENGTH.size : _LENGTH.size + length]
 
     def release(self, handle: Handle) -> None:
@@ -101,11 +107,12 @@ class GlooTransport(Transport):
         self.recycle(handle.into)
 
     def _send(self, target: int, channel: int, message: Message) -> None:
-        message.prepend(_LENGTH.pack(message.end - message.start))
+        number = next(self._numbers) % _NUMBERS if self._sends_length_apart else 0
+        message.prepend(_LENGTH.pack(message.end - message.start + (number << _NUMBER_BIT)))
         content = message.buffer[message.start : message.end]
         parts = {channel: content}
         if self._sends_length_apart:
-            parts = {channel: content[: _LENGTH.size], channel + _BODY: content[_LENGTH.size :]}
+            parts = {channel: content[: _LENGTH.size], _BODY + number: content[_LENGTH.size :]}
         # gloo reports completion in wait() only, so buffers are kept until flush
         with _explained(f"a message to {target} could not be sent"):
             works = [self._group.send([x], target, tag) for tag, x in parts.items() if len(x)]
