@@ -15,6 +15,7 @@ import re
 import struct
 import sys
 import time
+import weakref
 from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -36,6 +37,7 @@ _MEETING_TAG = 0x7477
 #: A length that is sent apart has the number of its message from this bit on. What follows it has
 #: that number as its tag, added to one that no channel reaches, so that it can be awaited any time.
 _NUMBER_BIT, _NUMBERS, _BODY = 40, 1 << 24, 1 << 28
+_LINGER_S = 10.0
 
 
 class _GlooHandle(Handle):
@@ -75,6 +77,8 @@ class GlooTransport(Transport):
         self._pending: deque[tuple[list[dist.Work], Message]] = deque()
         self._sends_length_apart = sys.platform in ("darwin", "win32")
         self._numbers = itertools.count()
+        unread = self._pending if self._sends_length_apart else ()
+        self._linger = weakref.finalize(self, _linger, unread)
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
         into = self.room(max_bytes)
@@ -136,6 +140,7 @@ class GlooTransport(Transport):
 
     def close(self) -> None:
         super().close()
+        self._linger()
         if self._owned:
             self._owned = False
             self._pending.clear()
@@ -143,6 +148,15 @@ class GlooTransport(Transport):
             if not isinstance(self._group, dist.ProcessGroupGloo):
                 dist.destroy_process_group(self._group)
             del self._group
+
+
+def _linger(pending: Sequence[tuple[list[dist.Work], Message]]) -> None:
+    """Let receivers take the last messages, which travel only once their length has been read."""
+    end = time.monotonic() + _LINGER_S
+    with contextlib.suppress(RuntimeError):  # the receiver is gone, or will not read them
+        for works, _ in pending:
+            for work in works:
+                _wait(work, end - time.monotonic())
 
 
 def _group_of(ranks: list[int], deadline: float) -> Any:
