@@ -51,3 +51,11 @@ def page_faults() -> int:
     if sys.platform == "win32":
         return 0
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+
+def peak_memory() -> int | None:
+    """Return the peak memory of this process in bytes; None if the system doesn't record it."""
+    if sys.platform == "win32":
+        return None
+    unit = 1 if sys.platform == "darwin" else 1024
+    return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

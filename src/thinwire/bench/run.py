@@ -18,7 +18,7 @@ from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.errors import SpecError
 from thinwire.native import library
-from thinwire.train.tasks.memory import physical_memory, resident_memory
+from thinwire.train.tasks.memory import physical_memory
 
 COPIES_A_ROUND = 4
 
@@ -77,8 +77,8 @@ def document(
             peer_types = [key[1] for key in timings if isinstance(key, tuple)]
             remarks |= {peer.name: peer.remark for peer in peer_types if peer is not None}
     described["load_average_at_end"] = machine.load()
-    peak = resident_memory()[1]
-    described["peak_memory_gb"] = peak / 1e9 or None
+    peak = machine.peak_memory()
+    described["peak_memory_gb"] = None if peak is None else peak / 1e9
     return {"machine": described, "rows": rows, "peers": remarks}
 
 
