@@ -48,8 +48,8 @@ def choose(name: str, local_rank: int = 0) -> torch.device:
     if not kind or kind == "cpu" or (colon and not index.isdecimal()):
         raise ValueError("write auto, cpu, cuda, cuda:N, mps or xpu")
     if kind != (found := kind_of("auto")):
-        other = "cpu" if found == "cpu" else f"{found} or cpu"
-        raise ValueError(f"this torch ({torch.__version__}) finds no {kind} device; use {other}")
+        missing = f"this torch ({torch.__version__}) finds no {kind.upper()} device"
+        raise ValueError(f"{missing}; use --device {found}")
     count = torch.accelerator.device_count()
     if index and int(index) >= count:
         existing = f"{kind}:0" + (f" to {kind}:{count - 1}" if count > 1 else "")

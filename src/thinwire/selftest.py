@@ -136,6 +136,8 @@ def run(arguments: Sequence[str]) -> int:
     elif failed:
         line = f"the check '{failed[0]['name']}' fails on {options.device}"
         print(f"thinwire: error: {line}; report this with the output above", file=sys.stderr)
+    elif checks and not options.json:
+        print(f"All checks have passed on {options.device}.")
     return 1 if wrong or failed else 0
 
 

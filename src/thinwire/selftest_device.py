@@ -157,7 +157,8 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
         payload = codec.encode(values)
         encoding = timed(lambda: codec.encode(values))
         decoding = timed(lambda: codec.decode(payload, x.shape, x.dtype))
-        return f"{spec} on {values.device}: {encoding} to encode, {decoding} to decode"
+        where = "the host" if values.is_cpu else values.device
+        return f"{spec} on {where}: {encoding} to encode, {decoding} to decode"
 
     down, up = timed(lambda: devices.download([there])), timed(lambda: devices.upload(x, device))
     yield Finding("copies", True, f"{bytes_text(x.nbytes)} take {down} to the host, {up} back")

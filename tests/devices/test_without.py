@@ -25,11 +25,11 @@ without_one = pytest.mark.skipif(KIND != "cpu", reason="this machine has an acce
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["train", "--device=mps"], "finds no mps device; use cpu"),
-        (["train", "--device=xpu:1"], "finds no xpu device; use cpu"),
+        (["train", "--device=mps"], "finds no MPS device; use --device cpu"),
+        (["train", "--device=xpu:1"], "finds no XPU device; use --device cpu"),
         (["train", "--device=CUDA"], "unknown device 'CUDA'; did you mean 'cuda'"),
         (["train", "--device=0"], "unknown device '0'; known: auto, cpu, cuda"),
-        (["selftest", "--device=cuda"], "finds no cuda device; use cpu"),
+        (["selftest", "--device=cuda"], "finds no CUDA device; use --device cpu"),
         (["selftest", "--device=cuda:x"], "auto, cpu, cuda, cuda:N, mps or xpu"),
     ],
 )

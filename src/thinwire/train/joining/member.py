@@ -151,6 +151,8 @@ class Member(Conversation):
             offer["script"][:1] = [values.pop("script")] if offer["script"] else []
             config = dataclasses.replace(by_name.build(values), out=None)
             self._config = load_and_check(config, not offer["script"], "device" in self._own)
+            if self._config.device != config.device:
+                self.on_say(f"note: there is no {config.device} here; --device auto is used")
             is_open = "device" not in self._own and not offer["script"]
             if is_open and (line := device.unused(self._config.device)):
                 self.on_say(line)
