@@ -45,7 +45,7 @@ def choose(name: str, local_rank: int = 0) -> torch.device:
     kind, colon, index = (kind_of(name), *name.partition(":")[1:])
     if name in ("cpu", "auto") and kind == "cpu":
         return CPU
-    if not kind or kind == "cpu" or (colon and not index.isdecimal()):
+    if kind in ("", "cpu", "auto", "gpu") or (colon and not index.isdecimal()):
         raise ValueError("write auto, cpu, cuda, cuda:N, mps or xpu")
     if kind != (found := kind_of("auto")):
         missing = f"this torch ({torch.__version__}) finds no {kind.upper()} device"

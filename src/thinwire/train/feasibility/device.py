@@ -24,7 +24,7 @@ _TRIAL_S = 180
 def check_name(name: str) -> None:
     """Raise ConfigError if ``name`` is no device on any machine."""
     if not re.fullmatch(rf"cpu|auto|({'|'.join(_ACCELERATORS)})(:[0-9]{{1,3}})?", name):
-        close = nearest(name.lower(), ("cpu", "auto", *_ACCELERATORS))
+        close = nearest(name.lower().replace("gpu", "auto"), ("cpu", "auto", *_ACCELERATORS))
         raise ConfigError(f"--device: unknown device '{name}'{close}")
 
 
