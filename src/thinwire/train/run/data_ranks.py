@@ -78,20 +78,20 @@ def agree(config: Config, data: Data | None) -> None:
         link=dataclasses.replace(config.link, interface=None, ports=None),
     )
     digests = {
+        "torch": hashlib.sha256(torch.__version__.partition("+")[0].encode()).digest(),
         "settings": hashlib.sha256(to_toml(shared).encode()).digest(),
         task_of(config).noun: bytes(32) if data is None else bytes.fromhex(data.sha256),
         "plugins": plugins.digest(config.plugin),
-        "torch": hashlib.sha256(torch.__version__.partition("+")[0].encode()).digest(),
     }
     digest_rows = torch.frombuffer(bytearray(b"".join(digests.values())), dtype=torch.uint8).view(
         -1, 32
     )
     digests_of_ranks = [torch.empty_like(digest_rows) for _ in range(dist.get_world_size())]
     dist.all_gather(digests_of_ranks, digest_rows)
-    if any(not torch.equal(rows[-1], digest_rows[-1]) for rows in digests_of_ranks):
+    if any(not torch.equal(rows[0], digest_rows[0]) for rows in digests_of_ranks):
         _check_golden_bytes()
     for rank, digests_of_rank in enumerate(digests_of_ranks):
-        for part, subject in enumerate([*digests][:-1]):
+        for part, subject in [*enumerate(digests)][1:]:
             # all ranks compare the same digests, so all raise the same error
             if not torch.equal(digests_of_rank[part], digests_of_ranks[0][part]):
                 hosts = ranks.gather_json(socket.gethostname())
