@@ -18,11 +18,18 @@ _OTHERS = ("pytorch_model.bin", "pytorch_model.bin.index.json", "tf_model.h5", "
 
 
 class Files:
-    """``source``: a folder, or the id of a model on the hub, with its ``revision``."""
+    """The files of a pretrained model.
+
+    Args:
+        source: A folder, or the id of a model on the hub, which may end in ``@REVISION``.
+        revision: A branch, tag or commit on the hub.
+    """
 
     def __init__(self, source: str | Path, revision: str | None = None) -> None:
         self.source, self.revision = str(source), revision
         self._is_folder = Path(source).is_dir()
+        if not self._is_folder and "@" in self.source and not Path(source).is_absolute():
+            self.source, _, self.revision = self.source.partition("@")
 
     def find(self, name: str) -> Path | None:
         """Where a file lies on this machine; None if the model has none of that name.

@@ -83,10 +83,13 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
         raise ValueError(old)
     import transformers
 
-    Files(source, revision).need("config.json")
+    files = Files(source, revision)
+    files.need("config.json")
     changes = {"trust_remote_code": False} | changes  # else a terminal is asked
     try:
-        return transformers.AutoConfig.from_pretrained(source, revision=revision, **changes)
+        return transformers.AutoConfig.from_pretrained(
+            files.source, revision=files.revision, **changes
+        )
     except ValueError as error:
         if "does not recognize" in str(error):
             raise ValueError(
@@ -217,6 +220,12 @@ def materialise(
     _fill(stages, read_tensors)
     for stage in stages:
         stage.to(device)  # buffers that no file has
+
+
+def missing(model: Any, files: Files) -> list[str]:
+    """Return the names of the parameters of ``model`` that the files lack, such as a new head."""
+    stored = _stored(model, files.weights())
+    return [name for name, _ in model.named_parameters() if _plain(name) not in stored]
 
 
 def _fill(stages: Sequence[ModelStage], values: Mapping[str, Tensor]) -> None:

@@ -155,7 +155,7 @@ def _samples(config: Config, first_records: Iterable[Record]) -> list[dict[str, 
         return samples
     from thinwire.train.tasks.pretrained.tokens import Tokenizer
 
-    tokenizer = Tokenizer(config.model.path)
+    tokenizer = Tokenizer.of(config)
     for sample, record in zip(samples, first_records, strict=True):
         if KINDS[config.model.kind] == CAUSAL:
             tokens = tokenizer.continued([record], config.data.loss)

@@ -11,6 +11,7 @@ import dataclasses
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
+from pathlib import Path
 
 from thinwire.console.errors import ConfigError as ConfigError
 from thinwire.train.settings.field import setting as setting
@@ -35,7 +36,7 @@ QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
-RULES = 2  # by which files become samples; 1: those of runs whose settings do not tell
+RULES = 3  # by which files become samples; 1: those of runs whose settings do not tell
 PLUGIN_HELP = "a Python file that registers codecs, optimizers, …; may be given several times"
 PUSH_HELP = "upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
@@ -97,6 +98,18 @@ class ModelConfig:
         "dropout probability, of pretrained models wherever they have any",
         tasks=(LANGUAGE, *PRETRAINED),
     )
+    revision: str | None = setting(
+        None,
+        "the branch, tag or commit of a model on the hub; none: its main branch",
+        tasks=PRETRAINED,
+    )
+
+    @property
+    def source(self) -> str:
+        """The folder or id of the model, as ``Files`` takes it: ``OWNER/NAME@REVISION``."""
+        assert self.path is not None
+        is_on_hub = self.revision and not Path(self.path).is_dir()
+        return f"{self.path}@{self.revision}" if is_on_hub else self.path
 
 
 @dataclass(frozen=True)
@@ -200,6 +213,19 @@ class DataConfig:
         "a data set and its weight among the records of an epoch, as chats.jsonl:3; to be given "
         "for each",
         tasks=TEXTS,
+    )
+    chat_template: str | None = setting(
+        None,
+        "a file with a Jinja chat template, which replaces the tokenizer's and is exported",
+        tasks=TEXTS,
+    )
+
+    long_texts: str = setting(
+        "truncate",
+        "without packing, a text that is longer than model.context loses its end, is split into "
+        "several samples, or is dropped",
+        ("truncate", "split", "drop"),
+        tasks=(CAUSAL,),
     )
 
     def __post_init__(self) -> None:

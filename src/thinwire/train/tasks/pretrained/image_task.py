@@ -51,7 +51,7 @@ class ImageClassifier(Classifier):
         return PretrainedOnImages(config, data.shape, data.names)
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.train.tasks.pretrained.speech import keep
+        from thinwire.train.tasks.pretrained.exporting import keep
         from thinwire.train.tasks.vision.images import Images
 
         assert isinstance(data, Images)

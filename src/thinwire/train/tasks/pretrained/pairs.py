@@ -114,7 +114,7 @@ def load(config: Config, model: Any, limit: int) -> Pairs:
     both: Sequence[Sequence[Record]] = (found.train, found.validation or ())
     if found.validation is None:
         both = held_out(found.train, data.held_out, data.seed)
-    tokenizer = Tokenizer(str(config.model.path))
+    tokenizer = Tokenizer.of(config)
     maker = _Maker(config, tokenizer, model, limit)
     parts = [maker.part(part) for part in both]
     test = None if found.test is None else maker.part(found.test)

@@ -52,6 +52,6 @@ class Seq2Seq(Causal):
         return Answering(config, folder, self._limit(bare(config)))
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.train.tasks.pretrained.speech import keep
+        from thinwire.train.tasks.pretrained.exporting import keep
 
         keep(config, (), folder)

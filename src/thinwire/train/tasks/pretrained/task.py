@@ -172,7 +172,7 @@ class Causal(Task):
         return Spoken(config, folder, self._limit(bare(config)))
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.train.tasks.pretrained.speech import keep
+        from thinwire.train.tasks.pretrained.exporting import keep
         from thinwire.train.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
@@ -181,7 +181,7 @@ class Causal(Task):
     def export(
         self, config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path
     ) -> None:
-        from thinwire.train.tasks.pretrained.speech import export
+        from thinwire.train.tasks.pretrained.exporting import export
 
         export(config, weights, form, folder, out)
 

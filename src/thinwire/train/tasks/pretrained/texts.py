@@ -91,7 +91,7 @@ def load(
     classes = () if is_causal else _classes(config, found, known)
     train, validation = _divided(config, found, is_by_text=not packed or whole)
     context = _context(config, limit, packed)
-    maker = Maker(config, Tokenizer(str(config.model.path)), classes, context, packed)
+    maker = Maker(config, Tokenizer.of(config), classes, context, packed)
     training = large_part(maker, train, packed and not whole) or maker.part(train)
     if validation is None:
         assert isinstance(training, Part)

@@ -16,7 +16,7 @@ from thinwire.data.conversations import ASSISTANT, is_learned
 from thinwire.data.record import Record
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.train.settings.config import ConfigError
+from thinwire.train.settings.config import Config, ConfigError
 
 _CHUNK = 2048  # records
 
@@ -73,9 +73,12 @@ class Tokenizer:
     def __init__(self, source: str) -> None:
         import transformers
 
+        origin = Files(source)
         fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
         try:
-            found = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+            found = transformers.AutoTokenizer.from_pretrained(
+                origin.source, revision=origin.revision, trust_remote_code=False
+            )
             self.own: Any = found
             names = self.own.vocab_files_names.values()
             files = list(dict.fromkeys([*files, *names])) if names else []
@@ -84,13 +87,18 @@ class Tokenizer:
             if "trust_remote_code" in fault:
                 fault = "it brings code of its own, which is not run"
         try:  # without them it is made all the same, and knows no word
-            if files and Files(source).first(*files) is None:
+            if files and origin.first(*files) is None:
                 fault = fault or f"there is no {' or '.join(files)}"
         except HubError as error:
             raise ConfigError(f"--model.path: {error}") from None
         if fault:
             raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
         self.end: int | None = self.own.eos_token_id
+
+    @classmethod
+    def of(cls, config: Config) -> Tokenizer:
+        """Return the tokenizer that turns the data of a run into tokens."""
+        return cls(config.model.source)
 
     @property
     def pad(self) -> int:
