@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-fast test-torch test-zoo test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-fast test-torch test-zoo test-parity test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -64,6 +64,10 @@ build/torch-%/installed: pyproject.toml
 # The 84 architectures that people use most, trained in stages: two minutes.
 test-zoo: $(VENV)/installed-dev
 	$(RUN) pytest -n 2 tests/zoo.py $(ARGS)
+
+# Fine-tuning beside transformers, PEFT and TRL, for the families that people use most: five minutes.
+test-parity: $(VENV)/installed-dev
+	$(RUN) pytest -n 2 tests/parity.py $(ARGS)
 
 # Runs of start and join that are killed, stopped and cut: ten in two minutes, or ARGS=--trials=100.
 test-chaos: $(VENV)/installed-dev

@@ -174,6 +174,20 @@ def test_lora_on_padded_chats_has_the_losses_of_the_cpu(dtype, tmp_path):
         assert_exported_alike(tmp_path)
 
 
+@pytest.mark.parametrize("model_type", ["mixtral", "qwen3_next"])
+def test_a_mixture_of_experts_on_packed_chats_has_the_losses_of_the_cpu(model_type, tmp_path):
+    import transformers
+
+    words = llama_on_chats(tmp_path, "--model.context=64", "--train.batch=4", "--train.steps=3")
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 4, "vocab_size": 128}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 1, "num_experts_per_tok": 2}
+    sizes |= {"num_experts": 4, "linear_key_head_dim": 8, "linear_value_head_dim": 8}
+    config = transformers.AutoConfig.for_model(model_type, **sizes)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "model")
+    exact = ["--forward=raw", "--backward=raw", "--train.router-loss=1"]
+    beside_the_cpu(tmp_path, [*words, *exact], DEVICES[-1])
+
+
 def test_an_encoder_decoder_trains_and_answers(tmp_path):
     model = test_seq2seq.model(tmp_path / "t5", "T5ForConditionalGeneration")
     rows = [{"source": text, "target": text[::-1]} for text in saved.texts(24)]

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire import spec
+from thinwire.models.packing import masks_by_positions, position_ids
 from thinwire.models.shells import HandOn, edited, kept
 
 if TYPE_CHECKING:
@@ -30,11 +31,14 @@ class Part(NamedTuple):
     ``run(stage, inputs, lengths, cache)``: with what the part before it has returned, the valid
     positions of each row, None for all, and what ``new_cache`` gave if the inputs go on from
     earlier ones. ``new_cache(stage)``: for that; None where a part has no such thing.
+    ``packs``: whether ``run`` takes the lengths [rows, texts] of packed rows; otherwise it is
+    called for each text.
     """
 
     module: nn.Module
     run: Callable[[ModelStage, tuple[Any, ...], Tensor | None, Any], Any]
     new_cache: Callable[[ModelStage], Any] | None = None
+    packs: bool = False
 
 
 class Adapter(ABC):
@@ -185,23 +189,27 @@ class Transformer(Adapter):
         name = "inputs_embeds" if first else "input_ids"
         flags = {module.is_causal for module in part.modules() if hasattr(module, "is_causal")}
         is_causal = flags == {True} and getattr(model.config, "is_causal", True)
+        packs = is_causal and not self.masked and masks_by_positions(model)
 
         def run(
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
         ) -> Any:
             (x,) = inputs
+            arguments: dict[str, Any] = {name: x}
+            if lengths is not None and lengths.dim() == 2:
+                arguments["position_ids"], lengths = position_ids(x, lengths), None
             # No valid position attends to the padding behind it. Without a mask a GPU takes its
             # fastest attention kernel, and transformers does not wait for the mask's values.
             if is_causal and not (x.is_cpu or x.is_meta or self.masked):
                 lengths = None
-            arguments = {name: x, "attention_mask": self._mask(x, lengths)}
+            arguments["attention_mask"] = self._mask(x, lengths)
             if cache is not None:
                 arguments["cache" if _calls_it_cache(stage) else "past_key_values"] = cache
             return _own(
                 stage.whole(**arguments, use_cache=cache is not None, return_dict=True).logits
             )
 
-        return Part(part, run, lambda stage: _cache(stage, first))
+        return Part(part, run, lambda stage: _cache(stage, first), packs)
 
     def _mask(self, x: Tensor, lengths: Tensor | None) -> Tensor | None:
         """Which positions of ``x`` [rows, positions, …] are valid; None: all, if that will do."""

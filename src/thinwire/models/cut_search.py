@@ -213,7 +213,7 @@ class Recorder:
         self._are_blocks, self._sizes = names, sizes
         self._learned = torch.zeros((), requires_grad=True)  # stands for the weights
         self._shapes: dict[Crossing, torch.Size] = {}
-        self._unproven = set[int]()  # calls that have returned what has no gradient
+        self._unproven = set[int]()  # calls that hand on what no gradient shows
         self._output: Tensor | None = None
 
     def __call__(self, forward: Callable[[], Tensor], received: Sequence[Tensor]) -> Tensor:
@@ -228,6 +228,8 @@ class Recorder:
         leaves, tree = tree_flatten(
             self._zeros.returned(call, lambda: gate.shapes(args, named), self.device)
         )
+        if gate.shares_state:
+            self._unproven.add(call)
         for place, x in enumerate(leaves):
             if isinstance(x, Tensor) and x.is_floating_point():
                 crossing = Crossing(call, place)
@@ -276,7 +278,8 @@ class Recorder:
         for number, sizes in enumerate(self._sizes):
             for d in rest if len(sizes) > 1 else ():
                 if shape[d] == sizes[1]:
-                    return Form((rows, d, *(other for other in rest if other != d)), number)
+                    others = [other for other in rest if other != d]
+                    return Form((rows, d, *others), number, tuple(shape[o] for o in others))
         return Form((rows, *rest), None)
 
 

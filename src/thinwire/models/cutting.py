@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter, adapter_of
 from thinwire.models.balance import costs, thrifty
+from thinwire.models.model_inputs import as_inputs
 from thinwire.models.stage import ModelStage, stages_of
 
 Balance = Literal["params", "time", "memory"] | Sequence[int]
@@ -19,7 +20,7 @@ def split(
     n: int,
     balance: Balance = "params",
     *,
-    example: Tensor | tuple[Tensor, ...] | None = None,
+    example: Tensor | tuple[Tensor, ...] | Mapping[str, Any] | None = None,
     adapter: Adapter | None = None,
 ) -> list[ModelStage]:
     """Cut ``model`` into ``n`` stages, which share its modules; the model itself stays as it is.
@@ -32,12 +33,14 @@ def split(
     example: one micro-batch as it enters the model, which ``time`` and ``memory`` need (on any
     device; its values do not count), and any model that nobody has described: it is run once,
     without weights, to see where it can be cut. For models of the transformers library there is a
-    default.
+    default. A dict is a batch by keywords, as a tokenizer returns it.
     adapter: where the model is of no architecture that is known; see ``register_adapter``.
 
     Raises ValueError where the model has fewer pieces than ``n``, or is not known.
     """
     model = base_of(model)
+    if isinstance(example, Mapping):
+        example = as_inputs(model, example)
     adapter = adapter or adapter_of(model, example)
     pieces = adapter.pieces(model)
     if n < 1 or n > pieces:

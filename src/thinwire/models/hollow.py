@@ -39,10 +39,12 @@ class Crossing(NamedTuple):
 
 class Form(NamedTuple):
     """How a tensor is sent: its dimensions in another order, rows first, then positions; and the
-    number of the model's input that has as many positions."""
+    number of the model's input that has as many positions. ``features``: the sizes of the
+    dimensions after the positions."""
 
     order: tuple[int, ...]
     input: int | None
+    features: tuple[int, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -87,6 +89,8 @@ class Gate:
 
     def __init__(self, run: Run, name: str, module: nn.Module, ghost: nn.Module) -> None:
         self.run, self.name, self._module, self.ghost = run, name, module, ghost
+        #: Whether the module leaves something for later ones in an argument, such as its keys.
+        self.shares_state = False
         self._rules: dict[Any, ShapeRule] = {}
         self._traces: dict[Any, _Trace] = {}
         self._general: dict[Any, tuple[list[Any], Replay]] = {}  # for all sizes
@@ -112,7 +116,10 @@ class Gate:
         rule = self._rules.get(kind)
         if rule is None:
             output = self._shaped(args, named)
-            self._rules[kind] = ShapeRule(sizes, output)
+            if kind_of(args, named) == kind:
+                self._rules[kind] = ShapeRule(sizes, output)
+            else:  # it has to run each time, to leave the same behind
+                self.shares_state = True
         elif (output := rule.output(sizes)) is None:
             output = self._shaped(args, named)
             rule.learn(sizes, output)

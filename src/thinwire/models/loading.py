@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, overload
@@ -13,14 +12,14 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.cutting import Balance, base_of, split
-from thinwire.models.files import Files, read
+from thinwire.models.files import Files
 from thinwire.models.initial_weights import draw
 from thinwire.models.quantized import GROUPS, quantizable, quantize
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
+from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 
-_WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save\.[^.]+)\.")
 _SPREAD = 0.02  # of new weights, where the configuration has no initializer_range
 Prepare = Callable[[Any], Any]
 
@@ -67,13 +66,15 @@ def load(
     config = configuration(source, revision, **changes)
     form = dtype if isinstance(dtype, str) and dtype in GROUPS else None
     model = skeleton(source, auto_class, config, torch.float32 if form else dtype)
+    files = Files(source, revision)
+    untie_as_stored(model, files)
     if prepare is not None:
         with parameters_on_meta():
             model = prepare(model)
         check_adapters(model)
     stages = split(model, of, balance)
     chosen = [stages[index] for index in indices]
-    materialise(chosen, base_of(model), Files(source, revision), device, seed, form)
+    materialise(chosen, base_of(model), files, device, seed, form)
     return chosen[0] if isinstance(stage, int) else chosen
 
 
@@ -181,28 +182,23 @@ def materialise(
     What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
     anything else.
     """
-    weights = files.weights()
+    stored = StoredWeights(model, files)
     tensors = {name: t for stage in stages for name, t in stage.named_tensors().items()}
-    names_in_files = _stored(model, weights)
-    stored = {
-        name: names_in_files[_plain(name)] for name in tensors if _plain(name) in names_in_files
-    }
     owners = {
         name: stage for stage in stages for name in stage.named_tensors().keys() - stage._shared
     }
     quantized = quantizable(model) & owners.keys() if form else set()
 
-    def take(name: str, x: Tensor) -> Tensor | None:
+    read_tensors = {}
+    for name, x in stored.read([*tensors]):
         if form and name in quantized and x.shape == tensors[name].shape:
             layer = owners[name].get_submodule(name.removesuffix(".weight"))
             quantize(layer, x, form)  # on the host, so that all devices get the same codes
             for key, buffer in layer.named_buffers(recurse=False):
                 setattr(layer, key, buffer.to(device))
             del tensors[name]
-            return None
-        return x.to(device, tensors[name].dtype, copy=True)
-
-    read_tensors = {n: x for n, x in read(files, stored, weights, take).items() if x is not None}
+        else:
+            read_tensors[name] = x.to(device, tensors[name].dtype, copy=True)
     for name in _other_classes(model, tensors, read_tensors):
         del read_tensors[name]
     new = tensors.keys() - read_tensors.keys()
@@ -222,10 +218,24 @@ def materialise(
         stage.to(device)  # buffers that no file has
 
 
+def materialise_modules(model: Any, names: Sequence[str], files: Files) -> None:
+    """Read the weights of the named modules of ``model``, which no stage has, to the host.
+
+    Raises:
+        ValueError: The files lack one of them.
+    """
+    prefixes = tuple(f"{name}." for name in names)
+    tensors = {name: x for name, x in model.state_dict().items() if name.startswith(prefixes)}
+    stored = StoredWeights(model, files).read(tensors)
+    values = {name: x.to(tensors[name].dtype, copy=True) for name, x in stored}
+    _check_new(model, tensors.keys() - values.keys(), files)
+    model.load_state_dict(values, strict=False, assign=True)
+
+
 def missing(model: Any, files: Files) -> list[str]:
     """Return the names of the parameters of ``model`` that the files lack, such as a new head."""
-    stored = _stored(model, files.weights())
-    return [name for name, _ in model.named_parameters() if _plain(name) not in stored]
+    stored = StoredWeights(model, files)
+    return [name for name, _ in model.named_parameters() if name not in stored]
 
 
 def _fill(stages: Sequence[ModelStage], values: Mapping[str, Tensor]) -> None:
@@ -242,41 +252,6 @@ def _fill(stages: Sequence[ModelStage], values: Mapping[str, Tensor]) -> None:
                 )
             path, _, last = name.rpartition(".")
             setattr(stage.get_submodule(path), last, tensors[first])
-
-
-def _plain(name: str) -> str:
-    """The name of a tensor before PEFT has wrapped its layer, or put a copy beside it."""
-    return _WRAPPED.sub(".", name)
-
-
-def _stored(model: Any, weights: Iterable[str]) -> dict[str, str]:
-    """What tensors are called in the files, by their names in ``model``.
-
-    The transformers library has renamed some since, and a model may have been saved with its head
-    or without.
-    """
-    names, prefix = {_plain(name) for name in model.state_dict()}, f"{model.base_model_prefix}."
-    renamings = _renamings(model)
-    stored_names = {}
-    for stored in weights:
-        name = stored
-        for renaming in renamings:
-            name, _ = renaming.rename_source_key(name)
-        for candidate in (name, name.removeprefix(prefix), prefix + name):
-            if candidate in names:
-                stored_names[candidate] = stored
-                break
-    return stored_names
-
-
-def _renamings(model: Any) -> list[Any]:
-    """How the transformers library renames what files have; other changes are not for us."""
-    try:
-        from transformers.conversion_mapping import get_model_conversion_mapping
-        from transformers.core_model_loading import WeightConverter
-    except ImportError:  # releases that rename nothing
-        return []
-    return [t for t in get_model_conversion_mapping(model) if not isinstance(t, WeightConverter)]
 
 
 def _classifies(model: Any) -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+import itertools
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,9 +13,11 @@ from torch.utils._pytree import tree_leaves
 
 from thinwire.models.adapter import valid_positions
 from thinwire.models.hollow import Cut
+from thinwire.models.packing import position_ids
 
 _ROWS, _POSITIONS = 5, 11  # of an example; rows are found again by their number
 _SAMPLES = 16000  # of speech: a second
+_IMPLIED = ("attention_mask", "decoder_attention_mask", "position_ids", "labels")
 
 
 class ModelInputs:
@@ -29,6 +32,10 @@ class ModelInputs:
         if any(self.are_texts) and hasattr(config, "get_text_config"):
             config = config.get_text_config()
         self._pad = getattr(config, "pad_token_id", None) or 0
+        self._is_pooled = self.are_texts[0] and pools_last_token(model)
+        # A configuration may ask for these. Some models take them among their **kwargs only.
+        unwanted = ["output_router_logits", *(["use_cache"] if hasattr(model, "generate") else [])]
+        self._overrides = {name: False for name in unwanted if names and getattr(config, name, 0)}
         most = max(int(x.max()) + 1 for x in examples)
         self._words = getattr(config, "vocab_size", max(most, 2))
 
@@ -42,7 +49,10 @@ class ModelInputs:
         self, forward: Any, kind: type, inputs: Sequence[Tensor], lengths: Tensor | None = None
     ) -> Tensor:
         """The logits of a forward of the class ``kind``."""
-        settings = _settings(kind, inputs[0], lengths)
+        settings = _settings(kind, inputs[0], lengths) | self._overrides
+        if self._is_pooled and "attention_mask" in settings:
+            padded = inputs[0].masked_fill(settings["attention_mask"] == 0, self._pad)
+            inputs = [padded, *inputs[1:]]
         if not self._names:
             return logits(forward(*inputs, **settings))
         return logits(forward(**dict(zip(self._names, inputs, strict=False)), **settings))
@@ -78,7 +88,7 @@ class ModelInputs:
             x = torch.zeros(shape, dtype=example.dtype, device=device)
             if self.are_texts[number]:
                 x += (self._pad + 1) % self._words
-                if lengths is not None and number == 0:
+                if lengths is not None and lengths.dim() == 1 and number == 0:
                     x[torch.arange(shape[1], device=device) >= lengths[:, None]] = self._pad
             inputs.append(x)
         return inputs
@@ -95,9 +105,47 @@ def _settings(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:
     """What the forward of a class is given beside its input; ``lengths``: valid positions."""
     names = inspect.signature(kind.forward).parameters
     given: dict[str, Any] = {"use_cache": False} if "use_cache" in names else {}
-    if "attention_mask" in names and lengths is not None:
+    if lengths is not None and lengths.dim() == 2:
+        given["position_ids"] = position_ids(x, lengths)
+    elif "attention_mask" in names and lengths is not None:
         given["attention_mask"] = valid_positions(x, lengths)
     return given
+
+
+def pools_last_token(model: Any) -> bool:
+    """Return whether a model classifies a text by its last token that is not ``pad_token_id``."""
+    return type(model).__name__.endswith("ForSequenceClassification") and hasattr(model, "score")
+
+
+def has_towers(model: Any) -> bool:
+    """Return whether a language model has encoders for images or sound, which texts do not need."""
+    config = getattr(model, "config", None)
+    if not hasattr(config, "text_config") or hasattr(model, "get_text_features"):  # such as CLIP
+        return False
+    return bool(model.main_input_name == "input_ids" and not model.config.is_encoder_decoder)
+
+
+def as_inputs(model: Any, batch: Mapping[str, Any]) -> tuple[Tensor, ...]:
+    """Return the inputs of the first stage from a batch that the model takes by keywords.
+
+    Stages compute masks and positions themselves, and labels go to the loss.
+
+    Raises:
+        ValueError: The batch lacks the model's first input, or has one that stages cannot take.
+    """
+    names = input_names(model) or [*inspect.signature(model.forward).parameters]
+    given = {name: x for name, x in batch.items() if isinstance(x, Tensor)}
+    if "decoder_input_ids" in names and "labels" in given:
+        given.setdefault("decoder_input_ids", given["labels"].clamp(min=0))
+    taken = [*itertools.takewhile(lambda name: name in given and name not in _IMPLIED, names)]
+    if not taken:
+        raise ValueError(f"the example has no tensor '{names[0]}', which the model takes first")
+    for name in sorted(given.keys() - {*taken, *_IMPLIED}):
+        if not name.endswith("token_type_ids") or given[name].any():  # zeros are the default
+            raise ValueError(
+                f"the example has '{name}', but stages of this model take only {', '.join(taken)}"
+            )
+    return tuple(given[name] for name in taken)
 
 
 def input_names(model: Any) -> list[str]:

@@ -15,9 +15,12 @@ from torch import Tensor, nn
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.merging import merge_tokens, prefix_tokens
+from thinwire.models.packing import text_by_text
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
+from thinwire.models.routers import routers_of
 from thinwire.pipeline import PipelineStage
+from thinwire.pipeline.router_loss import Routers
 
 
 class ModelStage(nn.Module):
@@ -33,6 +36,8 @@ class ModelStage(nn.Module):
     takes_lengths: bool
     #: What a ``PipelineStage`` has to know of what enters and leaves, where several tensors do.
     layouts: tuple[Any, Any] | None = None
+    #: Set by ``balance_routers``, for a ``Pipeline``.
+    routers: Routers | None = None
     _merged_tokens = 0
     _part: Part
     _names: Mapping[str, str]  # of what has another name elsewhere in the model too
@@ -41,8 +46,17 @@ class ModelStage(nn.Module):
     _whole_config: Any  # of the transformers library, if the model has one
 
     def forward(self, *inputs: Tensor, lengths: Tensor | None = None, cache: Any = None) -> Any:
-        """``lengths``: int64 [rows]; None: all positions are valid. ``cache``: what ``new_cache``
-        gave, if the inputs go on from those that it was given with before."""
+        """Run this stage.
+
+        Args:
+            inputs: What the stage before it has returned, or the inputs of the model.
+            lengths: The valid positions of each row, int64 [rows]; by default all are valid. For
+                packed rows of a causal model, the length of each text, int64 [rows, texts], with
+                zeros after the last one. The texts of a row do not see each other.
+            cache: The result of ``new_cache``, if the inputs continue earlier ones.
+        """
+        if lengths is not None and lengths.dim() == 2 and not self._part.packs:
+            return text_by_text(lambda x: self._part.run(self, x, None, None), inputs, lengths)
         output = self._part.run(self, inputs, lengths, cache)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
@@ -55,6 +69,20 @@ class ModelStage(nn.Module):
             prefix_tokens(self)
         for stage in (self, *self._twins):
             stage._merged_tokens = count
+
+    def balance_routers(self, coefficient: float | None = None) -> None:
+        """Add the load-balancing loss of a mixture of experts to the steps of a ``Pipeline``.
+
+        Call it on every stage, before the pipeline is created.
+
+        Args:
+            coefficient: The weight of the loss; 0 switches it off. By default it is the
+                configuration's ``router_aux_loss_coef``, and other models are left as they are.
+
+        Raises:
+            ValueError: A coefficient was given for a model without such a loss.
+        """
+        self.routers = routers_of(self, self._whole_config, coefficient)
 
     def new_cache(self) -> Any:
         """What attention remembers of a text that is continued token by token; raises ValueError
@@ -202,4 +230,8 @@ def _on_meta(stages: list[ModelStage]) -> list[ModelStage]:
             copies[id(p)] = nn.Parameter(p.detach().to("meta"), p.requires_grad)
         for buffer in stage.buffers():
             copies[id(buffer)] = buffer.detach().to("meta")
-    return copy.deepcopy(stages, copies)
+    twins = copy.deepcopy(stages, copies)
+    for module in (module for twin in twins for module in twin.modules()):
+        if isinstance(vars(module).get("rope_type"), str):  # dynamic RoPE would read the positions
+            vars(module)["rope_type"] = "default"
+    return twins

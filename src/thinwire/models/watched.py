@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import weakref
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -21,7 +22,8 @@ from thinwire.models.adapter import Adapter, Part, _own
 from thinwire.models.cut_search import Blueprint
 from thinwire.models.hollow import Cut, Run, Section, gated, gates, has_nested_blocks
 from thinwire.models.metering import Cost, Meter
-from thinwire.models.model_inputs import ModelInputs, example_input, input_names
+from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
+from thinwire.models.packing import masks_by_positions
 from thinwire.models.shells import edited
 from thinwire.pipeline.link.boundary import Layout
 
@@ -56,7 +58,7 @@ class Watched(Adapter):
 
     def _is_plain(self, cut: Cut) -> bool:
         """Whether hidden states alone cross, of texts one for each position."""
-        (order, number), *others = cut.crossings.values()
+        (order, number, _), *others = cut.crossings.values()
         is_whole = [*order] == sorted(order) and (not self._is_text or number == 0)
         return is_whole and not (others or cut.inputs or cut.anew)
 
@@ -95,7 +97,7 @@ class Watched(Adapter):
             new = inputs[0].shape[1:2]
             if cache is not None:  # all that came before, since not every attention has a memory
                 cache.append(inputs[0])
-                inputs = (torch.cat(cache, dim=1),)
+                inputs = _separated(torch.cat(cache, dim=1), begin)
             if inputs[0].is_meta:
                 return self._shaped(stage, section, inputs)
             given = inputs if begin is None else self._inputs.stand_ins(begin, inputs, lengths)
@@ -113,7 +115,17 @@ class Watched(Adapter):
         if not is_plain:
             leaving = None if end is None else self._layouts(end)
             part.__dict__["layouts"] = self._layouts(begin), leaving
-        return Part(part, forward, (lambda stage: []) if self._is_text and is_plain else None)
+        new_cache = (lambda stage: []) if self._continues((begin, end)) else None
+        return Part(part, forward, new_cache, masks_by_positions(model))
+
+    def _continues(self, cuts: Sequence[Cut | None]) -> bool:
+        """Return whether a stage between these cuts can generate: all that crosses them has values
+        for each position of the model's only text."""
+        return self._inputs.are_texts == [True] and all(
+            not cut.inputs and all(form.input == 0 for form in cut.crossings.values())
+            for cut in cuts
+            if cut is not None
+        )
 
     def _gated(self, model: nn.Module, section: Section) -> dict[str, nn.Module | None]:
         """The modules of a stage that have weights in the whole model."""
@@ -125,9 +137,25 @@ class Watched(Adapter):
         for name in dict.fromkeys(calls):
             weights = {w.removeprefix(f"{name}.") for w in held if w.startswith(f"{name}.")}
             modules[name] = gated(run, name, model.get_submodule(name), name in own, weights)
-        for name in self._other_names(model):
+        for name in [*self._other_names(model), *(self.towers(model) if begin else ())]:
             modules[name] = gated(run, name, model.get_submodule(name), is_own=False)
         return modules
+
+    def towers(self, model: Any) -> list[str]:
+        """Return the names of the encoders for images or sound that the inputs do not reach."""
+        if not has_towers(model):
+            return []
+        decoder = next(n for n, module in model.named_modules() if module is model.get_decoder())
+        used = [f"{name}." for name in (*self._blueprint.calls, decoder)]
+        towers: list[str] = []
+        for name, module in model.named_modules():
+            is_near = any(
+                other.startswith(f"{name}.") or name.startswith(other)
+                for other in (*used, *(f"{tower}." for tower in towers))
+            )
+            if name and not is_near and any(True for _ in module.parameters()):
+                towers.append(name)
+        return towers
 
     def _other_names(self, model: nn.Module) -> list[str]:
         """Modules that are never called, since others have their weights too."""
@@ -173,10 +201,20 @@ def _received(begin: Cut | None, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
     return inputs[: len(begin.crossings)] if begin else ()
 
 
+def _separated(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
+    """Return the tensors that the stage before has joined in generation."""
+    if begin is None:
+        return (x,)
+    shapes = [form.features for form in begin.crossings.values()]
+    parts = x.split([math.prod(shape) for shape in shapes], dim=2)
+    return tuple(y.reshape(*x.shape[:2], *shape) for y, shape in zip(parts, shapes, strict=True))
+
+
 def _alone(outputs: Sequence[Tensor], cache: Any = None, new: Sequence[int] = ()) -> Any:
-    """What a stage returns: one tensor, or several; with a ``cache`` only the ``new`` positions."""
+    """What a stage returns: one tensor, or several; with a ``cache`` only the ``new`` positions,
+    joined in one tensor."""
     if cache is not None:
-        return _own(outputs[0][:, -new[0] :].clone())
+        return torch.cat([x[:, -new[0] :].flatten(2) for x in outputs], dim=2)
     tensors = tuple(map(_own, outputs))
     return tensors if len(tensors) > 1 else tensors[0]
 
@@ -224,6 +262,7 @@ def _built(model: Any) -> Any:
 def _watched(model: Any, example: Tensor | tuple[Tensor, ...] | None) -> Watched:
     names = input_names(model)
     if example is None:
+        names = names[:1] if has_towers(model) else names
         example = tuple(example_input(name, model.config) for name in names)
     examples = (example,) if isinstance(example, Tensor) else example
     names = names[: len(examples)] if len(examples) <= len(names) else []

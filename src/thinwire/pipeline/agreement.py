@@ -21,6 +21,7 @@ from thinwire.pipeline.request import (
     context_error,
     input_error,
     keys_of,
+    row_lengths,
     with_own_context,
 )
 from thinwire.pipeline.stage import PipelineStage
@@ -171,10 +172,9 @@ class Agreement:
         visit."""
         if not request.train or request.sample_ids is None:
             return None
-        lengths = None if request.lengths is None else request.lengths.tolist()
-        return self._frozen.known(
-            first.inputs, request.inputs, keys_of(request.sample_ids), lengths
-        )
+        lengths = None if request.lengths is None else row_lengths(request.lengths).tolist()
+        keys = keys_of(request.sample_ids)
+        return self._frozen.known(first.inputs, request.inputs, keys, lengths, _texts(request))
 
     def _mismatch(self, header: dict[str, Any], request: Request) -> str | None:
         """Return why this rank cannot take part in the announced step; None if it can."""
@@ -187,7 +187,7 @@ class Agreement:
             return f"rank {self._rank} was given sample_ids that are no tensor"
         if ids is not None and header["ids"] not in (None, keys_of(ids)):
             return f"rank {self._rank} was given other sample_ids than the first stage's rank"
-        if lengths is not None and header["lengths"] != lengths.tolist():
+        if lengths is not None and header["lengths"] != row_lengths(lengths).tolist():
             return f"rank {self._rank} was given other lengths than the first stage's rank"
         if request.loss_scale != header["loss_scale"]:
             return f"rank {self._rank} was given another loss_scale than the first stage's rank"
@@ -240,7 +240,8 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "seq_len": seq_len,
         "ids": None if ids is None else keys_of(ids),
         "next": None if following is None else keys_of(following),
-        "lengths": None if lengths is None else lengths.tolist(),
+        "lengths": None if lengths is None else row_lengths(lengths).tolist(),
+        **({"texts": texts} if (texts := _texts(request)) else {}),
         "known": known,
         "loss_scale": request.loss_scale,
         "dense": bool(request.dense),
@@ -248,6 +249,13 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "context": context_digests(request.context),
         "positions_of": _positions_of(request.inputs),
     }
+
+
+def _texts(request: Request) -> list[list[int]]:
+    """Return the lengths of the texts in each row, or nothing if rows are not packed."""
+    if request.lengths is None or request.lengths.dim() == 1:
+        return []
+    return [[size for size in row if size] for row in request.lengths.tolist()]
 
 
 def _positions_of(inputs: Sequence[Tensor]) -> list[int | None]:
@@ -266,10 +274,11 @@ def step_plan(
 ) -> StepPlan:
     """Return the plan that follows from a header."""
     ids, lengths, known_keys = header["ids"], header["lengths"], header["known"]
+    texts = header.get("texts", ())
     return StepPlan(
         step,
         header["train"],
-        split_rows(header["rows"], ids, lengths, n_microbatches, known_keys, context),
+        split_rows(header["rows"], ids, lengths, n_microbatches, known_keys, context, texts),
         header["seq_len"],
         header["codec"],
         seed,
@@ -289,6 +298,7 @@ def split_rows(
     n_microbatches: int,
     known: str | None = None,
     context: Mapping[str, Tensor] | None = None,
+    texts: Sequence[Sequence[int]] = (),
 ) -> tuple[MicroBatch, ...]:
     """Return the micro-batches into which torch splits a batch (like ``torch.tensor_split``)."""
     base, extra = divmod(rows, n_microbatches)
@@ -303,6 +313,7 @@ def split_rows(
                 None if lengths is None else tuple(lengths[cut]),
                 known is not None and "0" not in known[cut],
                 {name: tensor[cut] for name, tensor in (context or {}).items()},
+                tuple(map(tuple, texts[cut])),
             )
         )
         start += size

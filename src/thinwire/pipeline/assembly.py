@@ -55,6 +55,7 @@ class Setup:
     outputs: list[int]
     mean_loss: bool
     ranks: Sequence[Mapping[str, Any]] = ()
+    max_positions: int = 0
 
 
 def group_ranks(group: Any) -> list[int]:
@@ -120,7 +121,7 @@ def compare(
         [len(inputs) for _, inputs, _ in by_number],
     )
     ranks = [other["placement"] for other in by_rank]
-    return Setup(max_rows, _ties(by_rank, tied), doubts, outputs, mean_loss, ranks)
+    return Setup(max_rows, _ties(by_rank, tied), doubts, outputs, mean_loss, ranks, max_len or 0)
 
 
 def _describe(boundaries: Sequence[Boundary]) -> list[dict[str, Any]]:

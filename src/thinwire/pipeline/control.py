@@ -14,7 +14,9 @@ from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.store.references import PARTS
 
-_INIT, _HEADER, _RESULT = range(3)
+_INIT, _HEADER, _RESULT, _TOPICS = range(4)
+#: The topics have the remaining channels before those of the first link.
+MOST_TOPICS = (1 << 16) - _TOPICS
 _SMALL = 16384
 _DIGITS = 24  # of a digest, with its separator
 
@@ -49,13 +51,14 @@ class Control:
         """All other ranks."""
         return [r for r in range(len(self.addresses)) if r != self.rank]
 
-    def allow_rows(self, rows: int, tensors: int) -> None:
+    def allow_rows(self, rows: int, tensors: int, positions: int = 0) -> None:
         """Allow for messages about the rows of a step.
 
         They hold ids, lengths and versions as digits, and for each of the ``tensors`` on links the
-        rows' versions and digests in parts.
+        rows' versions and digests in parts. A row of so many ``positions`` may be packed with as
+        many texts.
         """
-        self._max[_HEADER] = _SMALL + 96 * rows
+        self._max[_HEADER] = _SMALL + (96 + 2 * positions) * rows
         self._max[_RESULT] = _SMALL + 96 * rows + tensors * (_DIGITS * PARTS + 48 * rows)
 
     # Collective operations.
@@ -89,11 +92,26 @@ class Control:
         """Tell all ranks, wherever they wait for this one, that it aborts."""
         section = frame.abort_section(kind, why)
         for sub in (_INIT, _HEADER, _RESULT):
-            place = self._place(sub, self._sequence[sub])
-            parts = frame.build(place, [section])
+            parts = frame.build(self._place(sub), [section])
             for other in self.others:
                 with contextlib.suppress(TransportError):  # a rank that is gone need not know
                     self.transport.send(self.addresses[other], sub, parts)
+
+    # Messages within a step, at most one on each numbered topic.
+
+    def expect(self, topic: int, source: int, max_bytes: int) -> None:
+        """Post the receive for what ``source`` will ``tell`` on a topic in this step."""
+        self._max[_TOPICS + topic] = _SMALL + max_bytes
+        self._post(_TOPICS + topic, source)
+
+    def tell(self, topic: int, value: Any) -> None:
+        """Send a JSON value to all other ranks, without waiting for them."""
+        for other in self.others:
+            self._send(_TOPICS + topic, other, value)
+
+    def hear(self, topic: int, source: int) -> Any:
+        """Return the JSON value that was expected on a topic."""
+        return self._receive(_TOPICS + topic, source)
 
     # Implementation.
 
@@ -108,7 +126,8 @@ class Control:
         self._sequence[sub] += 1
         return values
 
-    def _place(self, sub: int, sequence: int) -> Place:
+    def _place(self, sub: int) -> Place:
+        sequence = self._sequence.get(sub, self._sequence[_HEADER])  # topics count by steps
         return Place(self.run if sub != _INIT else 0, sequence, sub, 0xFFFF, Direction.CONTROL)
 
     def _post(self, sub: int, source: int) -> None:
@@ -117,9 +136,9 @@ class Control:
 
     def _send(self, sub: int, target: int, value: Any) -> None:
         section = frame.text_section(Kind.CONTROL, json.dumps(value, separators=(",", ":")))
-        place = self._place(sub, self._sequence[sub])
+        place = self._place(sub)
         size = frame.nbytes([section])
-        if size > self._max[sub]:
+        if size > self._max.get(sub, size):
             raise LinkError(f"a control message of {size} bytes; at most {self._max[sub]} are read")
         self._transmit(place, section, target, sub, 0)
 
@@ -143,7 +162,7 @@ class Control:
 
     def _receive(self, sub: int, source: int) -> Any:
         self._post(sub, source)
-        place = self._place(sub, self._sequence[sub])
+        place = self._place(sub)
         (section,) = self._parse(self._posted.pop((sub, source)), place, source)
         try:
             return json.loads(bytes(section.payload.numpy()))

@@ -241,11 +241,12 @@ class Frozen:
         inputs: Sequence[Tensor],
         keys: Sequence[int] | None,
         lengths: Sequence[int] | None,
+        texts: Sequence[Sequence[int]] = (),
     ) -> str | None:
         """Return the result of ``Inputs.known``; None if no stage is constant."""
         if keys is None or not self.count:
             return None
-        return self._inputs.known(boundaries, inputs, keys, lengths)
+        return self._inputs.known(boundaries, inputs, keys, lengths, texts)
 
     def changed(self) -> str | None:
         """Return what has changed in this rank's stages since the last step; None if nothing

@@ -25,9 +25,13 @@ class Inputs:
         inputs: Sequence[Tensor],
         keys: Sequence[int],
         lengths: Sequence[int] | None,
+        texts: Sequence[Sequence[int]] = (),
     ) -> str:
         """Return a digit for each row: 1 if its input is the same as at the sample's last visit."""
         hashes = _hashes(boundaries, inputs, len(keys), lengths)
+        for row, sizes in enumerate(texts):
+            if len(sizes) > 1:  # the same tokens give other outputs if they are packed otherwise
+                hashes[row] = xxhash.xxh3_64_intdigest(str([*sizes]).encode(), hashes[row])
         digits = [str(int(self._seen.get(k) == h)) for k, h in zip(keys, hashes, strict=True)]
         self._next = {}
         for key, digest in zip(keys, hashes, strict=True):

@@ -30,6 +30,7 @@ from thinwire.pipeline.gradients import Gradients, Replicas, Slices
 from thinwire.pipeline.placement import DEVICE, HOST, Placement
 from thinwire.pipeline.plan import Plan, Schemes
 from thinwire.pipeline.references import LinkReferences, Storage
+from thinwire.pipeline.router_loss import RouterLoss
 from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import Scheme
@@ -82,7 +83,10 @@ class JoinedStages:
         shared = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
         self._setup = self._compare(name, shared, skip_frozen)
         rows = self._setup.max_rows * self.n_microbatches
-        self._control.allow_rows(rows, 2 * sum(self._setup.outputs))
+        self._control.allow_rows(rows, 2 * sum(self._setup.outputs), self._setup.max_positions)
+        self._router_loss = None
+        if getattr(first.submod, "routers", None) is not None:
+            self._router_loss = RouterLoss(self.stages, self._control, self.n_microbatches)
         sums = TiedGradients(self._setup.ties, self._control, self.plan.tied_exchange, seed)
         self._gradients = Gradients(self.stages, sums, self.rank, reducer, slices)
         self._placement = Placement(self._setup.ranks, rank_of)
@@ -173,6 +177,7 @@ class JoinedStages:
 
     def _compare(self, schedule: str, tied: Mapping[str, nn.Parameter], skip_frozen: bool) -> Setup:
         """Compare the arguments of all ranks, or tell them that this one has failed."""
+        routers = getattr(self.stages[0].submod, "routers", None)
         settings = {
             "schedule": schedule,
             "ahead": getattr(self.schedule, "depth", None),
@@ -182,6 +187,7 @@ class JoinedStages:
             "max_grad_norm": self.max_grad_norm,
             "seed": self.seed,
             "skip_frozen": skip_frozen,
+            "router_loss": routers and routers.coefficient,
         }
         try:
             mean_loss = engine.has_mean_loss(self.schedule)
@@ -393,5 +399,7 @@ class JoinedStages:
     def close(self) -> None:
         """Release the transport; the pipeline is unusable afterwards."""
         self._failures.reason = self._failures.reason or "it was closed"
+        if self._router_loss is not None:
+            self._router_loss.close()
         self._references.close()
         self.transport.close()

@@ -15,6 +15,7 @@ A rank that fails tells the others why before it raises; they raise PeerAborted 
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -90,7 +91,8 @@ class Pipeline(JoinedStages):
         last stage's; if other ranks pass them too, they are compared. All may be on the host, which
         spares an accelerator some waits. sample_ids: int64 [rows], to
         identify rows over time; [rows, 2] with the seed of the augmentation as well. lengths: int64
-        [rows], their valid positions (default: all). next_sample_ids: the next step's; without them
+        [rows], their valid positions (default: all); [rows, texts] for packed rows, with the length
+        of each text and zeros after the last one. next_sample_ids: the next step's; without them
         a step starts with an additional round trip. loss_scale: multiplies the loss for the
         backward pass; gradients are divided by it at the end. If they are not finite, all ranks
         drop this step's gradients and return ``overflow``. dense: send uncompressed values, and
@@ -120,16 +122,19 @@ class Pipeline(JoinedStages):
                 self._references.acquire(plan, self._control.gather_result)
             divisor = self.n_microbatches if self._setup.mean_loss else 1
             earlier = self._gradients.set_apart(plan.loss_scale is not None or divisor > 1)
-            loss = self._total(self._run(plan, inputs, target, count), plan)
-            sums = loss, self._tokens(target), self._asked_to_stop
             scale = (plan.loss_scale or 1.0) * divisor
+            if routers := self._router_loss:
+                routers.begin_step(plan, scale / self.n_microbatches)
+            loss = self._total(self._run(plan, inputs, target, count), plan)
+            aux_loss = routers.end_step() if routers else None
+            sums = loss, self._tokens(target), self._asked_to_stop
             replicas = self._gradients.gather(earlier, scale, sums, plan.step)
             result = self._finish(plan, *_summed(replicas))
             self._gradients.settle(not result.overflow)
             if result.overflow:
                 for parameter, before in earlier:
                     parameter.grad = before
-            return result
+            return dataclasses.replace(result, aux_loss=aux_loss)
 
     def _planned(self, request: Request) -> StepPlan:
         """Return the step's plan; if this replica refuses it, the other replicas are told."""

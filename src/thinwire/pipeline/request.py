@@ -161,6 +161,11 @@ def keys_of(ids: Tensor) -> list[int]:
     return [signed(xxhash.xxh3_64_intdigest(pair)) for pair in packed]
 
 
+def row_lengths(lengths: Tensor) -> Tensor:
+    """Return the valid positions of each row, which may be packed with several texts."""
+    return lengths.sum(1) if lengths.dim() == 2 else lengths
+
+
 def _per_row_error(what: str, values: Any, rows: int) -> str | None:
     if values is None:
         return None
@@ -175,11 +180,12 @@ def _per_row_error(what: str, values: Any, rows: int) -> str | None:
 
 
 def _lengths_error(lengths: Any, sizes: Sequence[int]) -> str | None:
-    error = _per_row_error("lengths", lengths, sizes[0])
+    is_packed = isinstance(lengths, Tensor) and lengths.dim() == 2 and lengths.shape[1] > 0
+    error = _per_row_error("lengths", lengths[:, 0] if is_packed else lengths, sizes[0])
     if lengths is None or error:
         return error
     longest = sizes[1] if len(sizes) > 1 else 1
-    low, high = int(lengths.min()), int(lengths.max())
+    low, high = int(lengths.min()), int(row_lengths(lengths).max())
     if low < 0 or high > longest:
         return f"lengths must be within 0 … {longest}, found {low} … {high}"
     return None

@@ -11,6 +11,8 @@ class StepResult:
 
     ``stop``: a rank was asked to stop (``Pipeline.ask_to_stop``) before this step ended.
     ``overflow``: with a ``loss_scale``, the gradient was not finite, and was dropped.
+    ``aux_loss``: the load-balancing loss of a mixture of experts in this replica, without its
+    coefficient. It is not part of ``loss``.
     """
 
     loss: float
@@ -18,6 +20,7 @@ class StepResult:
     grad_norm: float
     stop: bool = False
     overflow: bool = False
+    aux_loss: float | None = None
 
 
 @dataclasses.dataclass(frozen=True)

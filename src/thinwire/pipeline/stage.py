@@ -22,6 +22,7 @@ from thinwire.pipeline.engine import check_hooks
 from thinwire.pipeline.frozen import Watch
 from thinwire.pipeline.link import EdgeEnd
 from thinwire.pipeline.link.boundary import Boundary, Layout, StepPlan
+from thinwire.pipeline.router_loss import RouterLoss
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -33,8 +34,9 @@ class PipelineStage(pipelining.PipelineStage):
     micro-batches are fine; longer ones are refused before anything is sent.
 
     A module that says so by an attribute ``takes_lengths`` is called with ``lengths=`` too: the
-    valid positions of each row, int64 [rows], or None where all are. Its ``layouts``, if it has
-    some, are a ``Layout`` for each of its inputs, and for each of its outputs.
+    valid positions of each row, int64 [rows], or None where all are. Packed rows come with
+    int64 [rows, texts] on the host. Its ``layouts``, if it has some, are a ``Layout`` for each of
+    its inputs, and for each of its outputs.
 
     ``edge_groups`` maps the number of an edge that is ``off`` to the process group that carries its
     tensors in place of ``group``, such as an NCCL group of its two ranks.
@@ -87,6 +89,8 @@ class PipelineStage(pipelining.PipelineStage):
         self.watch: Watch | None = None
         #: Micro-batches of the step whose output nobody will read.
         self.resting: frozenset[int] = frozenset()
+        #: Set by the pipeline if the module has ``routers``.
+        self.router_loss: RouterLoss | None = None
         self._plan = StepPlan(0, False, ())
         self._outputs: dict[int, tuple[Tensor, ...]] = {}  # by micro-batch, until its backward
         self._whole: set[int] = set()  # micro-batches whose weight gradients are done already
@@ -193,6 +197,12 @@ class PipelineStage(pipelining.PipelineStage):
     # Compute, on what has arrived.
 
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        if self.router_loss is None or not self._plan.train:
+            return self._forward(fwd_chunk_id, *args, **kwargs)
+        with self.router_loss.forward(self.stage_index, fwd_chunk_id):
+            return self._forward(fwd_chunk_id, *args, **kwargs)
+
+    def _forward(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         rests = self._rests(fwd_chunk_id)
         if self.previous is not None:
             # whatever comes is taken in, for the next visits
@@ -215,7 +225,12 @@ class PipelineStage(pipelining.PipelineStage):
 
     def _lengths(self, chunk: int) -> Tensor | None:
         """Return the valid positions of a micro-batch's rows; None if there is no padding."""
-        lengths = self._plan.microbatches[chunk].lengths
+        lengths, texts = (
+            self._plan.microbatches[chunk].lengths,
+            self._plan.microbatches[chunk].texts,
+        )
+        if (most := max(map(len, texts), default=0)) > 1:
+            return torch.tensor([[*row, *[0] * (most - len(row))] for row in texts])
         if lengths is None or min(lengths) == self._plan.seq_len:
             return None
         return devices.upload(torch.tensor(lengths), self.device)
@@ -250,6 +265,8 @@ class PipelineStage(pipelining.PipelineStage):
             self._whole.add(bwd_chunk_id)
         if rests:
             return
+        if self.router_loss is not None:
+            self.router_loss.before_backward(self.stage_index, bwd_chunk_id, self.device)
         if kwargs.get("loss") is not None:
             weight = self._plan.weight(bwd_chunk_id) if self.mean_loss else 1.0
             if (factor := weight * (self._plan.loss_scale or 1.0)) != 1.0:

@@ -65,7 +65,8 @@ class MicroBatch:
     """What both ends know of one micro-batch: its rows, their samples and valid positions.
 
     ``known``: all its rows have the inputs that they had at their samples' last visits.
-    ``context``: what else this rank was given of its rows, by name.
+    ``context``: what else this rank was given of its rows, by name. ``texts``: the lengths of
+    the texts in each row, if rows are packed.
     """
 
     rows: int
@@ -73,6 +74,7 @@ class MicroBatch:
     lengths: tuple[int, ...] | None = None
     known: bool = False
     context: Mapping[str, Tensor] = dataclasses.field(default_factory=dict, compare=False)
+    texts: tuple[tuple[int, ...], ...] = ()
 
 
 @dataclasses.dataclass(frozen=True)

@@ -21,6 +21,7 @@ from thinwire.console.bar import tracked
 from thinwire.console.screen import console, say, waiting
 from thinwire.console.words import one_line
 from thinwire.models.compensator import Compensator, correctable
+from thinwire.pipeline.request import row_lengths
 from thinwire.pipeline.single_process import process_group
 from thinwire.schemes.base import Visit
 from thinwire.train.commands import export
@@ -138,7 +139,11 @@ def _forward(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
         values = output if isinstance(output, tuple) else (output,)
         if not stage.is_last and (schemes := links.schemes(stage.stage_index)):
             values = tuple(
-                _received(x, schemes[0].stateless(), lengths if b.sequence else None)
+                _received(
+                    x,
+                    schemes[0].stateless(),
+                    row_lengths(lengths) if b.sequence and lengths is not None else None,
+                )
                 if b.coded
                 else x
                 for x, b in zip(values, stage.outputs, strict=True)

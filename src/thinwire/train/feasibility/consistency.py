@@ -187,6 +187,7 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
     "train.early_stopping_threshold": (0, math.inf),
     "train.neftune_noise_alpha": (0, math.inf),
     "train.clip": (0, math.inf),
+    "train.router_loss": (0, math.inf),
     "model.context": (0, _INT64),
     "data.size": (1, 4096),
     "data.variants": (0, 1 << 20),

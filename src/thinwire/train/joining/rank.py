@@ -96,7 +96,7 @@ def run_rank(job: dict[str, Any], scratch: Path, rank: int) -> int:
 def _check_revision(config: Config, expected: str | None) -> None:
     source = config.model.path
     if expected and source and not Path(source).exists():
-        found = Files(source).need("config.json").parent.name
+        found = Files(config.model.source).need("config.json").parent.name
         if found != expected:
             raise ConfigError(
                 f"{source} is at commit {found[:8]} here and at {expected[:8]} on the starting "

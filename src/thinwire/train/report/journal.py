@@ -220,6 +220,8 @@ class Journal:
             "step_ms": 1e3 * step_s,
             "timers_ms": {name.removesuffix("_s"): 1e3 * s for name, s in timers.items()},
         }
+        if result.aux_loss is not None:
+            record["aux_loss"] = result.aux_loss
         if logged:
             fields = ("edge", "direction", "messages", "rested", "payload_bytes", "header_bytes")
             record["links"] = [{n: link[n] for n in fields} for link in self._traffic.links]

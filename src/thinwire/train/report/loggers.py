@@ -18,6 +18,7 @@ from thinwire.train.settings.config import Config, ConfigError
 
 _OF_STEPS = (
     "loss",
+    "aux_loss",
     "grad_norm",
     "lr",
     "epoch",

@@ -111,7 +111,8 @@ def build(values: Mapping[str, Any]) -> Config:
     if given.get("train.optimizer") == BY_TASK:
         del given["train.optimizer"]
     if given.get("model.path") is not None and "model.kind" not in given:
-        given["model.kind"] = kind_of(given["model.path"], "data.label" in given)
+        source = ModelConfig(path=given["model.path"], revision=given.get("model.revision")).source
+        given["model.kind"] = kind_of(source, "data.label" in given)
     top: dict[str, Any] = {}
     for name, value in (_suited(given) | given).items():
         if "." in name:

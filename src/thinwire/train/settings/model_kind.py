@@ -43,7 +43,8 @@ def configuration_of(source: str) -> dict[str, Any]:
         if not Path(source).exists():
             from huggingface_hub import hf_hub_download  # which takes a while
 
-            path = Path(hf_hub_download(source, _CONFIG))
+            name, _, revision = source.partition("@")
+            path = Path(hf_hub_download(name, _CONFIG, revision=revision or None))
         found = json.loads(path.read_text(encoding="utf-8"))
     except Exception:  # noqa: BLE001  also what the client's own HTTP library raises
         return {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from thinwire.train.settings.field import setting
-from thinwire.train.settings.kinds import PRETRAINED, TEXTS, VISION
+from thinwire.train.settings.kinds import CAUSAL, PRETRAINED, TEXTS, VISION
 
 
 @dataclass(frozen=True)
@@ -91,6 +91,12 @@ class TrainConfig:
     early_stopping_threshold: float = setting(0.0, "by how much it has to be lower for that")
     neftune_noise_alpha: float | None = setting(
         None, "add noise of this strength to embeddings in training (NEFTune), as 5", tasks=TEXTS
+    )
+    router_loss: float | None = setting(
+        None,
+        "the weight of the load-balancing loss of a mixture of experts; 0: off; none: the model's "
+        "router_aux_loss_coef",
+        tasks=(CAUSAL,),
     )
 
     @property

@@ -52,6 +52,7 @@ def export(
         whole.save_pretrained(out, save_embedding_layers=False)
         _keep_inputs(config, kept_source(config, folder), out)
         return
+    model.load_towers()
     if merges:
         whole = whole.merge_and_unload()
     source = kept_source(config, folder)

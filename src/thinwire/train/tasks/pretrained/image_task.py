@@ -32,10 +32,10 @@ class ImageClassifier(Classifier):
         from thinwire.train.tasks.vision import images
 
         model = cuttable(config)
-        size = config.data.size or side_of(str(config.model.path), example_of(model).shape[-1])
+        size = config.data.size or side_of(config.model.source, example_of(model).shape[-1])
         found = images.load(dataclasses.replace(config.data, size=size))
         check_weights(config)  # last: it may fetch them
-        return prepared(found, str(config.model.path))
+        return prepared(found, config.model.source)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
         Vision.check_samples(Vision(), config, data, count)

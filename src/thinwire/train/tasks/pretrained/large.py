@@ -13,10 +13,10 @@ from thinwire.data.record import Record
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
 from thinwire.train.tasks import batches
-from thinwire.train.tasks.batches import Batch
+from thinwire.train.tasks.batches import IGNORED, Batch
 from thinwire.train.tasks.gpt.text import Samples as Packed
 from thinwire.train.tasks.pretrained.parts import Maker
-from thinwire.train.tasks.pretrained.samples import Samples
+from thinwire.train.tasks.pretrained.samples import Samples, kept_apart
 from thinwire.train.tasks.pretrained.tokens import Tokens
 
 _PROBED = 64  # places
@@ -59,7 +59,8 @@ class LargePart:
     def samples(self, pad: int, limit: int | None) -> batches.Samples:
         """Its samples, or the first ``limit``."""
         if self.windows:
-            return Windows(self.stream, limit)
+            apart = self.maker.config.data.rules > 2
+            return Windows(self.stream, limit, self.maker.tokenizer.end if apart else None)
         return Singles(self.records, self.maker, pad, limit)
 
 
@@ -118,16 +119,32 @@ class Stream:
 
 
 class Windows(Packed):
-    """Samples that begin at equal distances in a stream of texts, all of full length."""
+    """Samples that begin at equal distances in a stream of texts, all of full length.
 
-    def __init__(self, stream: Stream, limit: int | None) -> None:
+    If ``end`` is given, the texts that this token ends do not see each other.
+    """
+
+    def __init__(self, stream: Stream, limit: int | None, end: int | None = None) -> None:
         length = stream.samples * stream.context + 1
         super().__init__(torch.zeros(1).expand(length), stream.context, limit)
-        self._stream = stream
+        self._stream, self._end = stream, end
 
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
         rows = torch.tensor([self._stream.tokens(number) for number in numbers.tolist()])
-        return Batch(rows[:, :-1], rows[:, 1:].clone(), numbers, self._lengths(numbers))
+        batch = Batch(rows[:, :-1], rows[:, 1:].clone(), numbers, self._lengths(numbers))
+        return batch if self._end is None else kept_apart(batch, batch.inputs == self._end)
+
+    def targets(self, numbers: Tensor) -> int:
+        if self._end is None:
+            return super().targets(numbers)
+        return int((self.batch(numbers).target != IGNORED).sum())
+
+    def filled(self, batch: Batch, rows: int) -> Batch:
+        if self._end is None:
+            return super().filled(batch, rows)
+        whole = super().filled(batch, rows)
+        whole = dataclasses.replace(whole, lengths=torch.full((rows,), self.context))
+        return kept_apart(whole, whole.inputs == self._end)
 
 
 class Singles(Samples):
@@ -153,7 +170,8 @@ class Singles(Samples):
         if self._latest is None or self._latest[0] != asked:
             some = [self._records[place] for place in self._places[numbers].tolist()]
             part = self._maker.part(some)
-            samples = Samples(part.tokens, self.context, self.pad, part.labels)
+            apart = self._maker.config.data.rules > 2
+            samples = Samples(part.tokens, self.context, self.pad, part.labels, apart=apart)
             made = samples.batch(torch.arange(len(numbers)))
             self._latest = asked, dataclasses.replace(made, sample_ids=numbers)
         return self._latest[1]

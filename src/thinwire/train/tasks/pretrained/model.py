@@ -19,8 +19,12 @@ from thinwire.models.loading import (
     allocate,
     configuration,
     materialise,
+    materialise_modules,
     skeleton,
 )
+from thinwire.models.shells import edited
+from thinwire.models.stored_weights import untie_as_stored
+from thinwire.models.watched import Watched
 from thinwire.train.settings.config import (
     CAUSAL,
     CLASSIFIER,
@@ -43,8 +47,7 @@ def configured(config: Config, classes: Sequence[str] = (), source: str | None =
 
     Raises ConfigError where there is none.
     """
-    source = source or config.model.path
-    assert source is not None
+    source = source or config.model.source
     names = dict(enumerate(classes))
     changes: dict[str, Any] = (
         {"id2label": names, "label2id": {n: i for i, n in names.items()}} if names else {}
@@ -79,15 +82,27 @@ def bare(
         IMAGE_CLASSIFIER: transformers.AutoModelForImageClassification,
     }[KINDS[config.model.kind]]
     found = configured(config, classes, source)
-    for name in dropouts(found):
-        setattr(found, name, config.model.dropout)
-    source = source or str(config.model.path)
+    for part in (found, found.get_text_config()):
+        for name in dropouts(part):
+            setattr(part, name, config.model.dropout)
+    if KINDS[config.model.kind] == CAUSAL and _reads_images(found) and config.data.rules > 2:
+        auto_class = transformers.AutoModelForImageTextToText  # the checkpoint's own class
+    source = source or config.model.source
     with _told(source):
         _check_kind(config.model.kind, found)
         dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
         model = skeleton(source, auto_class, found, dtype)
         adapter_of(model, example)
     return model
+
+
+def _reads_images(configuration: Any) -> bool:
+    """Return whether a model is a causal language model with a vision tower."""
+    from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
+
+    is_listed = configuration.model_type in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
+    has_text_model = hasattr(configuration, "text_config")
+    return is_listed and has_text_model and not configuration.is_encoder_decoder
 
 
 def _check_kind(kind: str, configuration: Any) -> None:
@@ -107,6 +122,7 @@ def _check_kind(kind: str, configuration: Any) -> None:
         configuration, "is_decoder", False
     ):
         fitting = [other for other in fitting if other != "causal-lm"]  # it reads both ways
+    fitting += ["causal-lm"] if _reads_images(configuration) and "causal-lm" not in fitting else []
     if fitting and kind not in fitting:
         raise ValueError(f"it is a {name}; set --model.kind {' or '.join(fitting)}")
 
@@ -131,8 +147,7 @@ def cuttable(config: Config) -> Any:
 
 def check_weights(config: Config) -> None:
     """Refuse a model whose weights are not there, or can't be fetched. Raises ConfigError."""
-    source = config.model.path
-    assert source is not None
+    source = config.model.source
     if not is_kept(source):
         with _told(source):
             Files(source).weights()
@@ -164,6 +179,14 @@ class Pretrained(Model):
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
         model = bare(config, classes, source, self._example())
+        if config.data.rules > 2 and not is_kept(source or config.model.source):
+            with _told(config.model.source):
+                untie_as_stored(model, Files(config.model.source))
+        adapter = adapter_of(model)
+        #: The encoders for images or sound, which no stage has.
+        self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
+        for name in self.towers:
+            model.get_submodule(name).requires_grad_(False)
         self._freeze(model)
         if config.train.recompute:
             getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)()
@@ -171,10 +194,12 @@ class Pretrained(Model):
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
         self.whole = adapted(model, config.lora)
+        trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
-            self._stages = split(self.whole, config.num_stages, self._balance(config))
+            self._stages = split(trained, config.num_stages, self._balance(config), adapter=adapter)
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
+        self._balance_routers()
         self.draws = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         if averages_parameters(config) and ties_across_ranks(config, self.ties):
             every = config.parallel.sync_every
@@ -201,6 +226,22 @@ class Pretrained(Model):
         model = base_of(self.whole)
         ends = cuts.stops(config, adapter_of(model).pieces(model))
         return [stop - first for first, stop in zip((0, *ends[:-1]), ends, strict=True)]
+
+    def _balance_routers(self) -> None:
+        """Add the load-balancing loss of a mixture of experts, unless the run began without it."""
+        config = self.config
+        if KINDS[config.model.kind] != CAUSAL or config.data.rules < 3:
+            return
+        try:
+            for stage in self._stages:
+                stage.balance_routers(config.train.router_loss)
+        except ValueError as error:
+            raise ConfigError(f"--train.router-loss: {error}; leave the setting out") from None
+        if self._stages[0].routers and config.train.optimizer.startswith("halp"):
+            raise ConfigError(
+                "halp needs a loss that adds up over samples, which the load-balancing loss of a "
+                "mixture of experts does not; set --train.router-loss 0"
+            )
 
     def _freeze(self, model: Any) -> None:
         """Leave the first blocks as they are, and what is before them."""
@@ -245,9 +286,10 @@ class Pretrained(Model):
 
     @property
     def learning(self) -> str:
+        towers = " without its vision tower, which stays as it is" if self.towers else ""
         if self.config.lora.rank is None:
-            return ""
-        return f", of which LoRA trains {self.trained:,},"
+            return towers and f"{towers},"
+        return f"{towers}, of which LoRA trains {self.trained:,},"
 
     @property
     def vocabulary(self) -> int:
@@ -260,11 +302,11 @@ class Pretrained(Model):
     def stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
         """Load the stages tensor by tensor, so that the host never holds a whole one."""
         own = [self._stages[index] for index in indices]
-        assert self.config.model.path is not None
-        if is_kept(self.config.model.path):  # the run's own weights are about to follow
+        source = self.config.model.source
+        if is_kept(source):  # the run's own weights are about to follow
             return [stage.to(device) for stage in self.allocated(indices)]
-        with _told(self.config.model.path):
-            files = Files(self.config.model.path)
+        with _told(source):
+            files = Files(source)
             form = self.config.model.dtype if self.config.model.dtype in QUANTIZED else None
             materialise(own, base_of(self.whole), files, device, self.config.train.seed, form)
         for stage in own:
@@ -323,6 +365,12 @@ class Pretrained(Model):
         ):  # modules are shared, but not what is no module's
             getattr(base, tensors).update(getattr(stage, tensors))
         return self.whole
+
+    def load_towers(self) -> None:
+        """Read the encoders for images or sound from the source, for an export of the whole."""
+        if self.towers:
+            with _told(source := self.config.model.source):
+                materialise_modules(base_of(self.whole), self.towers, Files(source))
 
     @property
     def ties(self) -> Sequence[Tie]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 
 import torch
@@ -43,10 +44,28 @@ def packed(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
     if begin < len(tokens.ids):
         found.append((begin, len(tokens.ids)))
     starts, stops = torch.tensor(found).reshape(-1, 2).unbind(1)
-    counts = torch.ones(len(tokens.ids)) if tokens.counts is None else tokens.counts
-    before = torch.cat([torch.zeros(1, dtype=torch.int64), counts.long().cumsum(0)])
-    tells = before[stops] > before[starts + 1]
+    tells = stops > starts + 1
+    if tokens.counts is not None:
+        before = torch.cat([torch.zeros(1, dtype=torch.int64), tokens.counts.long().cumsum(0)])
+        tells = before[stops] > before[starts + 1]
     return starts[tells], stops[tells]
+
+
+def kept_apart(batch: Batch, ends: Tensor) -> Batch:
+    """Return a packed batch whose texts neither see nor predict each other.
+
+    Args:
+        batch: Rows in which texts follow each other.
+        ends: Whether each input is the last token of its text, bool [rows, positions].
+    """
+    assert batch.lengths is not None
+    texts = ends.cumsum(1) - ends.long()  # the number of the text that each position belongs to
+    valid = torch.arange(ends.shape[1]) < batch.lengths[:, None]
+    lengths = texts.new_zeros(len(ends), int((texts * valid).max()) + 1)
+    lengths.scatter_add_(1, texts * valid, valid.long())
+    return dataclasses.replace(
+        batch, target=batch.target.masked_fill(ends, IGNORED), lengths=lengths
+    )
 
 
 class Samples(batches.Samples):
@@ -55,7 +74,8 @@ class Samples(batches.Samples):
 
     ``pad`` fills the rows up. With ``limit`` only so many texts are used, evenly spread, since
     their order may be that of the classes. ``spans``: of these tokens, as ``packed`` gives them,
-    instead of texts.
+    instead of texts. ``apart``: the texts of a span do not see each other, and the last token of
+    each is an input too, as in transformers, where the routers of a mixture of experts count it.
     """
 
     def __init__(
@@ -66,7 +86,9 @@ class Samples(batches.Samples):
         labels: Tensor | None = None,
         limit: int | None = None,
         spans: tuple[Tensor, Tensor] | None = None,
+        apart: bool = False,
     ) -> None:
+        self._apart = apart and spans is not None
         self.tokens, self.context, self.pad, self.labels = tokens, context, pad, labels
         self._starts, self._stops = spans or (tokens.starts[:-1], tokens.starts[1:])
         count = len(self._starts)
@@ -77,7 +99,7 @@ class Samples(batches.Samples):
         sizes = (self._stops - self._starts)[places]
         self._sizes = sizes.clamp(max=context)
         tells_next = labels is None and tokens.targets is None
-        last = 1 if tells_next else 0  # the last token is only a target
+        last = 1 if tells_next and not apart else 0  # the last token is only a target
         self._lengths = (sizes - last).clamp(min=1, max=context)
 
     def __len__(self) -> int:
@@ -102,7 +124,11 @@ class Samples(batches.Samples):
         if self.tokens.counts is not None:
             target[~self.tokens.counts[(at + 1).clamp(max=len(self.tokens.ids) - 1)]] = IGNORED
         target[beyond | (at + 1 >= self._stops[places, None])] = IGNORED
-        return Batch(inputs, target, numbers, lengths)
+        batch = Batch(inputs, target, numbers, lengths)
+        if not self._apart:
+            return batch
+        texts = (torch.searchsorted(self.tokens.starts, x, right=True) for x in (at, at + 1))
+        return kept_apart(batch, torch.ne(*texts))
 
     def targets(self, numbers: Tensor) -> int:
         if self.labels is not None:
@@ -122,7 +148,9 @@ class Samples(batches.Samples):
             target[: len(batch.target), : batch.target.shape[1]] = batch.target
         assert batch.lengths is not None
         ids = torch.cat([batch.sample_ids, torch.arange(len(self), len(self) + added)])
-        return Batch(inputs, target, ids, torch.cat([batch.lengths, batch.lengths.new_ones(added)]))
+        lengths = batch.lengths.new_zeros(added, *batch.lengths.shape[1:])
+        lengths.view(added, batch.lengths[0].numel())[:, 0] = 1
+        return Batch(inputs, target, ids, torch.cat([batch.lengths, lengths]))
 
     def _read(self, at: Tensor) -> Tensor:
         return self.tokens.ids[at.clamp(max=len(self.tokens.ids) - 1)].long()

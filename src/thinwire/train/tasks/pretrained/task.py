@@ -94,7 +94,7 @@ class Causal(Task):
         if tokens is not None and tokens.exists():
             return outline.from_bytes(tokens.read_bytes())
         model = cuttable(config)
-        words = getattr(model.config, "vocab_size", None)
+        words = getattr(model.config.get_text_config(), "vocab_size", None)
         found = texts.load(config, self._limit(model), self._known(config, model), words, shared)
         check_weights(config)  # last: it may fetch them
         if tokens is not None and not isinstance(found.train, LargePart):
@@ -105,7 +105,7 @@ class Causal(Task):
 
     def _limit(self, model: object) -> int:
         """The longest sequence that a model takes; some number positions from behind a padding."""
-        config = model.config  # type: ignore[attr-defined]
+        config = model.config.get_text_config()  # type: ignore[attr-defined]
         limit = int(getattr(config, "max_position_embeddings", 1 << 30))
         shifted = config.model_type in ("roberta", "xlm-roberta")
         return limit - (config.pad_token_id + 1 if shifted else 0)
@@ -144,16 +144,17 @@ class Causal(Task):
 
         assert isinstance(data, Texts)
         train, held = limits(config)
+        packs, apart = not data.classes and config.data.pack, config.data.rules > 2
 
         def samples(part: Part | LargePart, limit: int | None) -> Any:
             if isinstance(part, LargePart):
                 return part.samples(data.pad, limit)
-            if data.whole:
+            if data.whole or (packs and apart):
                 spans = packed(part.tokens, data.context)
-                return Samples(part.tokens, data.context, data.pad, None, limit, spans)
-            if not data.classes and config.data.pack:
+                return Samples(part.tokens, data.context, data.pad, None, limit, spans, apart)
+            if packs:
                 return Packed(part.tokens.ids, data.context, limit, part.tokens.counts)
-            return Samples(part.tokens, data.context, data.pad, part.labels, limit)
+            return Samples(part.tokens, data.context, data.pad, part.labels, limit, apart=apart)
 
         test = None if data.test is None else samples(data.test, held)
         return Split(samples(data.train, train), samples(data.validation, held), test)

@@ -1,0 +1,156 @@
+"""Reads the tensors of a checkpoint under the names and in the layout that its model has.
+
+Checkpoints differ from the models that load them: transformers has renamed tensors, and it stacks
+the experts that are stored one by one. Its own conversions are applied here, to the requested
+tensors alone.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import re
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.models.files import Files, read
+
+_WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save\.[^.]+)(?=\.)")
+
+
+def plain_name(name: str) -> str:
+    """Return the name that a tensor had before PEFT wrapped or copied its layer."""
+    return _WRAPPED.sub("", name)
+
+
+@dataclasses.dataclass
+class _Group:
+    """The stored tensors that are converted together.
+
+    ``first`` is the name of the first result, and ``sources`` has the converter's pattern for each
+    stored name. Without a converter there is one tensor, which is only renamed.
+    """
+
+    first: str
+    converter: Any
+    sources: dict[str, str | None] = dataclasses.field(default_factory=dict)
+
+    @property
+    def results(self) -> list[str]:
+        patterns = self.converter.target_patterns if self.converter else [self.first]
+        return [self.first.replace(patterns[0], pattern) for pattern in patterns]
+
+
+class StoredWeights:
+    """The tensors that the files of a checkpoint provide for a model.
+
+    Args:
+        model: A model of the transformers library, with or without PEFT's layers in it.
+        files: The checkpoint.
+
+    Raises:
+        ValueError: The checkpoint has no intact safetensors files.
+    """
+
+    def __init__(self, model: Any, files: Files) -> None:
+        self._model, self._files, self._file_of = model, files, files.weights()
+        groups = _groups(model, self._file_of)
+        self._groups = {name: group for group in groups for name in group.results}
+        for names in tied_names(model):  # a checkpoint may have any one of them
+            if stored := [name for name in names if name in self._groups]:
+                self._groups = dict.fromkeys(names, self._groups[stored[0]]) | self._groups
+
+    def __contains__(self, name: str) -> bool:
+        return plain_name(name) in self._groups
+
+    def read(self, names: Collection[str]) -> Iterator[tuple[str, Tensor]]:
+        """Yield those of the named tensors that are stored, one after the other.
+
+        A tensor may be mapped from its file, so copy what you keep. Only the files that hold these
+        tensors are opened or downloaded.
+        """
+        by_group: dict[str, list[str]] = {}
+        for name in filter(self.__contains__, names):
+            by_group.setdefault(self._groups[plain_name(name)].first, []).append(name)
+        for wanted in by_group.values():
+            group = self._groups[plain_name(wanted[0])]
+            tensors = self._converted(group)
+            for name in wanted:
+                yield name, tensors.get(plain_name(name), tensors[group.first])
+
+    def _converted(self, group: _Group) -> dict[str, Tensor]:
+        names = {stored: stored for stored in group.sources}
+        tensors = read(self._files, names, self._file_of, lambda name, tensor: tensor)
+        if group.converter is None:
+            return {group.first: tensors.popitem()[1]}
+        converter = copy.deepcopy(group.converter)
+        for stored, pattern in group.sources.items():
+            converter.add_tensor(group.first, stored, pattern, tensors.pop(stored))
+        try:
+            results = converter.convert(group.first, model=self._model, config=self._model.config)
+        except (RuntimeError, ValueError, KeyError, IndexError) as error:
+            reason = str(error).partition("\n")[0]
+            raise ValueError(
+                f"{self._files.source}: its tensors for {group.first} do not fit together: {reason}"
+            ) from None
+        return {name: x[0] if isinstance(x, list) else x for name, x in results.items()}
+
+    def differ(self, name: str, other: str) -> bool:
+        """Return whether two names are both stored, with unequal values."""
+        groups = self._groups.get(name), self._groups.get(other)
+        if groups[0] is groups[1] or None in groups:
+            return False
+        (_, x), (_, y) = self.read([name, other])
+        return not torch.equal(x, y.to(x.dtype))
+
+
+def _groups(model: Any, stored_names: Collection[str]) -> list[_Group]:
+    """Match stored names with the names of the model, as ``from_pretrained`` does."""
+    from transformers import core_model_loading as library
+    from transformers.conversion_mapping import get_model_conversion_mapping
+
+    transforms = get_model_conversion_mapping(model)
+    converters = [t for t in transforms if isinstance(t, library.WeightConverter)]
+    renamings = [t for t in transforms if isinstance(t, library.WeightRenaming)]
+    by_pattern = {pattern: c for c in converters for pattern in c.source_patterns}
+    own = {plain_name(name): tensor for name, tensor in model.state_dict().items()}
+    groups: dict[str, _Group] = {}
+    for stored in sorted(stored_names, key=library.dot_natural_key):
+        rename = functools.partial(library.rename_source_key, stored)
+        name, pattern = rename(renamings, converters, model.base_model_prefix, own)
+        if name not in own:
+            name, pattern = rename([], [], model.base_model_prefix, own)
+        if name in own and pattern is None:
+            groups[name] = _Group(name, None, {stored: None})
+        elif name in own:
+            groups.setdefault(name, _Group(name, by_pattern[pattern])).sources[stored] = pattern
+    return [*groups.values()]
+
+
+def tied_names(model: nn.Module) -> list[list[str]]:
+    """Return the names of each parameter that has several."""
+    names: dict[int, list[str]] = {}
+    for name, parameter in model.named_parameters(remove_duplicate=False):
+        names.setdefault(id(parameter), []).append(plain_name(name))
+    return [shared for shared in names.values() if len(shared) > 1]
+
+
+def untie_as_stored(model: Any, files: Files) -> None:
+    """Give a tied head a parameter of its own if the checkpoint stores other values for it.
+
+    ``from_pretrained`` does the same. The configuration is corrected, so that the head is saved.
+    """
+    head, tied = model.get_output_embeddings(), tied_names(model)
+    name = next((f"{n}.weight" for n, module in model.named_modules() if module is head), None)
+    embedding = next((names[0] for names in tied if name in names[1:]), None)
+    if name is None or embedding is None or not StoredWeights(model, files).differ(embedding, name):
+        return
+    head.weight = nn.Parameter(torch.empty_like(head.weight), head.weight.requires_grad)
+    model.all_tied_weights_keys.pop(name, None)
+    if not model.config.is_encoder_decoder:  # whose other embeddings stay tied
+        model.config.tie_word_embeddings = False
+        model.config.get_text_config().tie_word_embeddings = False

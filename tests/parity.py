@@ -1,0 +1,251 @@
+"""Fine-tuning beside transformers, PEFT and TRL, on checkpoints as they are published.
+
+Run it with ``make test-parity``. Each family takes one step of plain SGD with a learning rate of 1,
+so the change of its weights is the gradient.
+"""
+
+import functools
+import json
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+from datasets import load_dataset
+from peft import PeftModel
+from trl import SFTConfig, SFTTrainer
+
+import thinwire as tw
+from tests.distributed import runs
+from tests.models import saved
+from thinwire.pipeline.single_process import process_group
+from thinwire.train.commands.export import export
+from thinwire.train.settings.resumed_settings import evaluated
+
+FAMILIES = tomllib.loads(Path(__file__).parent.joinpath("models", "parity.toml").read_text())
+LANGUAGE, CLASSIFIERS = FAMILIES["language"], FAMILIES["classifier"]
+SIZES = {
+    "vocab_size": 128,
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "head_dim": 8,
+    "max_position_embeddings": 128,
+    "initializer_range": 0.2,
+    "pad_token_id": 0,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+}
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}: {% if m.role == 'assistant' %}{% generation %}"
+    "{{ m.content }} </s>{% endgeneration %}{% else %}{{ m.content }} </s>{% endif %}{% endfor %}"
+    "{% if add_generation_prompt %}assistant: {% endif %}"
+)
+ROWS = 6
+ONE_STEP = {
+    "max_steps": 1,
+    "per_device_train_batch_size": ROWS,
+    "optim": "sgd",
+    "learning_rate": 1.0,
+    "max_grad_norm": 0.0,
+    "logging_steps": 1,
+    "save_strategy": "no",
+    "report_to": "none",
+    "disable_tqdm": True,
+    "use_cpu": True,
+    "bf16": False,
+}
+PROMPT = torch.arange(7, 16)[None]
+stage_counts = pytest.mark.parametrize("stages", [1, 2])
+
+
+@pytest.fixture(scope="module")
+def checkpoints(tmp_path_factory):
+    """A function that returns the folder of a family's checkpoint, with data beside it."""
+
+    @functools.cache
+    def folder_of(name):
+        folder = tmp_path_factory.mktemp(name) / "base"
+        save(name, folder)
+        saved.chats(folder.parent / "chats.jsonl", ROWS)
+        saved.classified(folder.parent / "classes.jsonl", ROWS)
+        (folder.parent / "held.jsonl").write_text('{"text": "one two", "label": "red"}\n')
+        return folder
+
+    return folder_of
+
+
+def save(name, folder):
+    own = dict((LANGUAGE | CLASSIFIERS)[name])
+    sizes = {k: x for k, x in (SIZES | own.pop("text", own)).items() if x is not False}
+    settings = own | {"text_config": sizes} if "vision_config" in own else sizes
+    if name in CLASSIFIERS:
+        settings["id2label"] = dict(enumerate(saved.WORDS[:3]))
+    kind = getattr(transformers, name)
+    config = kind.config_class(**settings)
+    for key, value in vars(config).items():
+        if "drop" in key and isinstance(value, float):
+            setattr(config, key, 0.0)
+    torch.manual_seed(3)
+    model = kind(config)
+    with torch.no_grad():  # weights that begin as 0 or 1 would hide a mistake
+        for parameter in model.parameters():
+            parameter.add_(torch.randn_like(parameter), alpha=0.05)
+    model.save_pretrained(folder, max_shard_size="20KB")
+    tokenizer = saved.tokenizer()
+    tokenizer.chat_template = TEMPLATE
+    tokenizer.save_pretrained(folder)
+
+
+def read(folder, name):
+    """Read a checkpoint in the family's own class, and check that no weight is missing."""
+    model, report = getattr(transformers, name).from_pretrained(folder, output_loading_info=True)
+    assert not report["missing_keys"]
+    assert not report["unexpected_keys"]
+    return model
+
+
+def train(base, run, stages, *options):
+    """Take one step with thinwire, and return its line of the metrics."""
+    words = [
+        *(f"--model.path={base}", f"--data.validation={base.parent / 'held.jsonl'}"),
+        *("--link.transport=memory", f"--pipeline.stages={stages}", "--link.rate=none"),
+        *("--forward=raw", "--backward=raw", "--pipeline.microbatches=1", "--steps=1"),
+        *("--train.optimizer=sgd(momentum=0)", "--train.lr=1", "--train.weight_decay=0"),
+        *("--train.clip=0", f"--train.batch={ROWS}", *options),
+    ]
+    with process_group():
+        assert runs.run(0, 1, words, str(run)).how == "complete"
+    lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
+    return next(line for line in lines if "loss" in line)
+
+
+def train_on_chats(base, run, stages, *options):
+    data = f"--data.path={base.parent / 'chats.jsonl'}"
+    return train(base, run, stages, data, "--data.loss=assistant", "--model.context=64", *options)
+
+
+def exported(run, form):
+    assert export(evaluated(run, {}), run, form, run.parent / form) == 0
+    return run.parent / form
+
+
+def sft(base, model):
+    """Take one step with TRL; return the model, its cross-entropy and its router loss."""
+    settings = SFTConfig(
+        str(base.parent / "trl"), assistant_only_loss=True, pad_to_multiple_of=None, **ONE_STEP
+    )
+    trainer = SFTTrainer(
+        model,
+        settings,
+        train_dataset=rows_of(base.parent / "chats.jsonl"),
+        processing_class=transformers.AutoTokenizer.from_pretrained(base),
+    )
+    trainer.train()
+    logged = trainer.state.log_history[0]
+    aux_loss = logged.get("aux_loss")
+    loss = trainer.state.log_history[-1]["train_loss"]
+    return trainer.model.eval(), loss - trainer.router_aux_loss_coef * (aux_loss or 0), aux_loss
+
+
+def rows_of(file):
+    return load_dataset("json", data_files=str(file), split="train", cache_dir=file.parent / "c")
+
+
+@functools.cache
+def fully_tuned(base, name):
+    return sft(base, read(base, name))
+
+
+def assert_same_step(found, expected, before):
+    """Compare the gradients, relative to the largest."""
+    found, expected, before = (model.state_dict() for model in (found, expected, before))
+    largest = max(float((expected[key] - x).abs().max()) for key, x in before.items())
+    assert largest > 0
+    for key, x in expected.items():
+        assert float((found[key] - x).abs().max()) <= 1e-4 * largest, key
+
+
+def assert_same_logits(found, expected):
+    with torch.no_grad():
+        logits = (model(input_ids=PROMPT).logits for model in (found, expected))
+        torch.testing.assert_close(*logits, atol=1e-4, rtol=0)
+
+
+@stage_counts
+@pytest.mark.parametrize("name", LANGUAGE)
+def test_a_step_on_all_weights_is_that_of_trl(name, stages, checkpoints, tmp_path):
+    base = checkpoints(name)
+    expected, loss, aux_loss = fully_tuned(base, name)
+    step = train_on_chats(base, tmp_path / "run", stages, "--data.pack=false")
+    assert step["loss"] == pytest.approx(loss, abs=1e-4)
+    assert step.get("aux_loss") == pytest.approx(aux_loss, abs=1e-4)
+    merged = exported(tmp_path / "run", "hf")
+    assert json.loads((merged / "config.json").read_text())["architectures"] == [name]
+    assert_same_step(read(merged, name), expected, read(base, name))
+
+
+@stage_counts
+@pytest.mark.parametrize("name", LANGUAGE)
+def test_packed_chats_are_learned_as_each_alone(name, stages, checkpoints, tmp_path):
+    base = checkpoints(name)
+    expected, loss, _ = fully_tuned(base, name)
+    step = train_on_chats(base, tmp_path / "run", stages)
+    assert step["loss"] == pytest.approx(loss, abs=1e-4)
+    assert_same_step(read(exported(tmp_path / "run", "hf"), name), expected, read(base, name))
+
+
+@stage_counts
+@pytest.mark.parametrize("name", LANGUAGE)
+def test_an_adapter_is_trained_and_read_as_by_peft(name, stages, checkpoints, tmp_path):
+    base, run = checkpoints(name), tmp_path / "run"
+    step = train_on_chats(base, run, stages, "--lora.rank=4", "--lora.targets=all-linear")
+    adapter = exported(run, "adapter")
+    found = PeftModel.from_pretrained(read(base, name), adapter)
+    assert_same_logits(read(exported(run, "hf"), name), found)
+    start = PeftModel.from_pretrained(read(base, name), adapter, is_trainable=True)
+    with torch.no_grad():  # the first step changes only these, which began as zeros
+        for key, parameter in start.named_parameters():
+            if "lora_B" in key:
+                parameter.zero_()
+    expected, loss, _ = sft(base, start)
+    assert step["loss"] == pytest.approx(loss, abs=1e-4)
+    assert_same_logits(found, expected)
+
+
+@stage_counts
+@pytest.mark.parametrize("name", LANGUAGE)
+def test_greedy_tokens_are_those_of_generate(name, stages, checkpoints):
+    base = checkpoints(name)
+    whole = read(base, name).generate(PROMPT, max_new_tokens=10, do_sample=False, eos_token_id=[])
+    loaded = [stage.eval() for stage in tw.load(base, range(stages), stages)]
+    caches, tokens = [stage.new_cache() for stage in loaded], [PROMPT]
+    with torch.no_grad():
+        for _ in range(10):
+            x = tokens[-1]
+            for stage, cache in zip(loaded, caches, strict=True):
+                x = stage(x, cache=cache)
+            tokens.append(x[:, -1:].argmax(-1))
+    assert torch.cat(tokens, dim=1).tolist() == whole.tolist()
+
+
+@stage_counts
+@pytest.mark.parametrize("name", CLASSIFIERS)
+def test_a_step_of_a_classifier_is_that_of_trainer(name, stages, checkpoints, tmp_path):
+    base = checkpoints(name)
+    expected, file = read(base, name), base.parent / "classes.jsonl"
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base)
+    rows = [
+        {"input_ids": tokenizer(row["text"])["input_ids"], "label": saved.WORDS.index(row["label"])}
+        for row in rows_of(file)
+    ]
+    tokenizer.pad_token_id = expected.config.pad_token_id  # by which a decoder finds the last token
+    settings = transformers.TrainingArguments(str(tmp_path / "trainer"), **ONE_STEP)
+    trainer = transformers.Trainer(expected, settings, None, rows, processing_class=tokenizer)
+    loss = trainer.train().training_loss
+    step = train(base, tmp_path / "run", stages, f"--data.path={file}", "--data.label=label")
+    assert step["loss"] == pytest.approx(loss, abs=1e-4)
+    assert_same_step(read(exported(tmp_path / "run", "hf"), name), expected, read(base, name))
