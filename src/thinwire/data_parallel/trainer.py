@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from safetensors.torch import load_file, save_file
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.data_parallel.ddp import CompressedDDP, compress_ddp
 from thinwire.data_parallel.exchanges import exchange_of_gradients
-from thinwire.data_parallel.local import LocalSteps
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
-from thinwire.data_parallel.synchronize import begin_alike
+from thinwire.data_parallel.synchronize import begin_alike, broadcast
+from thinwire.data_parallel.trainer_steps import AgreedSteps, LocalTraining, wrapped
 
 _LOG = logging.getLogger(__name__)
 
@@ -26,14 +27,21 @@ class CompressedTrainer:
 
     def __init__(self, trainer: Any, spec: str, every: int | None, options: dict[str, Any]) -> None:
         self._trainer, self._spec, self._every, self._options = trainer, spec, every, options
-        self.averages: CompressedDDP | LocalSteps | None = None
+        self.averages: CompressedDDP | AgreedSteps | None = None
+        self._local = LocalTraining(trainer)
         self._hooked = self._resumed = None
         train = trainer.train
 
         @functools.wraps(train)  # no callback is told which checkpoint it is
         def noting(resume_from_checkpoint: Any = None, *args: Any, **named: Any) -> Any:
             self._resumed = resume_from_checkpoint
-            return train(resume_from_checkpoint, *args, **named)
+            handler = trainer.callback_handler
+            with contextlib.ExitStack() as stack:
+                if trainer.args.world_size > 1 and self in handler.callbacks:
+                    stack.enter_context(wrapped(handler, "on_train_end", self._end_training))
+                    if every is not None:
+                        self._local.install(stack)
+                return train(resume_from_checkpoint, *args, **named)
 
         trainer.train = noting
 
@@ -49,6 +57,8 @@ class CompressedTrainer:
         assert self.averages is not None
         begin_alike(self.averages.peers, ddp.module.named_parameters())
         self.averages.restart(state.global_step)
+        if isinstance(self.averages, AgreedSteps):
+            self._local.begin(self.averages)
         if state.global_step:
             file = self._file(args, state, self._resumed)
             if all(self.averages.peers.gather(file.is_file())):
@@ -56,19 +66,24 @@ class CompressedTrainer:
             else:
                 _LOG.warning("not every rank has its %s: error feedback begins anew", file)
 
-    def _hook(self, ddp: DistributedDataParallel) -> CompressedDDP | LocalSteps:
+    def _hook(self, ddp: DistributedDataParallel) -> CompressedDDP | AgreedSteps:
         if self._every is None:
             scaler = self._trainer.accelerator.scaler
             return compress_ddp(ddp, self._spec, scaler=scaler, **self._options)
-        ddp.register_comm_hook(None, noop_hook)
-        ddp.broadcast_buffers = False
-        return LocalSteps(ddp.module, self._every, ddp.process_group, self._spec, **self._options)
+        # DDP's own forward would reduce gradients, buffers and the set of unused parameters
+        ddp.forward = ddp.module.__call__  # type: ignore[method-assign]
+        # ranks wait for each other at exchanges now, and no longer in the process group
+        options: dict[str, Any] = {"deadline": self._trainer.args.ddp_timeout, **self._options}
+        return AgreedSteps(ddp.module, self._every, ddp.process_group, self._spec, **options)
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if isinstance(self.averages, LocalSteps):  # the trainer takes one replica for all
-            ends_epoch = float(state.epoch).is_integer()
-            is_used = control.should_save or control.should_evaluate or control.should_training_stop
-            self.averages.step(now=is_used or ends_epoch)
+    def _end_training(self, notify: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        """Send the best model to ranks that could not load it, before any callback sees it."""
+        if self._trainer.args.load_best_model_at_end:  # the first rank's disk may be its own
+            assert self.averages is not None
+            model = self._trainer.model
+            trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+            broadcast(self.averages.peers, trained | dict(model.named_buffers()))
+        return notify(*args, **named)
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.averages is not None:
@@ -86,8 +101,17 @@ def compress_trainer(
 ) -> CompressedTrainer:
     """Let the processes of a ``Trainer`` average in compressed form; call it before ``train``.
 
-    ``spec`` and ``options`` are those of ``compress_ddp``, or with ``sync_every`` of
-    ``LocalSteps``. Their state is saved and resumed with the trainer's checkpoints.
+    Args:
+        trainer: A ``Trainer`` of transformers, or a subclass such as TRL's ``SFTTrainer``.
+        spec: The exchange, as for ``compress_ddp`` or ``LocalSteps``.
+        sync_every: The number of local steps between two exchanges. The trainer then logs only at
+            exchanges, and makes one more before it saves, evaluates, ends an epoch or stops.
+            Default: gradients are averaged at every step.
+        **options: Further arguments of ``compress_ddp``, or with ``sync_every`` of ``LocalSteps``.
+
+    Returns:
+        The callback that was added. It saves and resumes the exchange's state with the trainer's
+        checkpoints.
     """
     from transformers import TrainerCallback
 
