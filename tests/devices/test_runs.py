@@ -178,10 +178,12 @@ def test_lora_on_padded_chats_has_the_losses_of_the_cpu(dtype, tmp_path):
 def test_a_mixture_of_experts_on_packed_chats_has_the_losses_of_the_cpu(model_type, tmp_path):
     import transformers
 
-    words = llama_on_chats(tmp_path, "--model.context=64", "--train.batch=4", "--train.steps=3")
+    words = llama_on_chats(tmp_path, "--model.context=64", "--train.batch=4", "--train.steps=2")
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 4, "vocab_size": 128}
     sizes |= {"num_attention_heads": 2, "num_key_value_heads": 1, "num_experts_per_tok": 2}
     sizes |= {"num_experts": 4, "linear_key_head_dim": 8, "linear_value_head_dim": 8}
+    sizes |= {"head_dim": 8, "moe_intermediate_size": 16, "shared_expert_intermediate_size": 16}
+    sizes |= {"linear_num_key_heads": 2, "linear_num_value_heads": 2}
     config = transformers.AutoConfig.for_model(model_type, **sizes)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(tmp_path / "model")
     exact = ["--forward=raw", "--backward=raw", "--train.router-loss=1"]

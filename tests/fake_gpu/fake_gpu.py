@@ -62,6 +62,8 @@ def install(kind, count, memory):
     _installed.kernels = torch.library.Library("aten", "IMPL")
     for key in (kind.upper(), f"Autograd{kind.upper()}"):
         _installed.kernels.impl("scaled_dot_product_attention", _attention, key)
+    if kind == "cuda":
+        _installed.kernels.impl("histc", _histogram, "CUDA")
 
 
 def _bind_mps(torch, generator, memory):
@@ -84,6 +86,7 @@ def _bind_cuda(torch, generator, memory, count):
     """Supply what the Python extension of a build with CUDA has, by ``torch.accelerator``."""
     accelerator = torch.accelerator
     properties = types.SimpleNamespace(name="Simulated GPU", major=8, minor=0, total_memory=memory)
+    properties.memory_clock_rate, properties.memory_bus_width = 1_215_000, 5120  # kHz and bits
     vars(torch._C).update(
         _cuda_getDeviceCount=lambda: count,
         _cuda_getDevice=accelerator.current_device_index,
@@ -130,6 +133,14 @@ def _bind_storage(torch, kind):
         return storage
 
     torch.UntypedStorage.clone, torch.UntypedStorage.resize_ = clone, resize_
+
+
+def _histogram(x, bins=100, min=0, max=0):
+    """Count whole numbers too, as CUDA's kernel does for a mixture of experts."""
+    values = x.float().flatten()
+    places = ((values - min) * bins / (max - min)).long().clamp(max=bins - 1)
+    inside = ((values >= min) & (values <= max)).to(x.dtype)
+    return x.new_zeros(bins).scatter_add_(0, places.clamp(min=0), inside)
 
 
 def _attention(query, key, value, attn_mask=None, dropout_p=0.0, is_causal=False, **options):

@@ -137,7 +137,7 @@ class Gate:
         args, named = tree_map_only(Tensor, _without_memory, (args, named))
         if kind is None:
             return self.ghost(*args, **named)
-        before = next(x.dtype for x in tree_leaves((args, named)) if _is_float(x))
+        before = next((x.dtype for x in tree_leaves((args, named)) if _is_float(x)), torch.float32)
         args, named = tree_map_only(Tensor, lambda x: _cast(x, kind), (args, named))
         output = altered(self.ghost, lambda x: _cast(x, kind))(*args, **named)
         return tree_map_only(Tensor, lambda x: _cast(x, before), output)
