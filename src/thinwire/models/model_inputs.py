@@ -31,11 +31,12 @@ class ModelInputs:
         config: Any = getattr(model, "config", None)
         if any(self.are_texts) and hasattr(config, "get_text_config"):
             config = config.get_text_config()
-        self._pad = getattr(config, "pad_token_id", None) or 0
+        self._pad: int = getattr(config, "pad_token_id", None) or 0
         self._is_pooled = self.are_texts[0] and pools_last_token(model)
         # A configuration may ask for these. Some models take them among their **kwargs only.
-        unwanted = ["output_router_logits", *(["use_cache"] if hasattr(model, "generate") else [])]
-        self._overrides = {name: False for name in unwanted if names and getattr(config, name, 0)}
+        unwanted = ["output_router_logits"] if names else []
+        unwanted += ["use_cache"] if names and hasattr(model, "generate") else []
+        self._overrides = {name: False for name in unwanted if getattr(config, name, None)}
         most = max(int(x.max()) + 1 for x in examples)
         self._words = getattr(config, "vocab_size", max(most, 2))
 
@@ -50,8 +51,8 @@ class ModelInputs:
     ) -> Tensor:
         """The logits of a forward of the class ``kind``."""
         settings = _settings(kind, inputs[0], lengths) | self._overrides
-        if self._is_pooled and "attention_mask" in settings:
-            padded = inputs[0].masked_fill(settings["attention_mask"] == 0, self._pad)
+        if self._is_pooled and lengths is not None:
+            padded = inputs[0].masked_fill(valid_positions(inputs[0], lengths) == 0, self._pad)
             inputs = [padded, *inputs[1:]]
         if not self._names:
             return logits(forward(*inputs, **settings))

@@ -52,6 +52,6 @@ def _recorded(stage: nn.Module) -> Iterator[tuple[nn.Module, int]]:
             kind = getattr(recorder, "target_class", recorder)
             place = getattr(recorder, "layer_name", None)
             is_placed = place is None or f".{place.strip('.')}." in f"{name}."
-            if isinstance(kind, type) and isinstance(module, kind) and is_placed:
+            if kind in type(module).__mro__ and is_placed:
                 yield module, getattr(recorder, "index", 1)
                 break

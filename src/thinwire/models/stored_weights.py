@@ -124,9 +124,11 @@ def _groups(model: Any, stored_names: Collection[str]) -> list[_Group]:
         name, pattern = rename(renamings, converters, model.base_model_prefix, own)
         if name not in own:
             name, pattern = rename([], [], model.base_model_prefix, own)
-        if name in own and pattern is None:
+        if name not in own:
+            continue
+        if pattern is None:
             groups[name] = _Group(name, None, {stored: None})
-        elif name in own:
+        else:
             groups.setdefault(name, _Group(name, by_pattern[pattern])).sources[stored] = pattern
     return [*groups.values()]
 

@@ -115,8 +115,8 @@ class Watched(Adapter):
         if not is_plain:
             leaving = None if end is None else self._layouts(end)
             part.__dict__["layouts"] = self._layouts(begin), leaving
-        new_cache = (lambda stage: []) if self._continues((begin, end)) else None
-        return Part(part, forward, new_cache, masks_by_positions(model))
+        continues, packs = self._continues((begin, end)), masks_by_positions(model)
+        return Part(part, forward, (lambda stage: []) if continues else None, packs)
 
     def _continues(self, cuts: Sequence[Cut | None]) -> bool:
         """Return whether a stage between these cuts can generate: all that crosses them has values

@@ -79,7 +79,7 @@ class RouterLoss:
         self._current, self._scale = (0, 0), 1.0
         self._plan = StepPlan(0, False, ())
         self._hooks = []
-        attach = torch.compiler.disable(self._attach)  # type: ignore[no-untyped-call]
+        attach = torch.compiler.disable(self._attach)
         for stage in stages:
             stage.router_loss = self
             self._hooks.append(stage.submod.register_forward_hook(attach))
@@ -170,7 +170,7 @@ class RouterLoss:
     def _totals(self, microbatch: int) -> tuple[float, list[float], list[float]]:
         """Return the sums of all stages' reports: tokens (at least 1), counts and probabilities."""
         reports = [self._report(stage, microbatch) for stage in sorted(self._rank_of)]
-        tokens, *sums = map(sum, zip(*reports, strict=True))
+        tokens, *sums = map(math.fsum, zip(*reports, strict=True))
         return max(tokens, 1), sums[: self._routers.experts], sums[self._routers.experts :]
 
     def _report(self, stage: int, microbatch: int) -> list[float]:
