@@ -37,8 +37,8 @@ def export(config: Config, folder: Path, form: str, out: Path) -> int:
     Raises ConfigError if it can't be exported; nothing is written then.
     """
     plugins.load(config.plugin)
-    check_targets(config)
     parts = first_replica(folder)
+    check_targets(config)
     _write(config, folder, read(parts), parts[0].manifest["step"], form, out)
     return 0
 
@@ -91,6 +91,7 @@ def _write(
             save_file(weights, temporary / MODEL_FILE, metadata={"format": "pt"})
         else:
             task_of(config).export(config, weights, form, folder, temporary)
+            publish.move_base(temporary, out)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         publish.write_card(as_trained, form, step, temporary)
     values = sum(tensor.numel() for tensor in weights.values())

@@ -123,7 +123,13 @@ class LoraConfig:
     dropout: float = setting(0.0, "dropout probability before adapters", tasks=PRETRAINED)
     targets: str | None = setting(
         None,
-        "layers to adapt, as q_proj,v_proj; none: those that PEFT takes for the architecture",
+        "layers to adapt: names such as q_proj,v_proj or all-linear,lm_head, or a regular "
+        "expression for whole names; none: those that PEFT takes for the architecture",
+        tasks=PRETRAINED,
+    )
+    modules_to_save: str | None = setting(
+        None,
+        "layers that are trained whole and saved with the adapter, such as embed_tokens,lm_head",
         tasks=PRETRAINED,
     )
 

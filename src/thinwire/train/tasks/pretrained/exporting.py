@@ -4,33 +4,35 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from thinwire.console.words import one_line
 from thinwire.models.files import SHRUNK, WHOLE, Files
-from thinwire.models.hub import HubError
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.train.settings.config import IMAGE_CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
+from thinwire.train.folder.new_folder import writing
+from thinwire.train.settings.config import QUANTIZED, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
-from thinwire.train.tasks.pretrained.image_model import PROCESSOR
-from thinwire.train.tasks.pretrained.model import Pretrained, configured, dropouts
+from thinwire.train.tasks.pretrained import base_files
+from thinwire.train.tasks.pretrained.adapters import classifies, is_within, new_layers
+from thinwire.train.tasks.pretrained.model import Pretrained, bare, configured, dropouts
 from thinwire.train.tasks.pretrained.tokens import Tokenizer
 
-_GENERATION = "generation_config.json"  # how the model likes to be sampled, and where it ends
+_SAVED = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
 
 
 def export(
     config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path
 ) -> None:
-    """Write an ordinary folder of the transformers library, or PEFT's adapter alone.
+    """Write the run in ``folder`` to ``out``, as a model of transformers or an adapter of PEFT.
 
-    Raises ConfigError where a run has trained no adapter, or the weights that it adds to are gone.
+    Raises:
+        ConfigError: The run has trained no adapter, or the base that it is merged into is gone.
     """
     if form == "adapter" and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
@@ -38,55 +40,123 @@ def export(
         config = dataclasses.replace(
             config, model=dataclasses.replace(config.model, dtype="float32")
         )
-    model = restored(config, folder, 1)
-    merges = form == "hf" and config.lora.rank is not None
-    own = model.stages([0]) if merges else model.allocated([0])
-    tensors = model.named_tensors(own)
-    with torch.no_grad():
-        for name, tensor in tensors.items():
-            tensor.copy_(weights[name])
-    whole = model.with_weights()
-    if form == "adapter":
-        for one in whole.peft_config.values():  # not what the run has kept of it
-            one.base_model_name_or_path = config.model.path
-        whole.save_pretrained(out, save_embedding_layers=False)
-        _keep_inputs(config, kept_source(config, folder), out)
-        return
-    if merges:
-        whole = whole.merge_and_unload()
-    source = kept_source(config, folder)
-    for name, rate in dropouts(configured(config, source=source)).items():
+    (_write_adapter if form == "adapter" else _write_model)(config, weights, folder, out)
+
+
+def _write_model(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
+    whole, source = _merged(config, weights, folder), _files_source(config, folder)
+    original = configured(config, source=source)
+    for name, rate in dropouts(original).items():
         setattr(whole.config, name, rate)  # the run's own is no part of the model
     whole.save_pretrained(out)
-    _keep_inputs(config, source, out)
+    base_files.copy_inputs(source, out)
+    if whole.config.model_type == original.model_type:  # else it is a part of the checkpoint
+        base_files.copy_config(source, whole.config, out)
     if getattr(whole.config, LAYOUT, None):
         (out / WHOLE).rename(out / SHRUNK)
-        print(
-            "note: the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not",
-            file=sys.stderr,
-        )
+        _note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
+
+
+def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
+    source, base = _files_source(config, folder), Files(config.model.source)
+    model = bare(config, source=kept_source(config, folder))
+    name, revision = base_files.absolute(base), base.revision
+    if classifies(model) and not _is_readable(base):
+        _note(f"{base.source} can't be read; give from_pretrained the classes in {out.name}")
+        base_files.copy_config(source, model.config, out)
+    elif classifies(model):
+        weights = {**weights, **_untrained(config, weights, folder, new_layers(model, config))}
+        if model.config.id2label != configured(config, source=config.model.source).id2label:
+            # PEFT and transformers take the classes from the base alone, so the folder holds one.
+            model.config.architectures = [type(model).__name__]
+            base_files.copy_config(source, model.config, out, keeps_dtype=True)
+            base_files.copy_weights(base, model, out)
+            name, revision = str(out.absolute()), None
+    whole = _trained(config, weights, folder, with_base=False)
+    whole.active_peft_config.base_model_name_or_path = name
+    whole.active_peft_config.revision = revision
+    whole.save_pretrained(out, save_embedding_layers=False)
+    base_files.copy_inputs(source, out)
+
+
+def _is_readable(base: Files) -> bool:
+    with contextlib.suppress(OSError, ValueError):
+        return bool(base.weights())
+    return False
+
+
+def _untrained(
+    config: Config, weights: Mapping[str, Tensor], folder: Path, new: Sequence[str]
+) -> dict[str, Tensor]:
+    """Return the ``new`` layers that a run of earlier rules has drawn but not trained whole.
+
+    They are named as if it had, and adapters on them are merged.
+    """
+    saved = _saved_layers(weights)
+    if not (layers := [layer for layer in new if not is_within(layer, saved)]):
+        return {}
+    whole = _merged(config, weights, folder)
+    return {
+        layer + _SAVED + name: tensor
+        for layer in layers
+        for name, tensor in whole.get_submodule(layer).state_dict().items()
+    }
+
+
+def _saved_layers(weights: Mapping[str, Tensor]) -> list[str]:
+    return sorted({name.partition(_SAVED)[0] for name in weights if _SAVED in name})
+
+
+def _trained(config: Config, weights: Mapping[str, Tensor], folder: Path, with_base: bool) -> Any:
+    """Return the run's model; without ``with_base`` only the tensors in ``weights`` have values."""
+    saved = ",".join([config.lora.modules_to_save or "", *_saved_layers(weights)])
+    lora = dataclasses.replace(config.lora, modules_to_save=saved)
+    model = restored(dataclasses.replace(config, lora=lora), folder, 1)
+    own = model.stages([0]) if with_base else model.allocated([0])
+    with torch.no_grad():
+        for name, tensor in model.named_tensors(own).items():
+            tensor.copy_(weights[name])
+    return model.with_weights()
+
+
+def _merged(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Any:
+    """Return the run's model in float32, since bfloat16 would round most of an adapter away."""
+    merges = config.lora.rank is not None
+    whole = _trained(config, weights, folder, with_base=merges)
+    return whole.float().merge_and_unload() if merges else whole
+
+
+def _note(message: str) -> None:
+    print(f"note: {message}", file=sys.stderr)
 
 
 def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
-    """Put the configuration, and what prepares texts or pictures, into a run's folder, so that it
-    can do without the model's."""
-    assert config.model.path is not None
-    kept = folder / KEPT
-    if kept.exists():
+    """Copy the base's files but its weights into a run's folder, with the run's classes and chat
+    template, so that the run can be exported when the base is gone."""
+    if (folder / KEPT).exists():
         return
-    configured(config, classes).save_pretrained(kept)
-    _keep_inputs(config, config.model.source, kept)
+    source = config.model.source
+    with writing(folder / KEPT) as kept:
+        base_files.copy_inputs(source, kept)
+        base_files.copy_config(source, configured(config, classes, source), kept, keeps_dtype=True)
+        if config.data.chat_template is not None:
+            base_files.write_template(Tokenizer.of(config).own.chat_template, kept)
 
 
-def _keep_inputs(config: Config, source: str, folder: Path) -> None:
-    """Copy what prepares texts or pictures for the model in ``source``."""
-    beside = PROCESSOR
-    if KINDS[config.model.kind] != IMAGE_CLASSIFIER:
-        Tokenizer(source).own.save_pretrained(folder)
-        beside = _GENERATION
-    with contextlib.suppress(HubError):  # many have none, which is not asked for without a hub
-        if (file := Files(source).find(beside)) is not None:
-            shutil.copyfile(file, folder / beside)
+def _files_source(config: Config, folder: Path) -> str:
+    """Return where an export takes its configuration and tokenizer files from.
+
+    Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
+    long as it is there and has the same configuration.
+    """
+    kept = kept_source(config, folder)
+    if config.data.rules < 3:
+        with contextlib.suppress(ConfigError):
+            base, own = (configured(config, source=s) for s in (config.model.source, kept))
+            base.id2label, base.label2id = own.id2label, own.label2id
+            if base.to_diff_dict() == own.to_diff_dict():
+                return config.model.source
+    return kept
 
 
 def kept_source(config: Config, folder: Path) -> str:

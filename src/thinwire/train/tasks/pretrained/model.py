@@ -170,7 +170,7 @@ class Pretrained(Model):
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
-        self.whole = adapted(model, config.lora)
+        self.whole = adapted(model, config, adds_new_layers=source is None)
         try:
             self._stages = split(self.whole, config.num_stages, self._balance(config))
         except ValueError as error:
