@@ -137,6 +137,11 @@ def test_a_run_is_exported_and_pushed_at_its_end(tmp_path, monkeypatch):
             self.end_headers()
             self.wfile.write(json.dumps(answer | {"files": files, "commitOid": "1"}).encode())
 
+        def do_GET(self):  # the repository has no files yet
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"[]")
+
     words = options(tmp_path, "--lora.rank=2", "--steps=2", "--export-to=lora", "--push=me/tuned")
     with hubs.serving(Hub, tmp_path, monkeypatch) as server:
         monkeypatch.setenv("HF_ENDPOINT", url := f"http://127.0.0.1:{server.server_port}")

@@ -166,6 +166,11 @@ def test_targets_are_a_regular_expression_or_a_union(tmp_path, targets, same):
     run.check_both_forms()
 
 
+def test_a_stored_run_ignores_all_linear_in_a_list_as_it_did(tmp_path):
+    config = configured(tmp_path, "--lora.targets=all-linear,lm_head", "--data.rules=2")
+    assert all("lm_head" in name for name in trained(adapted(base(tmp_path), config)))
+
+
 @pytest.mark.parametrize(
     ("tied", "names"),
     [
@@ -212,7 +217,8 @@ def test_a_frozen_vision_tower_gets_no_adapters(tmp_path):
         ("LlamaForCausalLM", "targets=q_proj|v_proj", "not found"),
         ("LlamaForCausalLM", "targets=all-linear,lm_haed", "did you mean 'lm_head'"),
         ("LlamaForCausalLM", "modules-to-save=lm_haed", "did you mean 'lm_head'"),
-        ("LlamaForCausalLM", "modules-to-save=layers", "modules-to-save"),
+        ("LlamaForCausalLM", "modules-to-save=layers", "No modules were targeted"),
+        ("GPT2LMHeadModel", "modules-to-save=lm_head", "can't keep tied"),
         ("Llama4ForCausalLM", "targets=router", "can't adapt the router"),
     ],
 )

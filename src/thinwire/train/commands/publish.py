@@ -14,6 +14,7 @@ from thinwire.console.words import one_line, printable
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
 from thinwire.train.settings.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.train.settings.plans import forward_text
+from thinwire.train.tasks.pretrained.base_files import INPUTS, is_among
 
 _PIPELINES = {
     "causal-lm": "text-generation",
@@ -23,7 +24,11 @@ _PIPELINES = {
 }
 _ID = r"\w[\w.-]*/\w[\w.-]*"
 _ADAPTER, _BASE = "adapter_config.json", "base_model_name_or_path"
-_WEIGHTS = ("model*.safetensors*", "pytorch_model*.bin*", "adapter_model.*", SHRUNK)
+#: The files of a repository that would be read as a part of its model.
+_OF_MODELS = (
+    *("model*.safetensors*", "pytorch_model*.bin*", "adapter_model.*", SHRUNK),
+    *(_ADAPTER, "config.json", *INPUTS),
+)
 
 
 def write_card(config: Config, form: str, step: int, folder: Path) -> None:
@@ -111,8 +116,9 @@ def push(folder: Path, repository: str) -> str:
     with _refusing(repository, f"the model is in {folder}, for hf upload"):
         api = HfApi()
         address = api.create_repo(repository, private=True, exist_ok=True)
-        stale = [n for n in api.list_repo_files(repository) if n not in files and _is_of_model(n)]
-        operations = [
+        others = (name for name in api.list_repo_files(repository) if name not in files)
+        stale = [name for name in others if is_among(name, _OF_MODELS)]
+        operations: list[CommitOperationAdd | CommitOperationDelete] = [
             *(CommitOperationDelete(name) for name in stale),
             *(CommitOperationAdd(n, _portable(path, repository)) for n, path in files.items()),
         ]
@@ -128,13 +134,6 @@ def _refusing(repository: str, advice: str) -> Iterator[None]:
         yield
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         raise ConfigError(f"--push {repository}: {one_line(error)[:300]}; {advice}") from None
-
-
-def _is_of_model(name: str) -> bool:
-    """Return whether a file in a repository would be read as a part of its model."""
-    from thinwire.train.tasks.pretrained.base_files import INPUTS, is_among
-
-    return is_among(name, (*_WEIGHTS, _ADAPTER, "config.json", *INPUTS))
 
 
 def _portable(path: Path, repository: str) -> Path | bytes:

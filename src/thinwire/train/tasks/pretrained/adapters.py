@@ -44,7 +44,7 @@ def adapted(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
     new = new_layers(model, config) if adds_new_layers and config.data.rules >= 3 else ()
     layers = [name for name, _ in model.named_modules()]
     frozen = [*_frozen(model)]
-    targets = _targets(model, lora)
+    targets = _targets(model, lora.targets, config.data.rules)
     names = [] if isinstance(targets, str) else [name for name in targets if name != _ALL]
     settings = _settings(model, lora, _saved(model, lora, new, frozen))
     routers = [name for name, layer in model.named_modules() if _is_router(layer)]
@@ -123,17 +123,23 @@ def _is_router(layer: nn.Module) -> bool:
     return isinstance(layer, nn.Linear) and type(layer).__name__.endswith("Router")
 
 
-def _targets(model: Any, lora: LoraConfig) -> str | list[str]:
+def _targets(model: Any, text: str | None, rules: int) -> str | list[str]:
     """Return the layers to adapt, as a regular expression or as a list of names."""
     from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
 
-    if lora.targets is not None:
-        return lora.targets if re.search(r"[^\w.,\s-]", lora.targets) else _listed(lora.targets)
-    config = model.config
-    usual = USUAL.get(config.model_type) or USUAL.get(config.get_text_config().model_type)
-    if usual is None or hasattr(config, LAYOUT):
-        return [_ALL]
-    return usual if isinstance(usual, str) else [*usual]
+    if text is None:
+        usual = USUAL.get(model.config.model_type)
+        if usual is None and rules >= 3:
+            usual = USUAL.get(model.config.get_text_config().model_type)
+        if usual is None or hasattr(model.config, LAYOUT):
+            return [_ALL]
+        return usual if isinstance(usual, str) else [*usual]
+    if re.search(r"[^\w.,\s-]", text):
+        return text
+    names = _listed(text)
+    if rules < 3 and len(names) > 1:  # these runs have trained the other names alone
+        return [name for name in names if name != _ALL]
+    return names
 
 
 def _saved(model: Any, lora: LoraConfig, new: Iterable[str], frozen: Sequence[str]) -> list[str]:
@@ -170,8 +176,9 @@ def _settings(model: Any, lora: LoraConfig, saved: list[str]) -> dict[str, Any]:
     for shared in _shared(model):
         if any(is_within(name, saved) for name in shared):
             head = model.get_output_embeddings()
-            is_plain = head is not None and head.weight is model.get_parameter(shared[0])
-            if not is_plain or len(shared) > 2 or getattr(head, "bias", None) is not None:
+            # PEFT knows the embedding by this name, and rebuilds the head without a bias.
+            is_known = len(shared) == 2 and _matching("embed_tokens.weight", shared[:1])
+            if not is_known or head is None or getattr(head, "bias", None) is not None:
                 raise ConfigError(
                     f"--lora.modules-to-save: {' and '.join(shared)} are one matrix, which PEFT "
                     "can't keep tied; name other layers, or train all weights"

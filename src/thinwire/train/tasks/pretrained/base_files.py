@@ -28,7 +28,14 @@ _TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
 INPUTS = (
     *("generation_config.json", "preprocessor_config.json", "processor_config.json"),
     *("*processor_config.json", _TEMPLATE, "chat_template.json", f"{_NAMED_TEMPLATES}/*.jinja"),
-    *("tokenizer*", "special_tokens_map.json", "added_tokens.json", "*vocab*.json", "*vocab*.txt"),
+    *(
+        "tokenizer*.json",
+        "tokenizer.model*",
+        "special_tokens_map.json",
+        "added_tokens.json",
+        "*vocab*.json",
+        "*vocab*.txt",
+    ),
     *("merges.txt", "*.model", "*.spm", "*.tiktoken", "*.tokenizer", "tekken.json", "bpe.codes"),
     *("dict.txt", "emoji.json", "byte_maps.json", "normalizer.json", "word_*.json"),
 )
@@ -48,11 +55,6 @@ def is_among(name: str, patterns: Iterable[str]) -> bool:
     )
 
 
-def absolute(files: Files) -> str:
-    """Return the id of a model, or the absolute path of its folder."""
-    return str(Path(files.source).absolute()) if Path(files.source).is_dir() else files.source
-
-
 def copy_inputs(source: str, out: Path) -> None:
     """Copy the tokenizer, processor, generation and licence files of a model to ``out``."""
     files, patterns = Files(source), (*INPUTS, *_LICENCES)
@@ -63,8 +65,8 @@ def copy_inputs(source: str, out: Path) -> None:
                     files.find(name)
     folder = files.need("config.json").parent
     for path in (*folder.iterdir(), *folder.glob(f"{_NAMED_TEMPLATES}/*")):
-        name = path.relative_to(folder)
-        if path.is_file() and is_among(name.as_posix(), patterns):
+        name = path.relative_to(folder).as_posix()
+        if path.is_file() and is_among(name, patterns):
             (out / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(path, out / name)
 

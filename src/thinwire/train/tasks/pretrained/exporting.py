@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import sys
+import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -13,9 +14,9 @@ import torch
 from torch import Tensor
 
 from thinwire.console.words import one_line
+from thinwire.disk import patiently
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.train.folder.new_folder import writing
 from thinwire.train.settings.config import QUANTIZED, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.pretrained import base_files
@@ -60,13 +61,14 @@ def _write_model(config: Config, weights: Mapping[str, Tensor], folder: Path, ou
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
     source, base = _files_source(config, folder), Files(config.model.source)
     model = bare(config, source=kept_source(config, folder))
-    name, revision = base_files.absolute(base), base.revision
+    name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
+    revision = base.revision
     if classifies(model) and not _is_readable(base):
-        _note(f"{base.source} can't be read; give from_pretrained the classes in {out.name}")
+        _note(f"{base.source} can't be read; load the base with the adapter's config.json")
         base_files.copy_config(source, model.config, out)
     elif classifies(model):
         weights = {**weights, **_untrained(config, weights, folder, new_layers(model, config))}
-        if model.config.id2label != configured(config, source=config.model.source).id2label:
+        if _needs_own_base(model.config, configured(config, source=config.model.source)):
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
             base_files.copy_config(source, model.config, out, keeps_dtype=True)
@@ -77,6 +79,11 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     whole.active_peft_config.revision = revision
     whole.save_pretrained(out, save_embedding_layers=False)
     base_files.copy_inputs(source, out)
+
+
+def _needs_own_base(trained: Any, base: Any) -> bool:
+    keys = () if hasattr(base, LAYOUT) else ("id2label", "pad_token_id")  # PEFT reads no shrunk one
+    return any(getattr(trained, key, None) != getattr(base, key, None) for key in keys)
 
 
 def _is_readable(base: Files) -> bool:
@@ -136,11 +143,18 @@ def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
     if (folder / KEPT).exists():
         return
     source = config.model.source
-    with writing(folder / KEPT) as kept:
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
+        (kept := Path(temporary, KEPT)).mkdir()
         base_files.copy_inputs(source, kept)
         base_files.copy_config(source, configured(config, classes, source), kept, keeps_dtype=True)
         if config.data.chat_template is not None:
             base_files.write_template(Tokenizer.of(config).own.chat_template, kept)
+        try:
+            patiently(kept.rename, folder / KEPT)
+        except OSError:
+            if not (folder / KEPT).exists():  # else a machine that shares the folder was first
+                raise
 
 
 def _files_source(config: Config, folder: Path) -> str:
