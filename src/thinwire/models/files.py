@@ -77,6 +77,11 @@ class Files:
     def weights(self) -> dict[str, str]:
         """The file of each tensor, by the tensor's name. Raises ValueError where there are no
         safetensors, or they are damaged."""
+        if self._is_folder and self._has("adapter_config.json"):  # a classifier's holds its base
+            raise ValueError(
+                f"{self.source} has an adapter, which would be left out; merge it with thinwire "
+                "export --to hf or PEFT's merge_and_unload, and name that folder"
+            )
         path = self.first(INDEX, WHOLE) or self.find(SHRUNK)
         if path is None:
             raise ValueError(self._why_none())

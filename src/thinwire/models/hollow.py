@@ -349,6 +349,8 @@ def _ghost(module: nn.Module) -> nn.Module:
         new.__dict__ |= {n: None if x is None else _without_memory(x) for n, x in tensors.items()}
         tensors.clear()
     new._forward_hooks = OrderedDict()  # by which transformers collects hidden states
+    if type(module).__name__ == "ParamWrapper":  # PEFT needs a parameter to adapt; shapes stay
+        new.__dict__["_active_adapter"] = []
     new._modules = {n: None if m is None else _ghost(m) for n, m in new._modules.items()}
     return new
 

@@ -60,7 +60,8 @@ class StoredWeights:
         self._model, self._files, self._file_of = model, files, files.weights()
         groups = _groups(model, self._file_of)
         self._groups = {name: group for group in groups for name in group.results}
-        for names in tied_names(model):  # a checkpoint may have any one of them
+        for tied in tied_names(model):  # a checkpoint may have any one of them
+            names = [*map(plain_name, tied)]
             if stored := [name for name in names if name in self._groups]:
                 self._groups = dict.fromkeys(names, self._groups[stored[0]]) | self._groups
 
@@ -137,7 +138,7 @@ def tied_names(model: nn.Module) -> list[list[str]]:
     """Return the names of each parameter that has several."""
     names: dict[int, list[str]] = {}
     for name, parameter in model.named_parameters(remove_duplicate=False):
-        names.setdefault(id(parameter), []).append(plain_name(name))
+        names.setdefault(id(parameter), []).append(name)
     return [shared for shared in names.values() if len(shared) > 1]
 
 

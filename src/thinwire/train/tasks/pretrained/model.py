@@ -40,6 +40,7 @@ from thinwire.train.settings.resumed_settings import is_kept
 from thinwire.train.tasks import cuts
 from thinwire.train.tasks.base import Model, Tie, Undivided, averages_parameters, ties_across_ranks
 from thinwire.train.tasks.pretrained.adapters import adapted
+from thinwire.train.tasks.pretrained.tokens import Tokenizer
 
 
 def configured(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
@@ -53,7 +54,12 @@ def configured(config: Config, classes: Sequence[str] = (), source: str | None =
         {"id2label": names, "label2id": {n: i for i, n in names.items()}} if names else {}
     )
     with _told(source):
-        return configuration(source, **changes)
+        found = configuration(source, **changes)
+    text = found.get_text_config()
+    is_classifier = KINDS[config.model.kind] == CLASSIFIER and config.data.rules > 2
+    if is_classifier and getattr(text, "pad_token_id", 0) is None:
+        text.pad_token_id = Tokenizer(source).pad  # by which a decoder finds the end of a text
+    return found
 
 
 def dropouts(configuration: Any) -> dict[str, float]:
@@ -145,6 +151,16 @@ def cuttable(config: Config) -> Any:
     return model
 
 
+def untie(model: Any, config: Config) -> None:
+    """Untie the head of ``model`` if the run's checkpoint stores one of its own.
+
+    Where the checkpoint is gone, the configuration that the run has kept tells.
+    """
+    if config.data.rules > 2:
+        with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
+            untie_as_stored(model, Files(config.model.source))
+
+
 def check_weights(config: Config) -> None:
     """Refuse a model whose weights are not there, or can't be fetched. Raises ConfigError."""
     source = config.model.source
@@ -179,9 +195,7 @@ class Pretrained(Model):
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
         model = bare(config, classes, source, self._example())
-        if config.data.rules > 2 and not is_kept(source or config.model.source):
-            with _told(config.model.source):
-                untie_as_stored(model, Files(config.model.source))
+        untie(model, config)
         adapter = adapter_of(model)
         #: The encoders for images or sound, which no stage has.
         self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
@@ -193,7 +207,7 @@ class Pretrained(Model):
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
-        self.whole = adapted(model, config.lora)
+        self.whole = adapted(model, config, adds_new_layers=source is None)
         trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
             self._stages = split(trained, config.num_stages, self._balance(config), adapter=adapter)
