@@ -4,6 +4,7 @@ Run it with ``make test-parity``. Each family takes one step of plain SGD with a
 so the change of its weights is the gradient.
 """
 
+import copy
 import functools
 import json
 import tomllib
@@ -211,9 +212,9 @@ def test_an_adapter_is_trained_and_read_as_by_peft(name, stages, checkpoints, tm
         for key, parameter in start.named_parameters():
             if "lora_B" in key:
                 parameter.zero_()
-    expected, loss, _ = sft(base, start)
+    expected, loss, _ = sft(base, copy.deepcopy(start))
     assert step["loss"] == pytest.approx(loss, abs=1e-4)
-    assert_same_logits(found, expected)
+    assert_same_step(found, expected, start)
 
 
 @stage_counts
