@@ -64,7 +64,8 @@ class Wanted:
     are there. ``answers``: whether these alone are to be learned, so that conversations go before
     the same as texts. ``by_name``: labels only where the column has a usual name. ``exact``: by the
     first names that were known, and texts as they are. ``plain``: conversations as texts, too.
-    ``tagged``: words with tags; ``pairs``: two texts, one made of the other."""
+    ``tagged``: words with tags; ``pairs``: two texts, one made of the other. ``rules``: those of
+    ``data.rules``, by which files belong to splits."""
 
     text: str | None = None
     label: str | None = None
@@ -75,6 +76,7 @@ class Wanted:
     plain: bool = False
     tagged: bool = False
     pairs: bool = False
+    rules: int = splits.RULES
 
 
 def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:

@@ -21,14 +21,15 @@ import tempfile
 import weakref
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO, NamedTuple, cast
 
 import zstandard
 
 from thinwire import disk
-from thinwire.data import hub
+from thinwire.data import cards, hub
+from thinwire.data.splits import RULES, Part
 from thinwire.data.table import LeftOut
 from thinwire.errors import DataError
 
@@ -50,6 +51,23 @@ _DAMAGE = (
 )
 
 
+class Entry(NamedTuple):
+    """One of the comma-separated entries of a data path: ``PLACE[/CONFIG][#SPEC]``.
+
+    ``config`` is a configuration of a local folder; the id of a data set has its own in ``place``.
+    """
+
+    place: str
+    config: str | None = None
+    spec: str | None = None
+
+    @property
+    def suffix(self) -> str:
+        """What follows the place."""
+        config = "" if self.config is None else f"/{self.config}"
+        return config if self.spec is None else f"{config}#{self.spec}"
+
+
 @dataclasses.dataclass(frozen=True)
 class File:
     """A file on a disk or in an archive.
@@ -57,13 +75,19 @@ class File:
     ``name``: how people name it, ``reviews.zip/train.csv``, with slashes on every system;
     ``start``: gives its bytes from the first on, by a stream that may be unable to go back;
     ``path``: where it lies as it is;
-    ``named``: whether the user named this very file, rather than a folder that it is in.
+    ``named``: whether the user named this very file, rather than a folder that it is in;
+    ``entry``: what it was found by; ``split``: its split in a data set that has splits, and
+    ``part``: what that is used for; ``origin``: the same for the same file under any name.
     """
 
     name: str
     start: Callable[[], BinaryIO]
     path: Path | None = None
     named: bool = False
+    entry: Entry = Entry("")  # noqa: RUF009  a tuple
+    split: str | None = None
+    part: Part | None = None
+    origin: str = ""
 
     @property
     def ending(self) -> str:
@@ -126,57 +150,110 @@ class LeftOver:
             yield LeftOut(what, why, len(names))
 
 
-def find(path: str, left_out: LeftOver, packed: bool = True) -> Iterator[File]:
+def find(
+    path: str, left_out: LeftOver, packed: bool = True, rules: int = RULES, validating: bool = False
+) -> Iterator[File]:
     """The files that ``path`` stands for, in the order of their names.
 
     ``path``: a file, a folder with all below it, a pattern, the id of a data set on the hub, or
     several of these with commas between them; where the whole text is the name of something,
     that is meant. ``packed``: look into archives and compressed files that are in a folder too.
+    Of a data set that has splits, only those are found that ``cards.chosen`` takes.
     """
-    names: set[str] = set()
-    for file in _as_they_are(path, left_out):
-        for inner in _inside(file, left_out, 0) if packed or file.named else [file]:
-            if inner.name not in names:
-                names.add(inner.name)
-                yield inner
+    seen: set[object] = set()
+    for entry in entries(path, rules):
+        for file in _matches(entry, left_out, rules, validating):
+            for inner in _inside(file, left_out, 0) if packed or file.named else [file]:
+                if (key := (inner.name, entry.spec, file.split)) not in seen:
+                    seen.add(key)
+                    origin = file.origin + inner.name.removeprefix(file.name)
+                    yield dataclasses.replace(
+                        inner, entry=entry, split=file.split, part=file.part, origin=origin
+                    )
 
 
-def size(path: str) -> int:
+def size(path: str, rules: int = RULES, validating: bool = False) -> int:
     """About how many bytes the files that ``path`` stands for have when they are unpacked."""
-    paths = (file.path for file in _as_they_are(path, LeftOver()))
+    found = (f for e in entries(path, rules) for f in _matches(e, LeftOver(), rules, validating))
     return sum(
-        found.stat().st_size * (_UNPACKED if found.name.lower().endswith(_COMPRESSED) else 1)
-        for found in paths
-        if found is not None
+        file.stat().st_size * (_UNPACKED if file.name.lower().endswith(_COMPRESSED) else 1)
+        for file in (one.path for one in found)
+        if file is not None
     )
 
 
-def _as_they_are(path: str, left_out: LeftOver) -> Iterator[File]:
-    """The files on disk that ``path`` stands for, archives among them."""
-    whole = Path(path).expanduser()
-    parts = [path] if whole.exists() else [part.strip() for part in path.split(",")]
-    for part in filter(None, parts):
-        yield from _matches(part, left_out)
+def entries(path: str, rules: int = RULES) -> list[Entry]:
+    """Return the entries of a data path; a name that exists is never taken apart at , or #."""
+    if _is_there((whole := _entry(path, rules)).place) and "," not in whole.suffix:
+        return [whole]
+    return [_entry(text, rules) for text in filter(None, map(str.strip, path.split(",")))]
+
+
+def _entry(text: str, rules: int) -> Entry:
+    if rules < 3:
+        return Entry(text)
+    place, spec = text, None
+    match = re.fullmatch(r"(.+)#([^/]*)", text)
+    if match and not (_is_there(text) or text.lower().endswith(hub.ENDINGS) or matching(text)):
+        place, spec = match[1], match[2]
+    path = Path(place).expanduser()
+    if len(path.parts) > 1 and not path.is_file():
+        is_default = path.name == cards.DEFAULT and path.parent.is_dir() and not path.exists()
+        if is_default or cards.has_config(path.parent, path.name):
+            return Entry(str(path.parent), path.name, spec)
+    return Entry(place, None, spec)
+
+
+def roots(path: str, rules: int = RULES) -> str:
+    """Return ``path`` as the names of its files begin, which is how ``places.below`` needs it."""
+    if rules < 3:
+        return path
+    places = (entry.place.removeprefix("hf://datasets/") for entry in entries(path))
+    return ",".join(Path(place).expanduser().as_posix() for place in places)
+
+
+def absolute(path: str, rules: int = RULES) -> str:
+    """Return ``path`` with its files and folders named so that any working folder finds them."""
+    found = entries(path, rules)
+    if len(found) > 1 and (rules < 3 or "," in str(Path.cwd())):
+        return path
+    return ",".join(
+        (str(Path(e.place).absolute()) if Path(e.place).exists() else e.place) + e.suffix
+        for e in found
+    )
 
 
 def check(path: str) -> None:
     """Raises DataError where ``path`` names something that is not there; the hub is not asked."""
-    if not Path(path).expanduser().exists():
-        for part in filter(None, map(str.strip, path.split(","))):
-            if not glob.has_magic(part) and not hub.is_id(part) and not _is_there(part):
-                raise DataError(f"there is no {part}")
+    for place, _, _ in entries(path):
+        if not glob.has_magic(place) and not hub.is_id(place) and not _is_there(place):
+            raise DataError(f"there is no {place}")
 
 
 def _is_there(part: str) -> bool:
-    return Path(part).expanduser().exists()
+    return os.path.exists(Path(part).expanduser())  # noqa: PTH110  a long list is no name of a file
 
 
-def _matches(part: str, left_out: LeftOver) -> Iterator[File]:
-    path = Path(part).expanduser()
+def _matches(entry: Entry, left_out: LeftOver, rules: int, validating: bool) -> Iterator[File]:
+    """The files on disk that an entry stands for, archives among them."""
+    part, path = entry.place, Path(entry.place).expanduser()
+    if rules >= 3 and path.is_dir() and (entry.suffix or cards.declares(path)):
+        found = cards.splits(part, path, entry.config)
+        yield from _of_splits(path.as_posix(), path, found, entry, left_out, validating)
+        return
     if path.exists():
         roots = [path]
     elif hub.is_id(part):
-        yield from (_on_disk(file, name) for name, file in hub.fetch(part).items())
+        fetched = hub.fetch(part, entry.spec, validating, rules)
+        name, folder = fetched.name, fetched.folder
+        for file in fetched.unused:
+            left_out.add(f"{name}/{file}", "in no split of the data set")
+        if fetched.lacks_card:
+            left_out.add(f"{name}/{cards.CARD}", "a card that the cache lacks; file names decide")
+        if fetched.splits is None:
+            yield from (_on_disk(folder / file, f"{name}/{file}") for file in fetched.files)
+        else:
+            yield from _of_splits(name, folder, fetched.splits, entry, left_out, validating)
         return
     elif not glob.has_magic(part):
         raise DataError(f"there is no {part}")
@@ -189,13 +266,34 @@ def _matches(part: str, left_out: LeftOver) -> Iterator[File]:
             yield _on_disk(root, root.as_posix(), named=root == path)
 
 
+def _of_splits(
+    name: str,
+    folder: Path,
+    splits: Mapping[str, Sequence[str]],
+    entry: Entry,
+    left_out: LeftOver,
+    validating: bool,
+) -> Iterator[File]:
+    """Yield the files of the splits that are read, and name the splits that nobody asked for."""
+    shown = entry.place + entry._replace(spec=None).suffix
+    chosen = cards.chosen(shown, splits, entry.spec, validating)
+    for split in () if entry.spec or validating else splits:
+        if split not in chosen:
+            why = "is not train, validation or test" if splits[split] else "has no files"
+            left_out.add(f"{shown}#{split}", f"the split '{split}', which {why}")
+    for split, part in sorted(chosen.items()):
+        for file in splits[split]:
+            found = _on_disk(folder / file, PurePosixPath(name, file).as_posix())
+            yield dataclasses.replace(found, split=split, part=part)
+
+
 def matching(pattern: str) -> list[Path]:
     """The files and folders that match a pattern, in the same order on every system."""
     return sorted(map(Path, glob.glob(pattern, recursive=True)), key=disk.by_name)  # noqa: PTH207
 
 
 def _on_disk(path: Path, name: str, named: bool = False) -> File:
-    return File(name, lambda: path.open("rb"), path, named)
+    return File(name, lambda: path.open("rb"), path, named, origin=os.path.realpath(path))
 
 
 def _below(root: Path, left_out: LeftOver) -> Iterator[File]:

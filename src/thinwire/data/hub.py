@@ -2,18 +2,51 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import glob
 import re
+import tempfile
 from pathlib import Path, PurePosixPath
+from urllib.parse import unquote
 
-from thinwire.data import splits
+from thinwire.data import cards, splits
+from thinwire.data.splits import RULES
 from thinwire.errors import DataError
 
-#: ``OWNER/NAME``, perhaps with a folder or a pattern of files in it, as pandas writes it or not.
-_ID = re.compile(r"(hf://datasets/)?(?P<id>\w[\w.-]*/\w[\w.-]*)(?:/(?P<inside>.+))?")
-_ENDINGS = (
+#: ``OWNER/NAME``, as pandas writes it or not, perhaps with a revision, and with a configuration, a
+#: folder or a pattern of files.
+_ID = re.compile(
+    r"(hf://datasets/)?(?P<id>\w[\w.-]*/\w[\w.-]*)"
+    r"(?:@(?P<revision>refs/\w+/\w+|[^/]+))?(?:/(?P<inside>.+))?"
+)
+ENDINGS = (
     *(".csv", ".tsv", ".json", ".jsonl", ".ndjson", ".parquet", ".arrow", ".txt", ".xlsx"),
     *(".zip", ".tar", ".tgz", ".gz", ".zst", ".bz2", ".xz"),
 )
+
+
+@dataclasses.dataclass(frozen=True)
+class Fetched:
+    """The files of a data set that are read.
+
+    Attributes:
+        name: The id, and the revision and folder if they were named.
+        folder: Where that lies in the cache.
+        files: Their names below ``folder``.
+        config: The configuration that was named.
+        splits: All its splits with their files; None where ``places`` is to tell them by name.
+        unused: Files that belong to no split.
+        lacks_card: Whether the card could not be had, so that the names of files decided.
+    """
+
+    name: str
+    folder: Path
+    files: list[str]
+    config: str | None = None
+    splits: dict[str, list[str]] | None = None
+    unused: tuple[str, ...] = ()
+    lacks_card: bool = False
 
 
 def is_id(path: str) -> bool:
@@ -21,11 +54,13 @@ def is_id(path: str) -> bool:
     match = _ID.fullmatch(path)
     if match is None or Path(path.partition("/")[0]).exists():
         return False
-    return bool(match[1]) or not match["id"].lower().endswith(_ENDINGS)
+    return bool(match[1]) or not match["id"].lower().endswith(ENDINGS)
 
 
-def fetch(path: str) -> dict[str, Path]:
-    """Where the files of a data set lie in the cache, by the names that they have on the hub.
+def fetch(
+    path: str, spec: str | None = None, validating: bool = False, rules: int = RULES
+) -> Fetched:
+    """Fetch the files of the splits that ``cards.chosen`` takes for ``spec`` and ``validating``.
 
     Raises DataError where they can't be had, or ``path`` names several data sets, as one for each
     language.
@@ -39,8 +74,11 @@ def fetch(path: str) -> dict[str, Path]:
             f"there is no {path}; for a data set of the hub: pip install 'thinwire[tables]'"
         ) from None
     name, hub = match["id"], constants.ENDPOINT
+    inside, revision = match["inside"], match["revision"]
+    if inside and "@" in inside and not revision and not inside.lower().endswith(ENDINGS):
+        inside, _, revision = inside.rpartition("@")
     try:
-        return _fetched(name, match["inside"])
+        return _fetched(_Repository(name, revision), inside, spec, validating, rules)
     except DataError:
         raise
     except errors.GatedRepoError:
@@ -48,6 +86,8 @@ def fetch(path: str) -> dict[str, Path]:
             f"{name} is gated: ask for access at {hub}/datasets/{name}, then log in with "
             "'hf auth login', or set HF_TOKEN"
         ) from None
+    except errors.RevisionNotFoundError:
+        raise DataError(f"{name} has no revision '{revision}' on {hub}") from None
     except (errors.RepositoryNotFoundError, errors.HFValidationError):
         raise DataError(f"there is no {path} here, and no data set of that id on {hub}") from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
@@ -55,40 +95,135 @@ def fetch(path: str) -> dict[str, Path]:
         raise DataError(f"there is no {path} here, and {hub} can't be asked ({reason})") from None
 
 
-def _fetched(name: str, inside: str | None) -> dict[str, Path]:
-    from huggingface_hub import HfApi, errors, snapshot_download
+class _Repository:
+    """A revision of a data set; ``files`` are listed by the hub, or without it by its cache."""
 
-    try:
-        listed = HfApi().dataset_info(name).siblings or []
-    except (errors.RepositoryNotFoundError, errors.HFValidationError):
-        raise
-    except Exception:  # noqa: BLE001  without a network, what was fetched before will do
-        patterns = [f"*{end}" for end in _ENDINGS] if inside is None else [inside, f"{inside}/*"]
-        folder = Path(snapshot_download(name, repo_type="dataset", allow_patterns=patterns))
-        files = [file.relative_to(folder).as_posix() for file in folder.rglob("*.*")]
-        files = _wanted(name, inside, files)
-    else:
-        files = _wanted(name, inside, [file.rfilename for file in listed])
-        folder = Path(snapshot_download(name, repo_type="dataset", allow_patterns=files))
-    return {f"{name}/{file}": folder / file for file in sorted(files)}
+    def __init__(self, name: str, revision: str | None) -> None:
+        from huggingface_hub import HfApi, errors
+
+        self.name = f"{name}@{revision}" if revision else name
+        self._id, self._revision, self._is_reached = name, revision and unquote(revision), True
+        try:
+            listed = HfApi().dataset_info(name, revision=self._revision).siblings or []
+            files = [file.rfilename for file in listed]
+        except (
+            errors.RepositoryNotFoundError,
+            errors.RevisionNotFoundError,
+            errors.HFValidationError,
+        ):
+            raise
+        except Exception as error:
+            self._is_reached = False
+            if not (files := self._cached()):
+                raise error from None
+        self.files = sorted(file for file in files if cards.is_inside(file))
+
+    def _cached(self) -> list[str]:
+        import huggingface_hub as client
+
+        with contextlib.suppress(Exception):  # after a passing fault this caches the list of files
+            self.download([cards.CARD])
+        with contextlib.suppress(Exception):  # older clients keep no such list
+            tree = client.get_cached_repo_tree(
+                self._id, repo_type="dataset", revision=self._revision
+            )
+            return [file.path for file in tree]
+        with contextlib.suppress(Exception):
+            folder = self.download([cards.CARD], cached=True)
+            return [file.relative_to(folder).as_posix() for file in folder.rglob("*.*")]
+        return []
+
+    def download(self, files: list[str], cached: bool = False) -> Path:
+        """Return the folder in the cache that has these files."""
+        from huggingface_hub import snapshot_download
+
+        folder = snapshot_download(
+            self._id,
+            repo_type="dataset",
+            revision=self._revision,
+            allow_patterns=[*map(glob.escape, files)],
+            local_files_only=cached,
+        )
+        return Path(folder)
+
+    def card(self) -> bytes | None:
+        """Return its card, which is empty if it has none; None if the cache lacks it."""
+        from huggingface_hub import errors, hf_hub_download
+
+        if cards.CARD not in self.files:
+            return b""
+        try:
+            file = hf_hub_download(
+                self._id,
+                cards.CARD,
+                repo_type="dataset",
+                revision=self._revision,
+                local_files_only=not self._is_reached,
+            )
+        except errors.LocalEntryNotFoundError:
+            return None
+        return Path(file).read_bytes()
 
 
-def _wanted(name: str, inside: str | None, files: list[str]) -> list[str]:
-    """The files with data, of those that ``inside`` names."""
-    wanted = [file for file in files if file.lower().endswith(_ENDINGS)]
-    if inside is not None:
-        wanted = [f for f in wanted if f.startswith(f"{inside}/") or PurePosixPath(f).match(inside)]
-        if not wanted:
-            raise DataError(f"the data set {name} has no {inside}")
-        return wanted
-    folders = dict.fromkeys(
-        str(PurePosixPath(file).parent)
-        for file in wanted
-        if splits.part_of(PurePosixPath(file).name) == "train"
-    )
+def _fetched(
+    repository: _Repository, inside: str | None, spec: str | None, validating: bool, rules: int
+) -> Fetched:
+    name, below, card = repository.name, "", b"" if rules < 3 else repository.card()
+    files = [file for file in repository.files if file.lower().endswith(ENDINGS)]
+    config, found, unused = None, None, []
+    with tempfile.TemporaryDirectory() as temporary:  # datasets needs only the names of the files
+        outline = Path(temporary)
+        (outline / cards.CARD).write_bytes(card or b"")
+        if inside is not None and cards.has_config(outline, inside):
+            config, inside = inside, None
+        elif inside == cards.DEFAULT and not any(f.startswith(f"{inside}/") for f in files):
+            inside = None
+        if inside is not None:
+            below = f"{inside.rstrip('/')}/"
+            files = [f for f in files if f.startswith(below) or _matches(f, inside)]
+            if not files:
+                raise DataError(f"the data set {name} has no {inside}")
+            if rules < 3 or not all(file.startswith(below) for file in files):
+                return Fetched(name, repository.download(files), files)
+        elif not files:
+            raise DataError(f"the data set {name} has no files with data")
+        if rules >= 3:
+            for file in (file for file in files if not file.endswith(cards.SAVED)):
+                (outline / file).parent.mkdir(parents=True, exist_ok=True)
+                (outline / file).touch()
+            name, files = f"{name}/{below}".rstrip("/"), [f.removeprefix(below) for f in files]
+            found = cards.splits(name, outline / below, config)
+            if not cards.declares(outline / below):
+                found = _without_card(name, found, spec, validating)
+                used = {file for some in (found or {"": files}).values() for file in some}
+                unused = [file for file in files if file not in used]
+    if found is not None:
+        wanted = cards.chosen(f"{name}/{config}" if config else name, found, spec, validating)
+        files = [file for split in wanted for file in found[split]]
+    folder = repository.download([below + file for file in files]) / below
+    return Fetched(name, folder, files, config, found, tuple(unused), card is None)
+
+
+def _matches(file: str, inside: str) -> bool:
+    return file == inside or PurePosixPath(file).match(inside)
+
+
+def _without_card(
+    name: str, found: dict[str, list[str]], spec: str | None, validating: bool
+) -> dict[str, list[str]] | None:
+    """Return the splits that datasets infers from the names of files, or None where it finds no
+    file that is named for training."""
+    if spec is not None or validating:
+        return found
+    trained = [PurePosixPath(file) for file in found.get("train", ())]
+    folders = dict.fromkeys(str(f.parent) for f in trained if splits.part_of(f.name) == "train")
     if len(folders) > 1:
         raise DataError(
             f"{name} has {len(folders)} data sets in it: {', '.join(list(folders)[:5])}"
             f"{', …' if len(folders) > 5 else ''}; name one, as {name}/{next(iter(folders))}"
         )
-    return wanted
+    is_named = any(splits.part_of(step) == "train" for file in trained for step in file.parts)
+    is_sharded = any(
+        re.search(r"-\d{5}-of-\d{5}", file) for some in found.values() for file in some
+    )
+    return found if is_named or is_sharded else None

@@ -53,8 +53,9 @@ class Request:
     @property
     def size(self) -> int:
         """About how many bytes its files have when they are unpacked."""
-        paths = [self.path] if self.validation is None else [self.path, self.validation]
-        return sum(map(files.size, paths))
+        rules = self.wanted.rules
+        others = 0 if self.validation is None else files.size(self.validation, rules, True)
+        return files.size(self.path, rules) + others
 
     def read(self, folder: Path | None = None) -> Records:
         """Its records; in memory, or stored in ``folder``."""
@@ -158,7 +159,7 @@ def _fill(folder: Path, request: Request) -> None:
     """Write the records of a request, and what is known of them."""
     found = request.read(folder)
     parts = {*found.parts}
-    if "validation" not in parts:
+    if "validation" not in parts and (request.fraction or request.validation):
         assert isinstance(found.train, StoredRecords)
         parts.add("validation")
         disk.patiently((folder / "validation").rename, folder / "unused")

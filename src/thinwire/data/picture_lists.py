@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
 
-from thinwire.data import columns, labels, places, tables
+from thinwire.data import columns, files, labels, places, tables
 from thinwire.data.files import File, LeftOver
 from thinwire.data.picture_files import Picture, PicturePart, Pictures, Placed, check_train
 from thinwire.data.splits import Part, part_of
@@ -36,17 +36,24 @@ def is_made(beside: Iterable[File]) -> bool:
 
 
 def find(
-    path: str, found: Sequence[Placed], beside: Iterable[File], label: str | None, left: LeftOver
+    path: str,
+    found: Sequence[Placed],
+    beside: Iterable[File],
+    label: str | None,
+    left: LeftOver,
+    rules: int,
 ) -> Pictures | None:
     """Pictures with the classes that a table ``beside`` them names; None where none does.
 
     ``label``: the column with the classes, None to find it. A picture belongs to the part that its
     row names, else the folder that it is in, else the name of the table.
     """
-    index, folders = _Index(file for _, file in found), _parts(found)
+    index, folders = _Index(file for _, file in found), _parts(found, rules)
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
     used: dict[str, None] = {}
-    for table in _tables(beside, left):
+    lists, root = [*_tables(beside, left)], files.roots(path, rules)
+    by_name = places.parts_of_tables([places.below(table.path, root) for table in lists], rules)
+    for table, named in zip(lists, by_name, strict=True):
         rows = [row for _, row in itertools.islice(table.rows(), _HEAD)]
         column = _file_column(table, rows, index)
         if column is None:
@@ -58,7 +65,7 @@ def find(
             left.add(table.path, "no column with classes")
             continue
         used |= dict.fromkeys(table.columns)
-        parts, named = columns.of_parts(others, rows), _part(table, path)
+        parts = columns.of_parts(others, rows)
         for _, row in table.rows():
             file = index.file(row[column], named)
             name = labels.spelled(row[classes], table.classes.get(classes))
@@ -67,7 +74,7 @@ def find(
                 left.add(f"{table.path} {row[column]}", why)
                 continue
             own = parts and part_of(str(row[parts]))
-            part = own or folders[file.name] or named or "train"
+            part = file.part or own or folders[file.name] or named or "train"
             kept[part].setdefault(file.name, (name, file))
     if not kept:
         return None
@@ -75,10 +82,10 @@ def find(
     return _classified(kept, found, tuple(used), left)
 
 
-def in_names(found: Sequence[Placed], left: LeftOver) -> Pictures | None:
+def in_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | None:
     """Pictures whose names are that of their class and a number; None where they are not."""
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
-    folders = _parts(found)
+    folders = _parts(found, rules)
     for _, file in found:
         part = folders[file.name] or "train"
         if match := _NUMBERED.fullmatch(PurePosixPath(file.name).stem):
@@ -115,10 +122,9 @@ def _classified(
 
 def _part_of_pictures(found: Iterable[tuple[str, File]], same: dict[str, str]) -> PicturePart:
     ordered = sorted(found, key=lambda pair: pair[1].name)
-    files = [file for _, file in ordered]
     return PicturePart(
         [same[label] for label, _ in ordered],
-        lambda: (Picture(file.name, file.start) for file in files),
+        lambda: (Picture(file.name, file.start) for _, file in ordered),
     )
 
 
@@ -134,13 +140,10 @@ def _stem(file: File) -> str:
     return PurePosixPath(file.name).name.partition(".")[0]
 
 
-def _part(table: Table, path: str) -> Part | None:
-    return places.part_of_table(places.below(table.path, path))
-
-
-def _parts(found: Iterable[Placed]) -> dict[str, Part | None]:
+def _parts(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
     """The part that the folders of each picture name."""
-    return {file.name: places.part_of_table(place[:-1]) for place, file in found}
+    named = places.parts_of_tables([place[:-1] for place, _ in found], rules)
+    return {file.name: file.part or part for (_, file), part in zip(found, named, strict=True)}
 
 
 def _file_column(table: Table, rows: columns.Rows, index: _Index) -> str | None:

@@ -9,27 +9,31 @@ import io
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from thinwire.data import labels, places, tables
+from thinwire.data import files, labels, places, tables
 from thinwire.data.columns import plain
 from thinwire.data.picture_files import Picture, PicturePart, Pictures, check_train, opened
-from thinwire.data.splits import Part
+from thinwire.data.splits import RULES, Part
 from thinwire.data.table import LeftOut, Table
 from thinwire.errors import DataError
 
 _LABELS = ("label", "labels", "fine label", "class")
 
 
-def find(path: str, label: str | None = None) -> Pictures | None:
+def find(
+    path: str, label: str | None = None, rules: int = RULES, validating: bool = False
+) -> Pictures | None:
     """The pictures in the tables that ``path`` stands for; None where no column has any.
 
     ``label``: the column with their classes, None to find it.
     """
-    contents = tables.read(path)
+    contents, root = tables.read(path, None, False, rules, validating), files.roots(path, rules)
+    named = places.parts_of_tables([places.below(t.path, root) for t in contents.tables], rules)
     rows_of: dict[Part, list[_Rows]] = {}
-    for table in contents.tables:
+    for table, by_name in zip(contents.tables, named, strict=True):
         if rows := _rows(table, label):
-            part = places.part_of_table(places.below(table.path, path)) or "train"
-            rows_of.setdefault(part if len(contents.tables) > 1 else "train", []).append(rows)
+            is_trained = len(contents.tables) == 1 or table.part == "train"
+            part = table.split or (None if is_trained else by_name) or "train"
+            rows_of.setdefault(part, []).append(rows)
     if not rows_of:
         return None
     check_train(path, rows_of)

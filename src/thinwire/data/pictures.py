@@ -19,7 +19,7 @@ from thinwire.data.picture_files import (
     is_called_one,
     is_picture,
 )
-from thinwire.data.splits import Part, part_of
+from thinwire.data.splits import RULES, Part, are_twins, part_of, parts_among
 from thinwire.disk import by_name
 from thinwire.errors import DataError
 
@@ -36,30 +36,40 @@ class _NoClassesError(DataError):
     """Pictures that no folders divide into classes."""
 
 
-def find(path: str, first: bool = False, label: str | None = None) -> Pictures | None:
+def find(
+    path: str,
+    first: bool = False,
+    label: str | None = None,
+    rules: int = RULES,
+    validating: bool = False,
+) -> Pictures | None:
     """The pictures that ``path`` stands for, None where there are none.
 
     ``first``: those that the first release read, with its names of parts; ``label``: the column
-    with their classes, where a table has these. Raises DataError, one line, where their classes
-    can't be told.
+    with their classes, where a table has these; ``rules``, ``validating``: as ``files.find`` has
+    them. Raises DataError, one line, where their classes can't be told.
     """
+    rules = 1 if first else rules
+    root = files.roots(path, rules)
     if Path(path).is_dir() and (images := arrays.find(Path(path))):
         return images
     for packed in (False, True):  # an archive beside pictures is where they come from
         left_out = LeftOver()
         pictures: list[Placed] = []
         beside: list[File] = []
-        for file in files.find(path, left_out, packed):
+        for file in files.find(path, left_out, packed, rules, validating):
             if file.ending in _FIRST if first else is_picture(file):
-                pictures.append((_below(file.name, path), file))
+                pictures.append((_placed(file, root, rules), file))
             else:
                 beside.append(file)
         if any(columnar.is_columnar(file.head(8)) for file in beside) and (
-            stored := picture_tables.find(path, label)
+            stored := picture_tables.find(path, label, rules, validating)
         ):
             return stored
         if pictures:
-            return _classified(path, pictures, beside, label, left_out, first)
+            if sliced := next((f.entry for _, f in pictures if "[" in (f.entry.spec or "")), None):
+                raise DataError(f"{sliced.place}{sliced.suffix}: only tables of images are sliced")
+            return _classified(path, pictures, beside, label, left_out, rules)
     return None
 
 
@@ -69,36 +79,38 @@ def _classified(
     beside: Sequence[File],
     label: str | None,
     left_out: LeftOver,
-    first: bool,
+    rules: int,
 ) -> Pictures:
     """Pictures with their classes: by their folders, else by a table beside them, else by their
     names."""
-    in_folders = copy.deepcopy(left_out)
+    in_folders, first = copy.deepcopy(left_out), rules == 1
     if not first and (label is not None or picture_lists.is_made(beside)):
-        pictures = picture_lists.find(path, found, beside, label, copy.deepcopy(left_out))
+        pictures = picture_lists.find(path, found, beside, label, copy.deepcopy(left_out), rules)
         if pictures is not None:
             return pictures
     for file in beside:
         in_folders.add(file.name, "no picture")
     try:
-        return _in_folders(path, found, in_folders, first)
+        return _in_folders(path, found, in_folders, rules)
     except _NoClassesError:
         pictures = None
         if not first:
-            pictures = picture_lists.find(path, found, beside, label, copy.deepcopy(left_out))
-            pictures = pictures or picture_lists.in_names(found, in_folders)
+            pictures = picture_lists.find(
+                path, found, beside, label, copy.deepcopy(left_out), rules
+            )
+            pictures = pictures or picture_lists.in_names(found, in_folders, rules)
         if pictures is None:
             raise
         return pictures
 
 
-def are_meant(path: str) -> bool:
+def are_meant(path: str, rules: int = RULES) -> bool:
     """Whether ``path`` stands for images rather than for texts: most files are, or tables have
     some."""
     if Path(path).is_dir() and arrays.root_of(Path(path)):
         return True
     for packed in (False, True):
-        every = list(files.find(path, LeftOver(), packed))
+        every = list(files.find(path, LeftOver(), packed, rules))
         if count := sum(map(is_called_one, every)):
             return 2 * count > len(every)
     heads = ((file, file.head()) for file in every[:_FEW])
@@ -106,13 +118,24 @@ def are_meant(path: str) -> bool:
     return table is not None and picture_tables.image_column(table) is not None
 
 
-def validated(pictures: Pictures, path: str, label: str | None = None) -> Pictures:
-    """The same, to be validated on those that ``path`` stands for."""
-    others = find(path, label=label)
+def validated(
+    pictures: Pictures, path: str, label: str | None = None, rules: int = RULES
+) -> Pictures:
+    """The same, to be validated on those that ``path`` stands for: of several splits on the
+    validation split, else on the test split."""
+    others = find(path, False, label, max(rules, 2), validating=True)
     if others is None:
         raise DataError(f"{path} has no pictures to validate on")
     named = _named(pictures.classes)
     part = others.parts["train"]
+    if rules >= 3:
+        part = others.parts.get("validation") or others.parts.get("test") or part
+        if any(
+            file.part or file.entry.spec for file in files.find(path, LeftOver(), False, 3, True)
+        ):
+            trained = {picture.where for picture in pictures.parts["train"].pictures()}
+            if any(picture.where in trained for picture in part.pictures()):
+                raise DataError(f"{path} has images that are trained on; name another split")
     for label in others.classes:
         if named(label) is None:
             raise DataError(f"{path}: '{label}' is a class that is not trained on")
@@ -120,16 +143,24 @@ def validated(pictures: Pictures, path: str, label: str | None = None) -> Pictur
     return dataclasses.replace(pictures, parts={**pictures.parts, "validation": part})
 
 
-def _below(name: str, path: str) -> tuple[str, ...]:
-    """The folders of a file below ``path``; of several, below what these are in."""
+def _placed(file: File, path: str, rules: int) -> tuple[str, ...]:
+    """The folders of a file below ``path``; of several, below what these are in. Where a data set
+    has splits, these are the split and the folder of the class."""
+    if file.part is not None:
+        *above, name = places.below(file.name, path)
+        is_split = len(above) == 1 and above[0] == file.split
+        return (file.part, *([] if is_split else above[-1:]), name)
     roots = [part.strip().rstrip("/") for part in places.slashed(path).split(",")]
     if len(roots) > 1 and not Path(path).exists():
         for root in roots:
-            if name.startswith(root + "/"):
-                place = PurePosixPath(name.removeprefix(root + "/")).parts
-                above = PurePosixPath(root).name
-                return (above, *place) if len(place) == 1 or part_of(above) else place
-    return places.below(name, path)
+            if file.name.startswith(root + "/"):
+                place = PurePosixPath(file.name.removeprefix(root + "/")).parts
+                name = PurePosixPath(root).name
+                if rules < 3 or len(place) == 1:
+                    return (name, *place) if len(place) == 1 or part_of(name) else place
+                parts = parts_among([PurePosixPath(other).name for other in roots])
+                return (parts[name] or "train", *place) if any(parts.values()) else place
+    return places.below(file.name, path)
 
 
 def _named(classes: Sequence[str]) -> Callable[[str], str | None]:
@@ -138,10 +169,10 @@ def _named(classes: Sequence[str]) -> Callable[[str], str | None]:
     return lambda name: name if name in classes else alike.get(labels.sameness(name))
 
 
-def _in_folders(path: str, found: list[Placed], left_out: LeftOver, first: bool) -> Pictures:
+def _in_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) -> Pictures:
     """Pictures in a folder for each class, perhaps below one for each part."""
-    found = _unwrapped(found)
-    parted = _parted(path, found if first else _without_others(found, left_out), first)
+    found, first = _unwrapped(found), rules == 1
+    parted = _parted(path, found if first else _without_others(found, left_out), rules)
     parts = {part: _unwrapped(inside) for part, inside in parted.items()}
     check_train(path, parts)
     classes = sorted({place[0] for place, _ in parts["train"] if len(place) > 1})
@@ -206,11 +237,17 @@ def _without_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]
     return [(place, file) for place, file in found if place[0] not in others]
 
 
-def _parted(path: str, found: Sequence[Placed], first: bool) -> dict[Part, list[Placed]]:
+def _parted(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[Placed]]:
     """Pictures by the part that a folder above or below their class names."""
     above = {place[0]: part_of(place[0]) for place, _ in found if len(place) > 1}
+    first = rules == 1
     if first:
         above = {name: part if name == part else None for name, part in above.items()}
+    elif rules >= 3:
+        above = parts_among(above)
+        held = [name for name, part in above.items() if part]
+        for name in above.keys() - held:
+            above[name] = "train" if any(are_twins(name, other) for other in held) else None
     with_classes = {place[0] for place, _ in found if len(place) > 2}
     others = [name for name, part in above.items() if part is None]
     has_parts = any(above[name] for name in with_classes)  # a class may be called train too

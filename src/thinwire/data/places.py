@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-from thinwire.data.splits import Part, part_of
+from thinwire.data.splits import RULES, Part, part_of, parts_among
 
 _UNLABELLED = re.compile(r"unsup(ervised)?|unlabell?ed", re.IGNORECASE)
+#: Subjects of ordinary texts, which name a split only beside a training split.
+_TOPIC = re.compile(r"(development|testing|evaluation)\.txt", re.IGNORECASE)
 
 
 def slashed(path: str) -> str:
@@ -20,6 +23,8 @@ def slashed(path: str) -> str:
 def below(name: str, path: str) -> tuple[str, ...]:
     """The folders and the file of ``name`` below what ``--data.path`` names."""
     path = slashed(path)
+    if path == ".":
+        return PurePosixPath(name).parts
     roots = [path, *(part.strip() for part in path.split(","))]
     for root in roots:
         folder = re.split(r"[*?\[]", root)[0]
@@ -29,30 +34,51 @@ def below(name: str, path: str) -> tuple[str, ...]:
     return (PurePosixPath(name).name,)
 
 
-def part_of_table(places: tuple[str, ...]) -> Part | None:
-    """The part that a table's own name says, else the nearest folder above it that says one."""
-    return next((part for part in map(part_of, reversed(places)) if part is not None), None)
+def _marks(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Part | None]]:
+    """Return the split that each folder and file of each place names."""
+    if rules < 3:
+        return [[*map(part_of, place)] for place in places]
+    siblings = defaultdict[tuple[str, ...], set[str]](set)
+    for place in places:
+        for depth, name in enumerate(place):
+            siblings[place[:depth]].add(name)
+    parts = {folder: parts_among(names) for folder, names in siblings.items()}
+    return [[parts[place[:depth]][name] for depth, name in enumerate(place)] for place in places]
 
 
-def parts_of_texts(places: Sequence[tuple[str, ...]]) -> list[Part | None]:
+def parts_of_tables(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
+    """The part that each table's own name says, else the nearest folder above it that says one."""
+    return [next(filter(None, reversed(marks)), None) for marks in _marks(places, rules)]
+
+
+def parts_of_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
     """The parts of texts: by their folders if one of these is to be trained on, by their own names
-    if each says one; else they are a collection with such words in it."""
-    folders = [
-        next((part for part in map(part_of, place[:-1]) if part is not None), None)
-        for place in places
-    ]
+    if each says one or all are ``.txt`` files side by side; else they are a collection with such
+    words in it."""
+    marks = _marks(places, rules)
+    folders = [next(filter(None, some[:-1]), None) for some in marks]
     if "train" in folders:
         return folders
-    names = [part_of(place[-1]) for place in places]
-    return names if "train" in names and None not in names else [None] * len(places)
+    names = [some[-1] for some in marks]
+    if "train" in names and None not in names:
+        return names
+    are_flat = all(len(place) == 1 and ".txt" in place[0].lower() for place in places)
+    if rules < 3 or not are_flat or not {None, "train"} & {*names}:
+        return [None] * len(places)
+    return [
+        None if "train" not in names and _TOPIC.fullmatch(place[0]) else part
+        for place, part in zip(places, names, strict=True)
+    ]
 
 
-def classes_of_texts(places: Sequence[tuple[str, ...]], exact: bool = False) -> list[str | None]:
+def classes_of_texts(
+    places: Sequence[tuple[str, ...]], exact: bool = False, rules: int = RULES
+) -> list[str | None]:
     """The class of each text: its folder, below those that all have or that name a part;
     ``exact``: the first one, whatever it is called."""
     if exact:
         return [place[0] if len(place) > 1 else None for place in places]
-    parts = parts_of_texts(places)
+    parts = parts_of_texts(places, rules)
     has_parts = any(part is not None for part in parts)
     folders = [
         [name for name in place[:-1] if not (has_parts and part_of(name))] for place in places

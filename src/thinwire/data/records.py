@@ -10,12 +10,23 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.data import columns, conversations, labels, pairs, places, plain_csv, tables, tagged
+from thinwire.data import (
+    columns,
+    conversations,
+    files,
+    hub,
+    labels,
+    pairs,
+    places,
+    plain_csv,
+    tables,
+    tagged,
+)
 from thinwire.data.columns import Columns, NoColumnError, Wanted
 from thinwire.data.record import Record, RecordList
 from thinwire.data.splits import PARTS, Part, part_of
 from thinwire.data.stored import StoredRecords, Writer
-from thinwire.data.table import Contents, Document, LeftOut, Row, Table, by_reason
+from thinwire.data.table import Contents, Document, LeftOut, Row, Span, Table, by_reason
 from thinwire.errors import DataError
 
 _HEAD = 200  # rows by which columns are recognised
@@ -74,10 +85,12 @@ def load(
     validate on; ``known``: classes whose names stay as they are; ``seconds``: after which reading
     ends with what there is; ``folder``: where the records are to be, None: in memory.
     """
+    contents = tables.read(path, form, wanted.tagged, wanted.rules)
+    others = validation and tables.read(validation, form, wanted.tagged, wanted.rules, True)
     reader = _Reader(wanted, None if seconds is None else time.monotonic() + seconds, folder)
-    reader.read(path, tables.read(path, form, wanted.tagged))
-    if validation is not None:
-        reader.read(validation, tables.read(validation, form, wanted.tagged), "validation")
+    reader.read(path, contents)
+    if validation and others:
+        reader.read(validation, reader.held_out(validation, others), "validation")
     return reader.records(path, known)
 
 
@@ -103,6 +116,52 @@ class _Reader:
         self._notes: dict[str, None] = {}
         self._recognised: dict[tuple[str, ...], Columns] = {}
         self._complete = True
+        self._trained: dict[str, list[Span]] = {}  # by their files
+
+    def held_out(self, path: str, contents: Contents) -> Contents:
+        """Return what is validated on of ``--data.validation``: of a folder with splits one split.
+
+        Raises DataError if rows of it are trained on, unless it is a plain path.
+        """
+        if self._wanted.rules < 3:
+            return contents
+        every: Sequence[Table | Document] = contents.tables or contents.documents
+        parts = self._parts_of(path, contents)
+        if len(files.entries(path)) == 1 and {*parts} > {"train"}:
+            taken = "validation" if "validation" in parts else "test"
+            every = [
+                dataclasses.replace(one, split="train")
+                for one, part in zip(every, parts, strict=True)
+                if part == taken
+            ]
+            self._notes[f"{path}: its {taken} split is validated on"] = None
+            chosen: dict[str, Any] = {"tables" if contents.tables else "documents": tuple(every)}
+            contents = dataclasses.replace(contents, **chosen)
+        for one in every:
+            if any(map(one.span.overlaps, self._trained.get(one.span.file, ()))):
+                if one.split or hub.is_id(path):
+                    raise DataError(
+                        f"{path} has rows that are trained on, in {one.path}; name another split "
+                        "after a #, or a fraction to hold out, as 0.05"
+                    )
+                self._notes[f"{one.path} is validated on, but trained on too"] = None
+        return contents
+
+    def _parts_of(self, path: str, contents: Contents) -> list[Part]:
+        """Return the split of each table, or of each text if there are no tables. A file that was
+        named itself is trained on, whatever its name."""
+        rules, root = self._wanted.rules, files.roots(path, self._wanted.rules)
+        every: Sequence[Table | Document] = contents.tables or contents.documents
+        below = [places.below(one.path, root) for one in every]
+        named = (places.parts_of_tables if contents.tables else places.parts_of_texts)(below, rules)
+        if len(every) == 1 and every[0].path == places.slashed(root):
+            named = [None]
+        if not contents.tables and self._wanted.exact:
+            named = [None] * len(every)
+        for place, table in enumerate(contents.tables):
+            if table.part is not None:
+                named[place] = part_of(table.part)
+        return [one.split or part or "train" for one, part in zip(every, named, strict=True)]
 
     def read(self, path: str, contents: Contents, into: Part | None = None) -> None:
         """Add what was found under ``path``; ``into``: the part that all of it belongs to."""
@@ -114,14 +173,17 @@ class _Reader:
             opened = tuple(pairs.spread(table, self._wanted.text) for table in contents.tables)
             contents = dataclasses.replace(contents, tables=opened)
         self._left_out += contents.left_out
-        alone = len(contents.tables) == 1 and contents.tables[0].path == places.slashed(path)
-        parts = [into or _part_of(table, path, alone) for table in contents.tables]
-        ordered = sorted(zip(parts, contents.tables, strict=True), key=lambda p: p[0] != "train")
+        every: Sequence[Table | Document] = contents.tables or contents.documents
+        parts = [into] * len(every) if into else self._parts_of(path, contents)
+        for one, part in zip(every, parts, strict=True):
+            if part == "train":
+                self._trained.setdefault(one.span.file, []).append(one.span)
+        ordered = sorted(zip(parts, contents.tables, strict=False), key=lambda p: p[0] != "train")
         without_text: list[tuple[Table, NoColumnError]] = []
         for part, table in ordered:  # what is trained on says which columns there are
             self._note(table)
             try:
-                self._read_table(table, part, into)
+                self._read_table(table, part, into or table.split)
             except NoColumnError as error:
                 without_text.append((table, error))
         for table, fault in without_text:
@@ -129,7 +191,7 @@ class _Reader:
                 raise fault
             self._left_out.append(LeftOut(table.path, fault.reason))
         if not contents.tables:
-            self._read_texts(path, contents.documents, into)
+            self._read_texts(path, contents.documents, parts)
         if contents.tables and (texts := contents.documents):
             what = texts[0].path + (" and others" if len(texts) > 1 else "")
             self._left_out.append(LeftOut(what, "a text beside tables", len(texts)))
@@ -197,7 +259,7 @@ class _Reader:
             self._notes[f"{table.path}: {found.described}"] = None
         return found
 
-    def _read_texts(self, path: str, documents: Sequence[Document], into: Part | None) -> None:
+    def _read_texts(self, path: str, documents: Sequence[Document], parts: Sequence[Part]) -> None:
         """Texts that are files of their own, whose folders may be classes."""
         exact, labelled = self._wanted.exact, self._wanted.labelled
         if self._wanted.tagged and documents:
@@ -205,9 +267,11 @@ class _Reader:
                 f"{documents[0].path} is a plain text, whose words have no tags; give a CoNLL "
                 "file, or a table with 'tokens' and 'ner_tags'"
             )
-        below = [places.below(document.path, path) for document in documents]
-        parts = [None] * len(below) if exact or into else places.parts_of_texts(below)
-        classes = places.classes_of_texts(below, exact)
+        rules, root = self._wanted.rules, files.roots(path, self._wanted.rules)
+        below = [places.below(document.path, root) for document in documents]
+        classes = places.classes_of_texts(below, exact, rules)
+        if all(document.split for document in documents):  # whatever their splits' folders are
+            classes = places.classes_of_texts([("train", *place[-2:]) for place in below])
         if labelled is False or (not labelled and len({*classes} - {None}) < 2):
             classes = [None] * len(below)
         elif not any(classes):
@@ -223,7 +287,7 @@ class _Reader:
                 self._lacking[path, "in no folder of a class"] += 1
             else:
                 record = Record(document.text, label, document.path)
-                self._parts[into or part or "train"].append(record)
+                self._parts[part].append(record)
 
     def records(self, path: str, known: Sequence[str]) -> Records:
         """All that was read, equal labels as one class."""
@@ -274,13 +338,6 @@ def _unlabelled(parts: Mapping[Part, RecordList | StoredRecords]) -> list[Part]:
         return []
     others = (name for name in parts if name != "train")
     return [name for name in others if parts[name].label_counts().keys() <= none]
-
-
-def _part_of(table: Table, path: str, alone: bool) -> Part:
-    """The part of a table; one that was named itself is trained on, whatever its name."""
-    if table.part is not None:
-        return part_of(table.part) or "train"
-    return (not alone and places.part_of_table(places.below(table.path, path))) or "train"
 
 
 @dataclasses.dataclass(frozen=True)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import Literal
 
 Part = Literal["train", "validation", "test"]
 PARTS: tuple[Part, ...] = ("train", "validation", "test")
+RULES = 3  # the newest value of ``data.rules``; stored runs are read by their own
 
 _WORDS: dict[str, Part] = {
     **dict.fromkeys(("train", "training", "trn", "trainings"), "train"),
@@ -19,6 +21,9 @@ _WORDS: dict[str, Part] = {
 _MORE = re.compile(r"(?<=.)(set|split|data|daten)$")
 #: Between two words: anything but letters, or the step to a capital, as in ``trainData``.
 _BETWEEN = re.compile(r"[\W\d_]+|(?<=[a-z])(?=[A-Z])")
+_TOKENS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])|(?<=\d)(?=\D)|(?<=\D)(?=\d)")
+_ENDING = re.compile(r"(\.[a-z]\w*)?(\.(gz|bz2|xz|zstd?|zip))?$", re.IGNORECASE)
+_FILLERS = ("", "of", "set", "split", "data", "daten", "dataset")
 
 
 def part_of(name: str) -> Part | None:
@@ -29,3 +34,35 @@ def part_of(name: str) -> Part | None:
     """
     words = (_MORE.sub("", word.lower()) for word in _BETWEEN.split(name))
     return next((_WORDS[word] for word in words if word in _WORDS), None)
+
+
+def plain_part(name: str) -> Part | None:
+    """Return the split of a name that says nothing else, as ``test.csv`` or ``val_set-001``."""
+    return part_of(name) if all(map(str.isdigit, _rest(name))) else None
+
+
+def parts_among(names: Collection[str]) -> dict[str, Part | None]:
+    """Return the split of each of some files or folders that are siblings.
+
+    A name with other words in it, such as ``web_dev.jsonl``, is held out only if a sibling is named
+    as the training split, or has the same name without that word.
+    """
+    parts = {name: part_of(name) for name in names}
+    if "train" in parts.values() or not any(parts.values()):
+        return parts
+    unmarked = {_rest(name) for name in names if parts[name] is None}
+    return {
+        name: part if part and _rest(name) in unmarked else plain_part(name)
+        for name, part in parts.items()
+    }
+
+
+def are_twins(one: str, other: str) -> bool:
+    """Return whether two names are the same but for the word of a split."""
+    return _rest(one) == _rest(other)
+
+
+def _rest(name: str) -> tuple[str, ...]:
+    """Return the words and numbers of a name, without its ending and the words of splits."""
+    words = (word.lower() for word in _TOKENS.split(_ENDING.sub("", name, count=1)))
+    return tuple(w for w in words if w not in _FILLERS and _MORE.sub("", w) not in _WORDS)

@@ -3,13 +3,31 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+from thinwire.data.splits import Part
 
 #: Where a row stands, as people look for it ("line 7", "row 7"), and its values by column.
 Row = tuple[str, dict[str, Any]]
+
+
+class Span(NamedTuple):
+    """Some rows of a ``file``, which has the same name here however a path spells it."""
+
+    file: str
+    first: int = 0
+    end: int = sys.maxsize
+
+    def overlaps(self, other: Span) -> bool:
+        """Return whether a row is in both."""
+        return self.file == other.file and max(self.first, other.first) < min(self.end, other.end)
+
+
+WHOLE = Span("")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,7 +51,8 @@ class Table:
     parquet, arrow or xlsx; ``part``: the split that the file itself names for these rows;
     ``classes``: the names of numbered labels, by column; ``notes``: how it was read where that was
     not plain, as ``encoding cp1252``; ``plain``: set where large tables can be read faster;
-    ``item_classes``: the names of numbered labels in lists, by column.
+    ``item_classes``: the names of numbered labels in lists, by column; ``split``: the split that a
+    card or ``#SPLIT`` puts all its rows in, whatever names and columns say.
     """
 
     path: str
@@ -45,15 +64,19 @@ class Table:
     notes: tuple[str, ...] = ()
     plain: PlainCsv | None = None
     item_classes: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    split: Part | None = None
+    span: Span = WHOLE
 
 
 @dataclasses.dataclass(frozen=True)
 class Document:
-    """A file that is one text."""
+    """A file that is one text; ``split`` and ``span`` are as in ``Table``, with lines as rows."""
 
     path: str
     text: str
     notes: tuple[str, ...] = ()
+    split: Part | None = None
+    span: Span = WHOLE
 
 
 @dataclasses.dataclass(frozen=True)

@@ -3,14 +3,26 @@
 from __future__ import annotations
 
 import dataclasses
+import io
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
-from thinwire.data import columnar, conll, delimited, encodings, files, formats, json_rows, workbook
-from thinwire.data.files import File, LeftOver
-from thinwire.data.table import Contents, Document, Table
+from thinwire.data import (
+    cards,
+    columnar,
+    conll,
+    delimited,
+    encodings,
+    files,
+    formats,
+    json_rows,
+    workbook,
+)
+from thinwire.data.files import Entry, File, LeftOver
+from thinwire.data.splits import RULES, part_of
+from thinwire.data.table import WHOLE, Contents, Document, Row, Span, Table
 from thinwire.errors import DataError
 
 FORMATS = ("csv", "tsv", "json", "jsonl", "parquet", "arrow", "xlsx", "text")
@@ -51,13 +63,20 @@ _WEB_PAGE = re.compile(rb"\s*<(!doctype|html|table|\?xml)", re.IGNORECASE)
 
 
 _Content = TypeVar("_Content", Table, Document)
+_Found = tuple[File, Table | Document]
 
 
 class _Unreadable(Exception):
     """Neither a table nor a text; says what it is."""
 
 
-def read(path: str, format: str | None = None, tagged: bool = False) -> Contents:
+def read(
+    path: str,
+    format: str | None = None,
+    tagged: bool = False,
+    rules: int = RULES,
+    validating: bool = False,
+) -> Contents:
     """All that ``path`` stands for, as ``files.find`` says.
 
     ``format``: one of ``FORMATS``, for files that would be taken for something else; ``tagged``:
@@ -67,9 +86,8 @@ def read(path: str, format: str | None = None, tagged: bool = False) -> Contents
     if format not in (None, *FORMATS):
         raise DataError(f"'{format}' is no format of files; there are {', '.join(FORMATS)}")
     left_out = LeftOver()
-    tables: list[Table] = []
-    texts: list[tuple[File, Document]] = []
-    for file in files.find(path, left_out):
+    found: list[tuple[File, Table | Document]] = []
+    for file in files.find(path, left_out, True, rules, validating):
         if not file.named and _DESCRIPTION.fullmatch(_base(file)):
             left_out.add(file.name, _DESCRIBES)
             continue
@@ -80,20 +98,79 @@ def read(path: str, format: str | None = None, tagged: bool = False) -> Contents
                 raise DataError(f"{file.name} is {error}") from None
             left_out.add(file.name, str(error))
             continue
-        if isinstance(content, Document):
-            texts.append((file, content))
-        else:
-            tables += content
-    documents = []
-    for file, document in texts:
-        if tables and _is_companion(file):
-            left_out.add(file.name, _DESCRIBES)
-        else:
-            documents.append(document)
-    if not tables and not documents:
+        for number, one in enumerate(content if isinstance(content, list) else [content]):
+            found.append((file, dataclasses.replace(one, span=Span(f"{file.origin} {number}"))))
+    has_tables = any(isinstance(content, Table) for _, content in found)
+    kept: list[Table | Document] = []
+    for entry, group in itertools.groupby(found, lambda pair: pair[0].entry.spec and pair[0].entry):
+        some = _without_copies([*group], has_tables, left_out)
+        kept += _selected(entry, some) if entry else _declared(some, validating)
+    if not kept:
         reasons = ", ".join(f"{thing.count} {thing.why}" for thing in left_out)
         raise DataError(f"{path} has nothing to read" + (f": {reasons}" if reasons else ""))
-    return Contents(tuple(_without_copies(tables, left_out)), tuple(documents), tuple(left_out))
+    tables = tuple(content for content in kept if isinstance(content, Table))
+    documents = tuple(content for content in kept if isinstance(content, Document))
+    return Contents(tables, documents, tuple(left_out))
+
+
+def _declared(found: Sequence[_Found], validating: bool) -> Iterator[Table | Document]:
+    """Yield the contents in the splits that their data sets give them."""
+    divided = {file.entry for file, _ in found if file.part not in (None, "train")}
+    for file, content in found:
+        if isinstance(content, Document) or validating or file.entry in divided:
+            yield dataclasses.replace(content, split=file.part)
+        else:  # the rows of a data set's only split may still name their own
+            yield dataclasses.replace(content, part=content.part or file.part)
+
+
+def _selected(entry: Entry, found: Sequence[_Found]) -> list[Table | Document]:
+    """Return the rows that ``#SPLIT`` names; the rows of a text are its lines."""
+    assert entry.spec is not None
+    splits: dict[str, list[Table | Document]] = {}
+    for file, content in found:
+        own = content.part if isinstance(content, Table) else None
+        # As for datasets, plain files are one split, train. They answer to their own names too.
+        by_name = part_of(_base(file)) or "train"
+        for split in dict.fromkeys(
+            [file.split or own] if file.split or own else ["train", by_name]
+        ):
+            splits.setdefault(str(split), []).append(content)
+    cards.chosen(entry.place, splits, entry.spec, False)
+
+    def count(split: str) -> int:
+        return sum(1 for content in splits[split] for _ in _rows(content))
+
+    kept: list[Table | Document] = []
+    for split, first, end in cards.spans(entry.place, entry.spec, count):
+        for content in splits[split]:
+            if (first, end) == (WHOLE.first, WHOLE.end):
+                kept.append(dataclasses.replace(content, split="train"))
+            elif first < end:
+                size = sum(1 for _ in itertools.islice(_rows(content), end))
+                kept += [_sliced(content, first, size)] if first < size else []
+                first, end = max(0, first - size), end - size
+    if not kept:
+        raise DataError(f"{entry.place}{entry.suffix} has no rows")
+    return kept
+
+
+def _rows(content: Table | Document) -> Iterator[Row | str]:
+    return content.rows() if isinstance(content, Table) else io.StringIO(content.text)
+
+
+def _sliced(content: Table | Document, first: int, end: int) -> Table | Document:
+    span = Span(content.span.file, first, end)
+    if isinstance(content, Document):
+        text = "".join(itertools.islice(io.StringIO(content.text), first, end))
+        return dataclasses.replace(content, text=text, split="train", span=span)
+    rows = content.rows
+    return dataclasses.replace(
+        content,
+        rows=lambda: itertools.islice(rows(), first, end),
+        plain=None,
+        split="train",
+        span=span,
+    )
 
 
 def inside(file: File, left_out: LeftOver) -> list[Table]:
@@ -113,18 +190,24 @@ def _is_companion(file: File) -> bool:
     return not file.named and _COMPANION.fullmatch(_base(file)) is not None
 
 
-def _without_copies(tables: Sequence[Table], left_out: LeftOver) -> list[Table]:
-    """The tables but for those that are there twice: unpacked, or in another format."""
-    kept: dict[tuple[str, ...], Table] = {}
-    for table in tables:
-        folder, _, base = _ARCHIVE.sub("", table.path).rpartition("/")
-        key = (folder, _FORMAT.sub("", base), table.part or "", *table.columns)
-        other = kept.get(key)
-        if other and _start(other) == _start(table):
-            left_out.add(table.path, f"the same rows as {other.path}")
-        else:
-            kept[(*key, str(len(kept))) if other else key] = table
-    return list(kept.values())
+def _without_copies(found: Sequence[_Found], has_tables: bool, left_out: LeftOver) -> list[_Found]:
+    """The contents but for texts that describe tables, and tables that are there twice: unpacked,
+    or in another format."""
+    kept: list[_Found] = []
+    seen: dict[tuple[str | None, ...], Table] = {}
+    for file, content in found:
+        if isinstance(content, Table):
+            folder, _, base = _ARCHIVE.sub("", content.path).rpartition("/")
+            key = (folder, _FORMAT.sub("", base), file.split, content.part, *content.columns)
+            other = seen.setdefault(key, content)
+            if other is not content and _start(other) == _start(content):
+                left_out.add(content.path, f"the same rows as {other.path}")
+                continue
+        elif has_tables and _is_companion(file):
+            left_out.add(file.name, _DESCRIBES)
+            continue
+        kept.append((file, content))
+    return kept
 
 
 def _start(table: Table) -> list[list[str]]:

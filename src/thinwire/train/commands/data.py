@@ -68,8 +68,8 @@ def describe(config: Config) -> dict[str, Any]:
         return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] == VISION
     try:
-        if is_vision or (config.model.path is None and pictures.are_meant(path)):
-            return _describe_pictures(path, config.data.label)
+        if is_vision or (config.model.path is None and pictures.are_meant(path, config.data.rules)):
+            return _describe_pictures(path, config.data.label, config.data.rules)
         return _describe_texts(config, path)
     except DataError as error:
         raise ConfigError(str(error)) from None
@@ -81,8 +81,8 @@ def _describe_in_mix(config: Config, path: str) -> dict[str, Any]:
     return describe(alone) | {"share": weights[path] / sum(weights.values())}
 
 
-def _describe_pictures(path: str, label: str | None) -> dict[str, Any]:
-    pictures_found = pictures.find(path, label=label)
+def _describe_pictures(path: str, label: str | None, rules: int) -> dict[str, Any]:
+    pictures_found = pictures.find(path, label=label, rules=rules)
     if pictures_found is None:
         raise ConfigError(f"{path} has no pictures")
     sizes = {name: len(part.labels) for name, part in pictures_found.parts.items()}
@@ -130,7 +130,9 @@ def _records(config: Config) -> Records:
     if data.label is not None:
         labelled = True
     is_tagged = KINDS[config.model.kind] == TOKEN_CLASSIFIER
-    wanted = Wanted(data.text, data.label, labelled, tagged=is_tagged)
+    wanted = Wanted(
+        data.text, data.label, labelled, data.loss != "all", tagged=is_tagged, rules=data.rules
+    )
     assert data.path is not None
     return records.load(
         data.path, wanted, data.format, data.validation_path, data.classes, _SECONDS

@@ -17,6 +17,7 @@ from thinwire import devices
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console, say, small_table, waiting
 from thinwire.console.words import one_line, shell_line
+from thinwire.data.files import absolute
 from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
 from thinwire.models.shrinking.layers import LAYOUT
@@ -137,7 +138,7 @@ def _recipe(values: Mapping[str, Any], config: Config, out: Path) -> str:
     """Return the settings of a short fine-tuning on the same data."""
     short = {"train.epochs": 2} | ({"train.lr": 0.02} if KINDS[config.model.kind] == VISION else {})
     paths = {"data.path": config.data.path, "data.validation": config.data.validation_path}
-    places = {name: str(Path(p).absolute()) for name, p in paths.items() if p and Path(p).exists()}
+    places = {name: absolute(path) for name, path in paths.items() if path}
     own = {name: value for name, value in values.items() if "." in name}
     return spelling.values_to_toml(short | own | places | {"model.path": str(out.absolute())})
 

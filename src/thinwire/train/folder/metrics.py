@@ -11,6 +11,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from thinwire.data import files
 from thinwire.disk import patiently
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.settings.spelling import CONFIG_FILE, to_toml
@@ -78,9 +79,15 @@ def write_json(path: Path, document: dict[str, Any]) -> None:
 def write_config(folder: Path, config: Config) -> None:
     """Write the resolved settings; ``thinwire train folder/config.toml`` repeats the run, from
     wherever it is called."""
-    mix = tuple(f"{_absolute(path)}:{weight}" for path, weight in config.data.weights.items())
+    data, rules = config.data, config.data.rules
+    mix = tuple(f"{files.absolute(path, rules)}:{weight}" for path, weight in data.weights.items())
     data = dataclasses.replace(
-        config.data, path=_absolute(config.data.path), mix=mix if config.data.mix else ()
+        data,
+        path=data.path and files.absolute(data.path, rules),
+        mix=mix if data.mix else (),
+        validation=files.absolute(held, rules)
+        if (held := data.validation_path)
+        else data.validation,
     )
     model = dataclasses.replace(config.model, path=_absolute(config.model.path))
     write_atomically(

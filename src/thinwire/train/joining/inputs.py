@@ -12,8 +12,8 @@ from rich.console import Console
 
 from thinwire.console.bar import Bar, tracked
 from thinwire.console.screen import say
-from thinwire.data import hub
-from thinwire.data.files import data_files, matching
+from thinwire.data import cards, hub
+from thinwire.data.files import Entry, data_files, entries, matching
 from thinwire.data.places import slashed
 from thinwire.train.joining.conversation import Conversation, below
 from thinwire.train.settings.config import Config, ConfigError
@@ -29,7 +29,9 @@ class Source(NamedTuple):
     below it, "." being itself. ``is_id``: it is on a hub. ``is_sent``: others may fetch it.
     ``relative``: the text as seen from the working folder, since a resumed run has absolute paths.
     ``patterns``: its parts between commas, with ``~`` spelled out. All paths have slashes, also
-    those of Windows.
+    those of Windows. A data path with splits or ids in it is a source for each of its entries:
+    ``entry`` is the number of this one, and ``split`` is its ``/CONFIG#SPLIT``. ``sent_split``
+    takes the place of that behind a fetched copy.
     """
 
     setting: str
@@ -40,6 +42,9 @@ class Source(NamedTuple):
     is_sent: bool
     relative: str
     patterns: list[str]
+    entry: int | None = None
+    split: str = ""
+    sent_split: str = ""
 
 
 def sources(
@@ -51,17 +56,42 @@ def sources(
     named += [("data.validation", config.data.validation_path, "")]
     named += [("data.mix", p, f":{w}") for p, w in config.data.weights.items() if config.data.mix]
     found = []
-    for setting, text, suffix in named:
-        if text is not None:
+    for setting, path, suffix in named:
+        if path is None:
+            continue
+        some = entries(path, config.data.rules) if setting.startswith("data.") else []
+        are_apart = any(one.suffix or hub.is_id(one.place) for one in some)
+        for number, one in enumerate(some) if are_apart else [(None, Entry(path))]:
             is_sent = setting.partition(".")[0] in (*sent, "script", "plugin")
-            is_id = not _roots(text)
-            roots = _roots(text) or _of_hub(setting, text, is_sent)
-            listed = {r.as_posix(): _listing(r, setting == "model.path", screen) for r in roots}
-            text = slashed(text)
-            spellings = text.removeprefix(f"{Path.cwd().as_posix()}/"), _patterns(text)
-            is_sent &= bool(roots)
-            found.append(Source(setting, text, suffix, listed, is_id, is_sent, *spellings))
+            listed, sent_split = _listings(setting, one, is_sent, config.data.rules, screen)
+            text, here = slashed(one.place), f"{Path.cwd().as_posix()}/"
+            relative = ",".join(part.removeprefix(here) for part in text.split(","))
+            facts = not _roots(one.place), is_sent and bool(listed), relative, _patterns(text)
+            found.append(
+                Source(setting, text, suffix, listed, *facts, number, one.suffix, sent_split)
+            )
     return found
+
+
+def _listings(
+    setting: str, entry: Entry, is_sent: bool, rules: int, screen: Console
+) -> tuple[dict[str, dict[str, list[Any]]], str]:
+    """Return the files of an entry by their roots, and what makes a copy of them the same data."""
+    roots, is_model = _roots(entry.place), setting == "model.path"
+    if not roots and is_model:
+        roots = _of_hub(entry.place, is_sent)
+    elif not roots and is_sent and hub.is_id(entry.place):
+        fetched = hub.fetch(entry.place, entry.spec, setting == "data.validation", rules)
+        roots = [fetched.folder / file for file in fetched.files]
+        if rules >= 3 and (fetched.splits is not None or len(roots) > 1):
+            names = [*fetched.files, *([] if fetched.splits is None else [cards.CARD])]
+            shown = tracked(f"reading {fetched.name}", names, len(names), screen)
+            marks = {name: mark for name in shown if (mark := fingerprint(fetched.folder / name))}
+            config = fetched.config or (None if cards.declares(fetched.folder) else cards.DEFAULT)
+            if fetched.splits is None:
+                config = "**/*" if entry.spec else None
+            return {fetched.folder.as_posix(): marks}, entry._replace(config=config).suffix
+    return {root.as_posix(): _listing(root, is_model, screen) for root in roots}, entry.suffix
 
 
 def _roots(text: str) -> list[Path]:
@@ -75,11 +105,9 @@ def _patterns(text: str) -> list[str]:
     return [Path(part.strip()).expanduser().as_posix() for part in text.split(",") if part.strip()]
 
 
-def _of_hub(setting: str, text: str, is_sent: bool) -> list[Path]:
+def _of_hub(text: str, is_sent: bool) -> list[Path]:
     from thinwire.models.files import Files
 
-    if setting != "model.path":
-        return [*hub.fetch(text).values()] if is_sent and hub.is_id(text) else []
     for name in {*Files(text).weights().values()} if is_sent else ():
         Files(text).need(name)
     return [Files(text).need("config.json").parent]
@@ -112,25 +140,39 @@ async def localized(
     ConfigError with the first difference."""
     values: dict[str, Any] = {}
     for source in all_sources:
-        text = own.get(source.setting, source.text)
-        if source.is_id and text == source.text and not source.is_sent:
-            continue  # the ranks fetch it, and compare then
-        problem = _difference(source, text)
-        if problem and source.setting not in own and source.relative != text:
-            text, problem = source.relative, _difference(source, source.relative)
-        if problem:
-            if not source.is_sent or source.setting in own:
-                moved = f", or name it with --{source.setting}" * (source.setting != "data.mix")
-                raise ConfigError(
-                    f"{problem}; copy it from the starting machine{moved}, or start there with "
-                    f"--send {source.setting.partition('.')[0]}"
-                )
-            text = await _fetched(source, starter, screen)
-        is_list = source.setting in ("plugin", "data.mix")
-        values[source.setting] = (
-            [*values.get(source.setting, ()), text + source.suffix] if is_list else text
-        )
+        text = await _localized(source, own, starter, screen)
+        if source.setting in ("plugin", "data.mix"):
+            paths = values.setdefault(source.setting, [])
+            before = f"{paths.pop().removesuffix(source.suffix)}," if source.entry else ""
+            paths.append(before + text + source.suffix)
+        else:
+            values[source.setting] = f"{values[source.setting]},{text}" if source.entry else text
     return values
+
+
+async def _localized(
+    source: Source, own: Mapping[str, Any], starter: Conversation, screen: Console
+) -> str:
+    """Return the text that names the files of a source here."""
+    text, split = own.get(source.setting, source.text), source.split
+    if source.setting in own and source.entry is not None:
+        if len(given := entries(text)) <= source.entry:
+            raise ConfigError(f"--{source.setting} {text} lacks an entry for {source.text}")
+        text, split = given[source.entry].place, given[source.entry].suffix or split
+    if source.is_id and text == source.text and not source.is_sent:
+        return f"{text}{split}"  # the ranks fetch it, and compare then
+    problem = _difference(source, text)
+    if problem and source.setting not in own and source.relative != text:
+        text, problem = source.relative, _difference(source, source.relative)
+    if not problem:
+        return f"{text}{split}"
+    if not source.is_sent or source.setting in own:
+        moved = f", or name it with --{source.setting}" * (source.setting != "data.mix")
+        raise ConfigError(
+            f"{problem}; copy it from the starting machine{moved}, or start there with "
+            f"--send {source.setting.partition('.')[0]}"
+        )
+    return await _fetched(source, starter, screen) + source.sent_split
 
 
 def _difference(source: Source, text: str) -> str | None:

@@ -97,6 +97,8 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
     if "data.path" in given:  # others than those that were trained on
         values = {k: v for k, v in values.items() if k not in _OF_DATA}
         values |= _classes_of(folder, values)
+        if values.get("data.validation") == 0:  # or nothing of them would be evaluated
+            del values["data.validation"]
     apart = (given.get("nproc") or 1) * _machines(given) > 1
     values |= {
         "link.transport": "gloo" if apart else "memory",
@@ -211,6 +213,8 @@ def changed(before: Config, now: Config) -> Iterator[Setting]:
     for entry in by_name.settings():
         free = entry.name in _SINGLE or entry.name.partition(".")[0] in _SECTIONS
         free &= entry.name != "plan.merge"  # which is a part of the model
+        if entry.name == "data.validation":  # a path is as free as data.path
+            free = bool(before.data.validation_path and now.data.validation_path)
         if free or entry.name == "out" or entry.of(before) == entry.of(now):
             continue
         if entry.name not in _REFERENCES or not _may(before, entry, now.plugin):

@@ -21,14 +21,14 @@ import torch
 import zstandard
 from torch import Tensor
 
-from thinwire.data import large, records, tables
+from thinwire.data import files, large, records, tables
 from thinwire.data.columns import Wanted
 from thinwire.data.large import Request
 from thinwire.data.places import below
 from thinwire.data.record import Record
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
-from thinwire.data.table import by_reason
+from thinwire.data.table import Contents, by_reason
 from thinwire.disk import by_name
 from thinwire.errors import DataError
 from thinwire.train.settings.config import ConfigError, DataConfig
@@ -85,7 +85,7 @@ class Samples(batches.Samples):
             tokens = torch.frombuffer(bytearray(tokens), dtype=torch.uint8)
         self.tokens = StreamTokens(tokens) if isinstance(tokens, TextStream) else tokens
         self.context = context
-        count = -(-(len(tokens) - 1) // context)  # the last token is only a target
+        count = max(0, -(-(len(tokens) - 1) // context))  # the last token is only a target
         self.count = count if limit is None else min(limit, count)
         self._counts = counts
 
@@ -186,21 +186,23 @@ class _Found:
 def _read(config: DataConfig, shared: Path | None) -> _Found:
     """The texts of ``--data.path``. Of tables they are in a column; beside texts tables are left
     out."""
-    if config.path is None or config.rules == 1 or config.format == "text":
+    if config.path is None or config.rules == 1:
+        return _Found(*documents(config.path))
+    if config.format == "text" and not any(
+        e.suffix for e in files.entries(config.path, config.rules)
+    ):
         return _Found(*documents(config.path))
     try:
-        contents = tables.read(config.path, config.format)
+        contents = tables.read(config.path, config.format, rules=config.rules)
         if not contents.tables:
-            names = ["/".join(below(one.path, config.path)) for one in contents.documents]
-            written = [one.text.encode() for one in contents.documents]
-            return _Found(dict(zip(names, written, strict=True)), by_reason(contents.left_out))
+            return _of_documents(contents, files.roots(config.path, config.rules))
         if contents.documents:
             found, skipped = documents(config.path)
             texts = {name: text for name, text in found.items() if not _TABLE.search(name)}
             if 0 < len(texts) < len(found):
                 return _Found(texts, skipped | {"tables beside texts": len(found) - len(texts)})
             return _Found(found, skipped)
-        wanted = Wanted(labelled=False, plain=True)
+        wanted = Wanted(labelled=False, plain=True, rules=config.rules)
         request = Request(
             config.path, wanted, config.format, fraction=config.held_out, seed=config.seed
         )
@@ -213,6 +215,16 @@ def _read(config: DataConfig, shared: Path | None) -> _Found:
         stream = TextStream(rows.train, _JOINT)
         return _Found({}, rows.skipped | unused, held, rows.notes, stream)
     return _Found(_written(rows.train), rows.skipped | unused, held, rows.notes)
+
+
+def _of_documents(contents: Contents, root: str) -> _Found:
+    """Texts by their names; those that a card puts in other splits are not trained on."""
+    splits: dict[str, dict[str, bytes]] = {"train": {}, "validation": {}, "test": {}}
+    for one in contents.documents:
+        name = "/".join(below(one.path, root)) + (f"#{one.span.first}" if one.span.first else "")
+        splits[one.split or "train"][name] = one.text.encode()
+    unused = {"texts to test on": len(splits["test"])} if splits["test"] else {}
+    return _Found(splits["train"], by_reason(contents.left_out) | unused, splits["validation"])
 
 
 def _written(found: Iterable[Record]) -> dict[str, bytes]:
@@ -231,12 +243,12 @@ def documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
             if fault := flaw(content):
                 raise ConfigError(f"--data.path: {root} is {fault}")
             return {root.name: content}, {}
-        files = sorted((file for file in root.rglob("*") if file.is_file()), key=by_name)
+        paths = sorted((file for file in root.rglob("*") if file.is_file()), key=by_name)
     except OSError as error:
         raise ConfigError(f"--data.path: can't read {path}: {error.strerror}") from None
     found: dict[str, bytes] = {}
     skipped: Counter[str] = Counter()
-    for file in files:
+    for file in paths:
         name = file.relative_to(root)
         if any(part.startswith(".") for part in name.parts):
             skipped["hidden"] += 1
@@ -252,7 +264,7 @@ def documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
     if not found:
         others = ", ".join(f"{number} {why}" for why, number in skipped.items())
         raise ConfigError(
-            f"--data.path: no UTF-8 text among the {len(files)} files in {path}"
+            f"--data.path: no UTF-8 text among the {len(paths)} files in {path}"
             + (f" ({others})" if others else "")
         )
     return found, dict(skipped)
