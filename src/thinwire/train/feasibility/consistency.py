@@ -20,6 +20,7 @@ from thinwire.train.settings.config import (
     KINDS,
     LANGUAGE,
     RULES,
+    TEXTS,
     Config,
     ConfigError,
     PipelineConfig,
@@ -235,7 +236,7 @@ def _check_numbers(config: Config, task: Task) -> None:
             f"data.validation is {config.data.validation}; with model.kind {config.model.kind} it "
             "is the fraction to keep for validation, as 0.05"
         )
-    if config.data.validation == 0:
+    if config.data.validation == 0 and KINDS[config.model.kind] not in TEXTS:
         raise ConfigError(f"data.validation is 0; keep some {task.noun} for validation, as 0.05")
 
 

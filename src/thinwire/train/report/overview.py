@@ -49,7 +49,11 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     task, training_samples = task_of(config), len(samples.training)
     left_out = course_of(config, task, samples.training).left_out
     counts = [f"{counted(training_samples, 'sample')} to train"]
-    counts += [f"{len(samples.validation):,} to validate"]
+    counts += [
+        f"{len(samples.validation):,} to validate"
+        if len(samples.validation)
+        else "none to validate"
+    ]
     counts += [] if samples.test is None else [f"{len(samples.test):,} to test"]
     emulated = f"{link.rate}, {link.latency}, emulated"
     if link_rate(link) is None:
@@ -84,6 +88,8 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
             f"\nnote: {config.plan.forward} meets no sample again, since each epoch has new "
             "variants of all; set --data.variants, as 4, or --forward tile"
         )
+    if config.train.eval_steps and not len(samples.validation):
+        shown += "\nnote: --train.eval-steps has no effect, since nothing is held out"
     for note in data.notes[:_NOTES]:
         shown += f"\nnote: {note}"
     if others := len(data.notes[_NOTES:]):
@@ -250,7 +256,7 @@ def part_of_the_model(forward: str) -> str | None:
 
 def relies_on(summary: Mapping[str, Any]) -> str | None:
     """What there is to know of a model that is better with its codecs than without them."""
-    lost = float(summary["val_loss"] - summary["val_loss_codec"])
+    lost = float(summary.get("val_loss", 0) - summary.get("val_loss_codec", 0))
     if lost < _RELIES or summary["data"].get("validation_tokens", _TELLING) < _TELLING:
         return None
     return (

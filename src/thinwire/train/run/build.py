@@ -295,6 +295,12 @@ def _check_samples(config: Config, data: Data, samples: Split) -> None:
         task_of(config).check_samples(config, data, count // replicas)
     except ConfigError as error:
         raise ConfigError(f"replica {replicas - 1}: {error}") if replicas > 1 else error from None
+    if not len(samples.validation) and (config.train.keeps_best or config.compare):
+        what = "--compare" if config.compare else "keeping the best model, or stopping early,"
+        raise ConfigError(
+            f"{what} needs a validation loss, but nothing is held out; set --data.validation, as "
+            "0.05"
+        )
     for what, part in (("train", samples.training), ("validate", samples.validation)):
         some = torch.arange(len(part)).split(_LOOKED_AT)
         if len(part) and not any(map(part.targets, some)):

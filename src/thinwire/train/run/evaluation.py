@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from thinwire.console.bar import tracked
 from thinwire.train.run import ranks
 from thinwire.train.run.build import Run
+from thinwire.train.settings.config import ConfigError
 from thinwire.train.tasks.batches import Samples, evaluation_batches
 from thinwire.train.tasks.pretrained.entities import f1
 
@@ -61,7 +62,13 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     """Evaluate ``samples`` with the plan's codecs on the links or without.
 
     Replicas share them while they are alike; of those that train by themselves each evaluates all.
+    Raises ConfigError if there are no samples.
     """
+    if not len(samples):
+        raise ConfigError(
+            "the run has no validation samples, since data.validation is 0; name other data with "
+            "--data.path, or take --split test"
+        )
     config, shares = run.config, run.replicas.alike
     if run.slices is not None:
         run.slices.begin(None, codec)
@@ -106,6 +113,8 @@ def final_numbers(run: Run) -> dict[str, float]:
     plan = run.config.plan
     exact = plan.forward in ("raw", "off") and not plan.edges and run.slices is None
     for name, samples in run.samples.parts.items():
+        if not len(samples):
+            continue
         off = evaluate(run, samples, codec=False).numbers
         on = off if exact else evaluate(run, samples, codec=True).numbers
         for ending, numbers in (("", off), ("_codec", on)):

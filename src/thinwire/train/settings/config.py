@@ -142,7 +142,8 @@ class DataConfig:
         None,
         "a UTF-8 text file or a folder of them; none: the Python language reference; of images a "
         "folder in the format of MNIST or of CIFAR's binary version, or one with a folder a class; "
-        "for texts also tables, as .csv, .jsonl, .parquet or .xlsx, and what datasets has saved",
+        "for texts also tables, as .csv, .jsonl, .parquet or .xlsx, and what datasets has saved; "
+        "an ending such as #train[:20%] takes these rows",
     )
     format: str | None = setting(
         None,
@@ -181,8 +182,8 @@ class DataConfig:
     )
     validation: float | str = setting(
         0.05,
-        "fraction of what is trained on that is kept for validation; or a path to validate on, of "
-        "pretrained models and pictures",
+        "fraction of what is trained on that is kept for validation, for pretrained text models "
+        "also 0; or a path to validate on, of pretrained models and pictures",
     )
     seed: int = setting(0, "chooses which topics, files or images are kept for validation")
     size: int | None = setting(
@@ -220,10 +221,10 @@ class DataConfig:
         tasks=TEXTS,
     )
 
-    long_texts: str = setting(
-        "truncate",
-        "without packing, a text that is longer than model.context loses its end, is split into "
-        "several samples, or is dropped",
+    long_texts: str | None = setting(
+        None,
+        "a text with more than model.context tokens loses its end, is split into several samples, "
+        "or is dropped; none: split with packing, else truncated",
         ("truncate", "split", "drop"),
         tasks=(CAUSAL,),
     )

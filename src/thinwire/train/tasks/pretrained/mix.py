@@ -49,7 +49,7 @@ def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False
     validation, notes = RecordList(), [note for found in sets.values() for note in found.notes]
     for path, found in sets.items():
         training[path] = [*_passages(found.train)] if packed else found.train
-        if found.validation is None and len(training[path]) > 1:
+        if found.validation is None and data.validation != 0 and len(training[path]) > 1:
             training[path], held = held_out(training[path], data.held_out, data.seed)
             validation += held
         elif not (validation and data.validation_path):  # which all have read

@@ -102,7 +102,7 @@ def load(config: Config, model: Any, limit: int) -> Pairs:
     """The pairs of a run whose ``model`` takes ``limit`` tokens at most. Raises ConfigError."""
     data, limit = config.data, min(limit, config.model.context or limit)
     assert data.path is not None
-    wanted = Wanted(data.text, None, False, answers=True, pairs=True)
+    wanted = Wanted(data.text, None, False, answers=True, pairs=True, rules=data.rules)
 
     def read(path: str) -> records.Records:
         return records.load(path, wanted, data.format, data.validation_path)
@@ -112,15 +112,17 @@ def load(config: Config, model: Any, limit: int) -> Pairs:
     except DataError as error:
         raise of_setting(error, data.validation_path) from None
     both: Sequence[Sequence[Record]] = (found.train, found.validation or ())
-    if found.validation is None:
+    if found.validation is None and data.validation != 0:
         both = held_out(found.train, data.held_out, data.seed)
     tokenizer = Tokenizer.of(config)
     maker = _Maker(config, tokenizer, model, limit)
-    parts = [maker.part(part) for part in both]
+    parts = [maker.part(part) if part else PairPart(joined([]), joined([])) for part in both]
     test = None if found.test is None else maker.part(found.test)
     every = [*parts, *([] if test is None else [test])]
     texts = [[part.given for part in every], [part.written for part in every]]
-    longest = [max(int(tokens.starts.diff().max()) for tokens in some) for some in texts]
+    longest = [
+        max(int(tokens.starts.diff().max()) for tokens in some if len(tokens)) for some in texts
+    ]
     digest = hashlib.sha256(json.dumps(longest).encode())
     for some in texts:
         for tokens in some:

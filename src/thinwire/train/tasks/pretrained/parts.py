@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Sequence
 
 import torch
@@ -44,7 +45,12 @@ class Part:
 
 @dataclasses.dataclass
 class Maker:
-    """Turns records into tokens and labels; ``cut`` counts the texts that end at ``context``."""
+    """Turns records into tokens and labels; ``cut`` counts the texts that end at ``context``.
+
+    ``split``, ``dropped`` and ``masked`` count the texts that became several samples, those left
+    out for their length, and those left out because none of their tokens counts. With ``keeps_all``
+    every record stays a sample.
+    """
 
     config: Config
     tokenizer: Tokenizer
@@ -52,6 +58,10 @@ class Maker:
     context: int
     packed: bool
     cut: int = 0
+    split: int = 0
+    dropped: int = 0
+    masked: int = 0
+    keeps_all: bool = False
 
     def part(self, found: Sequence[Record]) -> Part:
         """Raises ConfigError for a text that is too long, unless it was asked to be cut, and for a
@@ -60,16 +70,50 @@ class Maker:
             tokens, sizes = tagged(self.tokenizer, found, self.classes, self.context)
             self.cut += count_cut(self.config, found, sizes, self.context)
             return Part(tokens)
-        if self.packed:
-            return Part(self.tokenizer.continued(found, self.config.data.loss))
         if not self.classes:
-            tokens = self.tokenizer.continued(found, self.config.data.loss)
-            sizes = tokens.starts.diff().tolist()
-            self.cut += count_cut(self.config, found, sizes, self.context)
-            return Part(tokens)
+            return Part(self._fitted(found, self.tokenizer.continued(found, self.config.data.loss)))
         tokens, sizes = self.tokenizer.classified(found, self.context)
         self.cut += count_cut(self.config, found, sizes, self.context)
         return Part(tokens, torch.tensor(list(map(self.label, found))))
+
+    def short(self, found: Sequence[Record]) -> list[Record]:
+        """Return the records that fit into a sample, and count the others as dropped."""
+        sizes = self.tokenizer.continued(found, self.config.data.loss).starts.diff().tolist()
+        kept = [record for record, size in zip(found, sizes, strict=True) if size <= self.context]
+        self.dropped += len(found) - len(kept)
+        return kept
+
+    def _fitted(self, found: Sequence[Record], tokens: Tokens) -> Tokens:
+        """Return the tokens of texts to be continued, long ones as ``data.long_texts`` says."""
+        how, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
+        if how is None and self.packed:
+            return tokens
+        if how is None:
+            self.cut += count_cut(self.config, found, sizes.tolist(), context)
+            if self.config.data.rules < 3:  # their samples keep one more token, as a target
+                return tokens
+        spans = [*itertools.pairwise(tokens.starts.tolist())]
+        if how == "split":
+            self.split += int((sizes > context + 1).sum())
+            if self.packed:
+                return tokens
+            # The last target of a piece is the first input of the next, so that no token is lost.
+            spans = [
+                (at, min(at + context + 1, end))
+                for first, end in spans
+                for at in range(first, max(first + 1, end - 1), context)
+            ]
+        elif how == "drop":
+            self.dropped += int((sizes > context).sum())
+            spans = [(first, end) for first, end in spans if end - first <= context]
+        else:
+            self.cut += int((sizes > context).sum()) if how else 0
+            spans = [(first, min(end, first + context)) for first, end in spans]
+        if tokens.counts is not None and not self.keeps_all:  # as TRL leaves them out
+            counts, before = tokens.counts, len(spans)
+            spans = [(first, end) for first, end in spans if counts[first + 1 : end].any()]
+            self.masked += before - len(spans)
+        return _pieces(tokens, spans)
 
     def label(self, record: Record) -> int:
         """The place of a record's class. Raises ConfigError where it is none."""
@@ -80,6 +124,17 @@ class Maker:
         raise ConfigError(
             f"{record.where}: label '{name}' is none of the {len(self.classes)} classes: {shown}"
         )
+
+
+def _pieces(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
+    """Return the tokens between each first place and end as a text of its own."""
+
+    def taken(values: Tensor) -> Tensor:
+        return torch.cat([values[:0], *(values[first:end] for first, end in spans)])
+
+    starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
+    counts = None if tokens.counts is None else taken(tokens.counts)
+    return dataclasses.replace(tokens, ids=taken(tokens.ids), starts=starts, counts=counts)
 
 
 def count_cut(config: Config, found: Sequence[Record], sizes: Sequence[int], most: int) -> int:

@@ -25,7 +25,7 @@ from thinwire.train.tasks.pretrained.large import LargePart, large_part
 from thinwire.train.tasks.pretrained.mix import held_out, mixed
 from thinwire.train.tasks.pretrained.parts import Maker, Part
 from thinwire.train.tasks.pretrained.tags import ordered
-from thinwire.train.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.train.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # that were known at first
 _MANY = 10  # so many texts are held out whole; of fewer the end of all is
@@ -89,22 +89,28 @@ def load(
     packed = is_causal and data.pack
     whole = packed and data.rules > 1 and not found.train.are_texts
     classes = () if is_causal else _classes(config, found, known)
-    train, validation = _divided(config, found, is_by_text=not packed or whole)
     context = _context(config, limit, packed)
     maker = Maker(config, Tokenizer.of(config), classes, context, packed)
-    training = large_part(maker, train, packed and not whole) or maker.part(train)
+    train, validation = _divided(maker, found, is_by_text=not packed or whole)
+    training: Part | LargePart | None = None
+    if data.long_texts is None:  # else the tokens of all texts decide which samples there are
+        stored = dataclasses.replace(maker, keeps_all=True)
+        training = large_part(stored, train, packed and not whole)
+    training = training or maker.part(train)
     if validation is None:
         assert isinstance(training, Part)
         training, held = _ended(training, data.held_out)
     else:
-        held = maker.part(validation)
+        held = maker.part(validation) if validation else Part(joined([]))
     test = None if found.test is None else maker.part(found.test)
     parts = {"train": training, "validate": held, "test": test}
     _check_words(config, parts.values(), words)
-    if empty := [purpose for purpose, part in parts.items() if part and not part.tells]:
+    needed = parts | ({"validate": None} if validation is not None and not validation else {})
+    if empty := [purpose for purpose, part in needed.items() if part and not part.tells]:
+        advice = "--model.context" if maker.cut or maker.dropped else "--data.loss"
         raise ConfigError(
             f"--data.path: {data.path} has nothing to {empty[0]} on: no token that is to be "
-            f"predicted{_speakers(config, train)}; give more, or another --data.loss or "
+            f"predicted{_speakers(config, train)}; give more, or another {advice} or "
             "--data.validation"
         )
     return Texts(
@@ -119,8 +125,20 @@ def load(
         ",".join(data.weights),
         found.skipped,
         whole,
-        found.notes,
+        (*_lengths_note(maker), *found.notes),
     )
+
+
+def _lengths_note(maker: Maker) -> list[str]:
+    """Return a note on the texts that were split or left out, if there are any."""
+    longer = f"of more than {maker.context:,} tokens"
+    counts = [
+        (maker.split, "text", f"{longer} split into several samples"),
+        (maker.dropped, "text", f"{longer} dropped"),
+        (maker.masked, "sample", "left out in which no token counts for the loss"),
+    ]
+    note = ", ".join(f"{counted(count, noun)} {what}" for count, noun, what in counts if count)
+    return [note] if note else []
 
 
 def _check_words(
@@ -145,8 +163,10 @@ def _records(config: Config, known: Sequence[str] | None, shared: Path | None) -
     form = data.format
     if first_rules and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
         form = "text"
-    label, answers = data.label if labelled else None, data.loss == ASSISTANT
-    wanted = Wanted(data.text, label, labelled, answers, first_rules, tagged=is_tagged)
+    label, answers = data.label if labelled else None, data.loss != "all"
+    wanted = Wanted(
+        data.text, label, labelled, answers, first_rules, tagged=is_tagged, rules=data.rules
+    )
     validation = data.validation_path
     request = Request(
         data.path, wanted, form, validation, tuple(known or ()), data.held_out, data.seed
@@ -162,14 +182,18 @@ def _records(config: Config, known: Sequence[str] | None, shared: Path | None) -
 
 def of_setting(error: DataError, validation: str | None) -> ConfigError:
     """The error of a file, under the setting that names it."""
-    option = "path" if validation is None or validation not in str(error) else "validation"
+    option = (
+        "path"
+        if validation is None or validation.partition("#")[0] not in str(error)
+        else "validation"
+    )
     return ConfigError(f"--data.{option}: {error}")
 
 
 def _speakers(config: Config, found: Sequence[Record]) -> str:
     """Whose answers were looked for in vain."""
     roles = {m["role"] for r in found if not isinstance(r.content, str) for m in r.content}
-    if config.data.loss != ASSISTANT or ASSISTANT in roles or not roles:
+    if config.data.loss == "all" or ASSISTANT in roles or not roles:
         return ""
     return f", since none speaks as {ASSISTANT}, only {', '.join(sorted(roles)[:5])}"
 
@@ -190,12 +214,18 @@ def _classes(config: Config, records: Records, known: Sequence[str] | None) -> t
 
 
 def _divided(
-    config: Config, found: Records, is_by_text: bool
+    maker: Maker, found: Records, is_by_text: bool
 ) -> tuple[Sequence[Record], Sequence[Record] | None]:
     """What to train and to validate on; of few texts that are joined nothing is held out yet."""
-    if found.validation is not None or (len(found.train) < _MANY and not is_by_text):
-        return found.train, found.validation
-    return held_out(found.train, config.data.held_out, config.data.seed)
+    data = maker.config.data
+    if found.validation is not None or data.validation == 0:
+        return found.train, found.validation or ()
+    train: Sequence[Record] = found.train
+    if data.long_texts == "drop" and not (train := maker.short(train)):  # none of them is held out
+        return train, ()
+    if len(train) < _MANY and not is_by_text:
+        return train, None
+    return held_out(train, data.held_out, data.seed)
 
 
 def _ended(part: Part, fraction: float) -> tuple[Part, Part]:
