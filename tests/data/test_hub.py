@@ -238,6 +238,14 @@ def test_a_card_decides_without_the_hub_too(hub):
         texts("shop/card/de")
 
 
+def test_a_cache_without_the_card_is_read_by_names_and_says_so(hub):
+    expected = texts("shop/reviews", rules=2)  # which fetches no card
+    hub.shutdown()
+    hub.server_close()
+    assert texts("shop/reviews") == expected
+    assert [one.what for one in tables.read("shop/reviews").left_out] == ["shop/reviews/README.md"]
+
+
 def test_a_passing_fault_of_the_hub_fetches_no_other_configuration(hub, tmp_path):
     hub.faults = 1
     assert len(texts("shop/card/de")["train"]) == 3

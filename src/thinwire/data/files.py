@@ -193,11 +193,11 @@ def _entry(text: str, rules: int) -> Entry:
     if rules < 3:
         return Entry(text)
     place, spec = text, None
-    match = re.fullmatch(r"(.+)#([^/]*)", text)
+    match = re.fullmatch(r"(.+)#([^/]+)", text)
     if match and not (_is_there(text) or text.lower().endswith(hub.ENDINGS) or matching(text)):
         place, spec = match[1], match[2]
     path = Path(place).expanduser()
-    if len(path.parts) > 1 and not path.is_file():
+    if len(path.parts) > 1 and not os.path.isfile(path):  # noqa: PTH113  as in _is_there
         is_default = path.name == cards.DEFAULT and path.parent.is_dir() and not path.exists()
         if is_default or cards.has_config(path.parent, path.name):
             return Entry(str(path.parent), path.name, spec)

@@ -86,7 +86,12 @@ def load(
     ends with what there is; ``folder``: where the records are to be, None: in memory.
     """
     contents = tables.read(path, form, wanted.tagged, wanted.rules)
-    others = validation and tables.read(validation, form, wanted.tagged, wanted.rules, True)
+    try:
+        others = validation and tables.read(validation, form, wanted.tagged, wanted.rules, True)
+    except DataError as error:  # callers tell by the path in it which setting is at fault
+        raise (
+            error if str(validation) in str(error) else DataError(f"{validation}: {error}")
+        ) from None
     reader = _Reader(wanted, None if seconds is None else time.monotonic() + seconds, folder)
     reader.read(path, contents)
     if validation and others:

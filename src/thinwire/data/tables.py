@@ -98,7 +98,8 @@ def read(
                 raise DataError(f"{file.name} is {error}") from None
             left_out.add(file.name, str(error))
             continue
-        for number, one in enumerate(content if isinstance(content, list) else [content]):
+        every: Sequence[Table | Document] = [content] if isinstance(content, Document) else content
+        for number, one in enumerate(every):
             found.append((file, dataclasses.replace(one, span=Span(f"{file.origin} {number}"))))
     has_tables = any(isinstance(content, Table) for _, content in found)
     kept: list[Table | Document] = []

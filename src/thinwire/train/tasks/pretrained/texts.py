@@ -182,11 +182,7 @@ def _records(config: Config, known: Sequence[str] | None, shared: Path | None) -
 
 def of_setting(error: DataError, validation: str | None) -> ConfigError:
     """The error of a file, under the setting that names it."""
-    option = (
-        "path"
-        if validation is None or validation.partition("#")[0] not in str(error)
-        else "validation"
-    )
+    option = "path" if validation is None or validation not in str(error) else "validation"
     return ConfigError(f"--data.{option}: {error}")
 
 
