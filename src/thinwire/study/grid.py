@@ -194,6 +194,8 @@ def _check_settings(settings: Settings, rates: bool, path: Path) -> None:
         value = settings.get(name)
         if value is not None and value is not False:  # a seed of 0 is one
             raise ConfigError(f"{path}: {name} can't be set; {reason}")
+    if settings.get("data.validation") in (0, "0"):
+        raise ConfigError(f"{path}: data.validation is 0, but a study compares validation losses")
     if rates and "train.lr" in settings:
         raise ConfigError(f"{path}: train.lr beside learning_rates: leave one of them out")
 

@@ -214,7 +214,7 @@ def _validate(run: Run, journal: Journal, step: int, epoch: int, ends_epoch: boo
     """Validate if that is due; the last step has the closing evaluation, unless it may be best."""
     train = run.config.train
     is_due = ends_epoch if train.eval_steps is None else step % train.eval_steps == 0
-    if train.keeps_best if step == run.steps else is_due:
+    if len(run.samples.validation) and (train.keeps_best if step == run.steps else is_due):
         validated = evaluate(run, run.samples.validation, codec=True)
         journal.note_validation(step, epoch, validated)
         if train.keeps_best:

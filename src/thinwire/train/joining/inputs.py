@@ -63,7 +63,8 @@ def sources(
         are_apart = any(one.suffix or hub.is_id(one.place) for one in some)
         for number, one in enumerate(some) if are_apart else [(None, Entry(path))]:
             is_sent = setting.partition(".")[0] in (*sent, "script", "plugin")
-            listed, sent_split = _listings(setting, one, is_sent, config.data.rules, screen)
+            files = Entry(config.model.source) if setting == "model.path" else one
+            listed, sent_split = _listings(setting, files, is_sent, config.data.rules, screen)
             text, here = slashed(one.place), f"{Path.cwd().as_posix()}/"
             relative = ",".join(part.removeprefix(here) for part in text.split(","))
             facts = not _roots(one.place), is_sent and bool(listed), relative, _patterns(text)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from thinwire.console.errors import ConfigError as ConfigError
+from thinwire.data.splits import RULES as RULES
 from thinwire.train.settings.field import setting as setting
 from thinwire.train.settings.kinds import CAUSAL as CAUSAL
 from thinwire.train.settings.kinds import CLASSIFIER as CLASSIFIER
@@ -36,7 +37,6 @@ QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
-RULES = 3  # by which files become samples; 1: those of runs whose settings do not tell
 PLUGIN_HELP = "a Python file that registers codecs, optimizers, …; may be given several times"
 PUSH_HELP = "upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
@@ -212,8 +212,7 @@ class DataConfig:
 
     rules: int = setting(
         RULES,
-        "by which files become samples; runs of earlier versions go on with 1, which cuts packed "
-        "conversations anywhere, and takes labels and the names of folders as they are",
+        "the version of the rules by which files become samples; a stored run keeps its own",
     )
     mix: tuple[str, ...] = setting(
         (),

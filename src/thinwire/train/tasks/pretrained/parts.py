@@ -49,7 +49,8 @@ class Maker:
 
     ``split``, ``dropped`` and ``masked`` count the texts that became several samples, those left
     out for their length, and those left out because none of their tokens counts. With ``keeps_all``
-    every record stays a sample.
+    every record stays a sample. ``skipped`` is the padding token of a decoder that classifies by
+    the last other token; texts end there, so that every stage knows that position.
     """
 
     config: Config
@@ -62,6 +63,7 @@ class Maker:
     dropped: int = 0
     masked: int = 0
     keeps_all: bool = False
+    skipped: int | None = None
 
     def part(self, found: Sequence[Record]) -> Part:
         """Raises ConfigError for a text that is too long, unless it was asked to be cut, and for a
@@ -74,6 +76,8 @@ class Maker:
             return Part(self._fitted(found, self.tokenizer.continued(found, self.config.data.loss)))
         tokens, sizes = self.tokenizer.classified(found, self.context)
         self.cut += count_cut(self.config, found, sizes, self.context)
+        if self.skipped is not None:
+            tokens = _stripped(tokens, self.skipped)
         return Part(tokens, torch.tensor(list(map(self.label, found))))
 
     def short(self, found: Sequence[Record]) -> list[Record]:
@@ -135,6 +139,15 @@ def _pieces(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
     starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
     counts = None if tokens.counts is None else taken(tokens.counts)
     return dataclasses.replace(tokens, ids=taken(tokens.ids), starts=starts, counts=counts)
+
+
+def _stripped(tokens: Tokens, pad: int) -> Tokens:
+    """Return the texts without the ``pad`` tokens at their ends; each keeps its first token."""
+    ids, spans = tokens.ids.tolist(), []
+    for first, end in itertools.pairwise(tokens.starts.tolist()):
+        kept = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
+        spans.append((first, next(kept, min(first + 1, end))))
+    return _pieces(tokens, spans)
 
 
 def count_cut(config: Config, found: Sequence[Record], sizes: Sequence[int], most: int) -> int:

@@ -43,7 +43,7 @@ def packed(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
             begin = last
     if begin < len(tokens.ids):
         found.append((begin, len(tokens.ids)))
-    starts, stops = torch.tensor(found).reshape(-1, 2).unbind(1)
+    starts, stops = torch.tensor(found, dtype=torch.int64).reshape(-1, 2).unbind(1)
     tells = stops > starts + 1
     if tokens.counts is not None:
         before = torch.cat([torch.zeros(1, dtype=torch.int64), tokens.counts.long().cumsum(0)])

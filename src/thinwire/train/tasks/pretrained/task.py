@@ -86,6 +86,7 @@ class Causal(Task):
         return f"--train.batch {2 * config.train.batch}"
 
     def load(self, config: Config, shared: Path | None = None) -> Data:
+        from thinwire.models.model_inputs import pools_last_token
         from thinwire.train.tasks.pretrained import outline, texts
         from thinwire.train.tasks.pretrained.large import LargePart
         from thinwire.train.tasks.pretrained.model import check_weights, cuttable
@@ -94,8 +95,10 @@ class Causal(Task):
         if tokens is not None and tokens.exists():
             return outline.from_bytes(tokens.read_bytes())
         model = cuttable(config)
-        words = getattr(model.config.get_text_config(), "vocab_size", None)
-        found = texts.load(config, self._limit(model), self._known(config, model), words, shared)
+        own, known = model.config.get_text_config(), self._known(config, model)
+        words = getattr(own, "vocab_size", None)
+        skipped = own.pad_token_id if pools_last_token(model) and config.data.rules > 2 else None
+        found = texts.load(config, self._limit(model), known, words, shared, skipped)
         check_weights(config)  # last: it may fetch them
         if tokens is not None and not isinstance(found.train, LargePart):
             own = tokens.with_name(f"{tokens.name}-{os.getpid()}")

@@ -77,11 +77,12 @@ def load(
     known: Sequence[str] | None,
     words: int | None = None,
     shared: Path | None = None,
+    skipped: int | None = None,
 ) -> Texts:
     """The texts of a run whose model takes ``limit`` tokens at most, and knows ``words`` of them.
 
     ``known``: the classes of a model that has been trained to tell them, in order; ``shared``: as
-    ``Task.load`` has it. Raises ConfigError.
+    ``Task.load`` has it; ``skipped``: as ``Maker`` has it. Raises ConfigError.
     """
     data, is_causal = config.data, KINDS[config.model.kind] == CAUSAL
     assert data.path is not None
@@ -90,7 +91,7 @@ def load(
     whole = packed and data.rules > 1 and not found.train.are_texts
     classes = () if is_causal else _classes(config, found, known)
     context = _context(config, limit, packed)
-    maker = Maker(config, Tokenizer.of(config), classes, context, packed)
+    maker = Maker(config, Tokenizer.of(config), classes, context, packed, skipped=skipped)
     train, validation = _divided(maker, found, is_by_text=not packed or whole)
     training: Part | LargePart | None = None
     if data.long_texts is None:  # else the tokens of all texts decide which samples there are
@@ -99,7 +100,7 @@ def load(
     training = training or maker.part(train)
     if validation is None:
         assert isinstance(training, Part)
-        training, held = _ended(training, data.held_out)
+        training, held = _ended(training, data.held_out, data.rules > 2)
     else:
         held = maker.part(validation) if validation else Part(joined([]))
     test = None if found.test is None else maker.part(found.test)
@@ -224,16 +225,18 @@ def _divided(
     return held_out(train, data.held_out, data.seed)
 
 
-def _ended(part: Part, fraction: float) -> tuple[Part, Part]:
-    """The beginning and the end of few texts, as one each."""
+def _ended(part: Part, fraction: float, apart: bool) -> tuple[Part, Part]:
+    """Return the beginning and the end of few texts; unless they stay ``apart``, as one each."""
     ids, counts = part.tokens.ids, part.tokens.counts
     cut = len(ids) - round(fraction * len(ids))
 
     def span(where: slice) -> Part:
         counted = None if counts is None else counts[where]
-        return Part(Tokens(ids[where], torch.tensor([0, len(ids[where])]), counted))
+        starts = part.tokens.starts[1:-1].tolist() if apart else []
+        inner = [at - where.start for at in starts if where.start < at < where.stop]
+        return Part(Tokens(ids[where], torch.tensor([0, *inner, len(ids[where])]), counted))
 
-    return span(slice(0, cut)), span(slice(cut, None))
+    return span(slice(0, cut)), span(slice(cut, len(ids)))
 
 
 _PACKED = 1024

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from thinwire.data import arrays, pictures
 from thinwire.errors import DataError
-from thinwire.train.settings.config import ConfigError
+from thinwire.train.settings.config import RULES, ConfigError
 from thinwire.train.tasks.vision import cifar, folder, idx
 from thinwire.train.tasks.vision.parts import Found, unreadable
 
@@ -17,12 +17,13 @@ def load(
     validation: str | None = None,
     first: bool = False,
     label: str | None = None,
+    rules: int = RULES,
 ) -> Found:
     """The images that ``path`` stands for; ``size`` is for pictures, which may be of any.
 
     ``validation``: other pictures, to validate on; ``first``: read as the first release did, for
-    its runs; ``label``: the column with the classes, where a table has these. Raises ConfigError of
-    one line where they can't be read.
+    its runs; ``label``: the column with the classes, where a table has these; ``rules``: those of
+    ``data.rules``. Raises ConfigError of one line where they can't be read.
     """
     root = Path(path)
     try:
@@ -33,9 +34,9 @@ def load(
                 f"--data.validation {validation}: of the images in {path} a share is validated on, "
                 "as 0.05"
             )
-        if every := pictures.find(path, first, label):
+        if every := pictures.find(path, first, label, rules):
             if validation is not None:
-                every = pictures.validated(every, validation, label)
+                every = pictures.validated(every, validation, label, rules)
             return folder.load(root, every, size, first)
     except DataError as error:
         raise ConfigError(f"--data.path: {error}") from None

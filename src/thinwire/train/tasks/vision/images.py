@@ -143,7 +143,9 @@ def load(config: DataConfig) -> Images:
     """Read and split images; raises ConfigError where they can't be read or are too few."""
     assert config.path is not None
     beside = config.validation_path
-    found = files.load(config.path, config.size, beside, config.rules == 1, config.label)
+    found = files.load(
+        config.path, config.size, beside, config.rules == 1, config.label, config.rules
+    )
     if found.classes < 2:
         raise ConfigError(
             f"--data.path: {config.path} has one class only; there is nothing to learn"
