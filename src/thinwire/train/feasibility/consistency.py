@@ -33,6 +33,8 @@ from thinwire.train.tasks.registry import task_of
 ONE_STAGE_A_RANK = ("GPipe", "1F1B")  # torch drives these two with a single local stage
 #: These work through micro-batches in rounds.
 ROUNDS = ("Interleaved1F1B", "InterleavedZeroBubble", "Ahead1F1B")
+#: These need a micro-batch for each stage.
+_FILLED = ("1F1B", "InterleavedZeroBubble", "ZBV")
 
 
 def resolved(config: Config, world_size: int | None = None) -> Config:
@@ -115,6 +117,8 @@ def _with_schedule(config: Config, requested: PipelineConfig, task: Task) -> Con
         requested.stages or requested.cuts or requested.stages_per_rank or requested.ahead
     )
     name = "Ahead1F1B" if 1 < config.ranks == config.num_stages else "Interleaved1F1B"
+    if not _has_equal_rounds(requested.microbatches, config.ranks) and requested.ahead is None:
+        name = "1F1B" if config.ranks == config.num_stages else "LoopedBFS"
     pipeline = dataclasses.replace(config.pipeline, schedule=name)
     is_open = config.ranks > 1 and (
         not has_explicit_stages or config.num_stages == 2 * config.ranks
@@ -187,6 +191,7 @@ _LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _
     "train.early_stopping_threshold": (0, math.inf),
     "train.neftune_noise_alpha": (0, math.inf),
     "train.clip": (0, math.inf),
+    "train.min_lr_ratio": (0, 1),
     "model.context": (0, _INT64),
     "data.size": (1, 4096),
     "data.variants": (0, 1 << 20),
@@ -343,20 +348,23 @@ def _check_pipeline(config: Config, task: Task) -> None:
 
 
 def _check_microbatches(name: str, rows: int, parts: int, stages: int, nproc: int) -> None:
-    if name not in ("GPipe", "V1F1B") and parts < stages:
+    if name in _FILLED and parts < stages:
         counts = f"{counted(parts, 'micro-batch')} for {counted(stages, 'stage')}"
         setting = "--train.batch" if rows < stages else "--pipeline.microbatches"
         raise ConfigError(
             f"{counts}: {name} needs at least as many; "
             f"raise {setting} to {stages} or use --pipeline.schedule GPipe"
         )
-    rounds = max(1, parts // nproc)
-    if name in ROUNDS and parts % rounds:
-        suggested = next(n for n in range(parts, 0, -1) if n % max(1, n // nproc) == 0)
+    if name in ROUNDS and not _has_equal_rounds(parts, nproc):
+        suggested = next(n for n in range(parts, 0, -1) if _has_equal_rounds(n, nproc))
         raise ConfigError(
             f"pipeline.schedule {name} on {counted(nproc, 'process')} can't run {parts} "
             f"micro-batches in equal rounds; set --pipeline.microbatches {suggested}"
         )
+
+
+def _has_equal_rounds(microbatches: int, ranks: int) -> bool:
+    return microbatches % max(1, microbatches // ranks) == 0
 
 
 def check_out(config: Config) -> None:

@@ -363,7 +363,8 @@ class PipelineConfig:
     schedule: str = setting(
         BY_MODEL,
         "the order of the micro-batches; default: Ahead1F1B, or V1F1B where less is sent if "
-        "the first stage and the last, which share a matrix, are in one process",
+        "the first stage and the last, which share a matrix, are in one process; 1F1B or LoopedBFS "
+        "if the micro-batches make no equal rounds",
         (BY_MODEL, *SCHEDULES),
     )
     stages: int | None = setting(None, "stages of the model; none: nproc × stages_per_rank")

@@ -101,7 +101,7 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
     values |= {
         "link.transport": "gloo" if apart else "memory",
         "link.rate": "none",
-        "pipeline.schedule": "Interleaved1F1B",  # any does: nothing comes back
+        "pipeline.schedule": "LoopedBFS" if apart else "Interleaved1F1B",  # for any micro-batches
         "nproc": 1,
         "parallel.data": 1,  # one replica is enough
         "plan.auto": "",
