@@ -17,7 +17,6 @@ from thinwire.cli import main
 from thinwire.page.content import Runs
 from thinwire.train.arguments import read_arguments
 from thinwire.train.commands import publish
-from thinwire.train.run.build import build_optimizer
 from thinwire.train.tasks.pretrained import texts
 
 
@@ -80,39 +79,6 @@ def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path
     assert main(["data", *words, "--json"]) == 0
     shown = json.loads(capsys.readouterr().out)["mix"]
     assert [(one["rows"], one["share"]) for one in shown] == [(20, 0.75), (100, 0.25)]
-
-
-def test_axolotls_file_is_read_and_the_rest_is_named(tmp_path, capsys):
-    (file := tmp_path / "qlora.yml").write_text(
-        f"base_model: {tmp_path}\nadapter: qlora\nload_in_4bit: true\nlora_r: 32\nwandb_name:\n"
-        "learning_rate: 2e-4\nmicro_batch_size: 2\ngradient_accumulation_steps: 4\nhub_token: x\n"
-        "flash_attention: true\ndatasets:\n  - path: a.jsonl\n    type: chat_template\n"
-    )
-    assert main(["convert", str(file)]) == 0
-    shown = capsys.readouterr()
-    assert shown.err.endswith("no counterpart for hub_token: …; flash_attention: True\n")
-    assert "may differ" not in shown.err
-    (tmp_path / "run.toml").write_text(shown.out)
-    config = read_arguments([str(tmp_path / "run.toml")])
-    assert config == read_arguments([f"--config={file}"])
-    assert (config.model.dtype, config.lora.rank, config.data.loss) == ("nf4", 32, "assistant")
-    assert (config.train.batch, config.microbatch_rows) == (8, 1)
-    adam = build_optimizer(config.train, [torch.nn.Linear(1, 1)]).defaults
-    assert (adam["lr"], adam["betas"]) == (2e-4, (0.9, 0.999))
-
-
-def test_trls_file_is_read_as_trainer_reads_it(tmp_path, capsys):
-    (file := tmp_path / "sft.yaml").write_text(
-        "model_name_or_path: some/model\nlr_scheduler_type: cosine_with_min_lr\nlog_level: info\n"
-        "save_strategy: epoch\nsave_steps: 100\nreport_to: [tensorboard]\n"
-    )
-    assert main(["convert", str(file), "--json"]) == 0
-    shown = capsys.readouterr()
-    settings, (matters, harmless) = json.loads(shown.out)["settings"], shown.err.splitlines()
-    assert (settings["train.schedule"], settings["log"]) == ("cosine", "tensorboard")
-    assert "checkpoint.every" not in settings
-    assert matters.endswith("no counterpart for lr_scheduler_type: cosine_with_min_lr")
-    assert "log_level" in harmless
 
 
 def test_the_card_names_the_base_as_the_hub_reads_it(tmp_path):

@@ -165,23 +165,27 @@ def convert(arguments: Sequence[str]) -> int:
     parser.add_json()
     options = parser.read(arguments)
     values, left = _converted(options.config)
+    changes = [line for line in left if not foreign.is_harmless(line)]
     if options.json:
-        print(json.dumps({"settings": values, "left_out": left}, indent=2))
+        report = {"settings": values, "changes_result": changes, "left_out": left}
+        print(json.dumps(report, indent=2))
     else:
-        print(spelling.values_to_toml(values), *(f"# left out: {line}" for line in left), sep="\n")
+        notes = [f"# {'CHANGES THE RESULT' if n in changes else 'left out'}: {n}\n" for n in left]
+        print(*notes, spelling.values_to_toml(values), sep="", end="")
     return 0
 
 
 def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
+    """Convert a file, and name first the settings that change the result, then the others."""
     values, left = foreign.convert(path)
-    harmless = [line for line in left if foreign.is_harmless(line)]
-    for what, lines in (
-        ("the result may differ, since", [line for line in left if line not in harmless]),
-        ("without effect on the result,", harmless),
+    changes = "; ".join(line for line in left if not foreign.is_harmless(line))
+    others = dict.fromkeys(line.partition(": ")[0] for line in left if foreign.is_harmless(line))
+    for heading, names in (
+        ("the result may differ, since these have no counterpart", changes),
+        ("without effect on the result, but for rounding", ", ".join(others)),
     ):
-        if lines:
-            note = f"thinwire: note: {what} there is no counterpart for {'; '.join(lines)}"
-            say(console(to_stderr=True), note)
+        if names:
+            say(console(to_stderr=True), f"thinwire: note: {heading}: {names}")
     return values, left
 
 
@@ -288,6 +292,9 @@ def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
         read = spelling.read_toml(Path(path)) if path else {}
     if "train.epochs" in values:  # else the file's steps would go on replacing them
         read.pop("train.steps", None)
+    if "train.warmup" in values:
+        read.pop("train.warmup_steps", None)
+        read.pop("train.warmup_limit", None)
     return {**read, **values}
 
 

@@ -231,12 +231,25 @@ def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:
 def learning_rate(step: int, steps: int, config: TrainConfig) -> float:
     """Return the learning rate: linear warm-up, then decay by ``config.schedule``; ``step`` counts
     from 1."""
-    warmup = config.warmup_steps or max(1, round(config.warmup * steps))
-    if step <= warmup:
+    warmup = _warmup_steps(steps, config)
+    if config.warmup_rule != "thinwire":  # transformers counts from 0
+        step, steps = step - 1, steps - 1
+    if warmup and step <= warmup:
         return config.lr * step / warmup
-    progress = (step - warmup) / (steps - warmup + 1)
     if config.schedule == "constant":
         return config.lr
-    if config.schedule == "linear":
-        return config.lr * (1 - progress)
-    return config.lr * 0.5 * (1 + math.cos(math.pi * progress))
+    progress = (step - warmup) / (steps - warmup + 1)
+    is_linear = config.schedule == "linear"
+    decay = 1 - progress if is_linear else 0.5 * (1 + math.cos(math.pi * progress))
+    return config.lr * (decay * (1 - config.min_lr_ratio) + config.min_lr_ratio)
+
+
+def _warmup_steps(steps: int, config: TrainConfig) -> int:
+    """Return the length of the warm-up, rounded as ``config.warmup_rule`` does it."""
+    share = min(config.warmup * steps, config.warmup_limit or math.inf)
+    if config.warmup_rule == "transformers":
+        return config.warmup_steps or math.ceil(share)
+    if config.warmup_rule == "axolotl":
+        count = config.warmup_steps or int(share)
+        return 2 if count == 1 else count
+    return config.warmup_steps or max(1, round(share))

@@ -35,7 +35,7 @@ class TrainConfig:
     )
     schedule: str = setting(
         "cosine",
-        "how the learning rate goes down to nothing after the warm-up, if at all",
+        "how the learning rate decays after the warm-up, if at all",
         ("cosine", "linear", "constant"),
     )
     warmup: float = setting(0.1, "fraction of the steps in which the learning rate rises")
@@ -91,6 +91,18 @@ class TrainConfig:
     early_stopping_threshold: float = setting(0.0, "by how much it has to be lower for that")
     neftune_noise_alpha: float | None = setting(
         None, "add noise of this strength to embeddings in training (NEFTune), as 5", tasks=TEXTS
+    )
+    warmup_rule: str = setting(
+        "thinwire",
+        "whose warm-up to follow; with transformers and axolotl the first step has a learning rate "
+        "of 0, and the fraction train.warmup is rounded up and down respectively",
+        ("thinwire", "transformers", "axolotl"),
+    )
+    warmup_limit: int | None = setting(
+        None, "the most steps that the fraction train.warmup may come to; none: no limit"
+    )
+    min_lr_ratio: float = setting(
+        0.0, "the fraction of train.lr that the cosine or linear schedule decays to"
     )
 
     @property
