@@ -39,14 +39,14 @@ _WITHOUT_EFFECT = (  # how their lines begin
     r"dp_(shard|replicate)_size|(context|tensor|expert|sequence)_parallel_",
     r"plugins: [\w.]*\.(CutCrossEntropy|Liger|Kernels|ExpertParallel|SwanLab)Plugin$",
     # Rounding.
-    r"bf16: auto|tf32|(torch_)?dtype|optim(izer)?: (paged_)?adamw(_(torch|bnb|hf|apex))?"
-    r"(_(fused|xla|fp8|\d+bit))?$",
+    r"bf16: auto|tf32|(torch_)?dtype",
+    r"optim(izer)?: (paged_)?adamw(_(torch|bnb|hf|apex))?(_(fused|xla|fp8|\d+bit))?$",
     r"bnb_4bit_(quant_type: nf4|quant_storage)|use_bnb_nested_quant",
     r"bnb_config_kwargs: \{bnb_4bit_use_double_quant\}",
     # The fields of a data set that are recognized by their names.
     r"\S+\.(ds_type|trust_remote_code|field_(tools: tools|system: system)$|train_on_eo[st]: turn)",
-    r"\S+\.(roles_to_train: assistant|message_(field_|property_mappings\.)"
-    r"(role: (role|from)|content: (content|value)))$",
+    r"\S+\.roles_to_train: assistant$",
+    r"\S+\.message_(field_|property_mappings\.)(role: (role|from)|content: (content|value))$",
 )
 _HARMLESS = re.compile("|".join(_WITHOUT_EFFECT))
 

@@ -87,7 +87,7 @@ class Section:
         with contextlib.suppress(TypeError, ValueError, OverflowError):
             if not isinstance(value, bool) and abs(float(value)) < _LARGEST:
                 return value if isinstance(value, int) else float(value)
-        self.refuse(name, value, "is no number")
+        return self.refuse(name, value, "is no number")
 
     def whole(self, name: str, default: int = 0) -> int:
         """Take a whole number."""
