@@ -43,7 +43,10 @@ def _of_axolotl(file: Section) -> None:
     has_prompts = any(kind not in ("", *_PLAIN) for kind in types)
     values["data.loss"] = "all" if file.flag("train_on_inputs") or not has_prompts else "assistant"
     _long_rows(file, [kind in _PLAIN for kind in types[: len(entries)]])
-    _columns(file, [_column(entry) for entry in every])
+    columns = [_column(entry) for entry in every]
+    if values["data.loss"] == "all" and {kind.partition(":")[0] for kind in types} == {"alpaca"}:
+        columns = ["instruction"]  # or a column named text would be taken instead
+    _columns(file, columns)
     _template(file, every)
     for entry in every:
         entry.section("message_property_mappings").close()
@@ -56,8 +59,8 @@ def _type(entry: Section, default: str) -> str:
     if isinstance(entry.rest.get("type"), dict):
         custom = entry.section("type")
         entry.differs("type", custom.rest, instead)
-        names = ("field_instruction", "field_output")
-        columns = [custom.text(name, name.removeprefix("field_")) for name in names]
+        prompt = [custom.text("field_instruction", "instruction"), custom.text("field_input")]
+        columns = [*filter(None, prompt), custom.text("field_output", "output")]
         if columns != ["instruction", "output"]:  # which are found together with input
             entry.rest["field"] = ",".join(columns)
         return "custom"
