@@ -227,7 +227,7 @@ def test_a_setting_keeps_its_meaning(write, content, name, value):
         {"val_set_size": 100},
         {"load_in_8bit": True},
         {"plugins": ["some.OtherPlugin"]},
-        {"dataloader_drop_last": True},
+        {"group_by_length": True},
         {"logit_scale": 2},
     ],
 )

@@ -22,7 +22,7 @@ _WITHOUT_EFFECT = (  # how their lines begin
     r"(per_device_)?eval(s|uation)?_|prediction_loss_only|[bf]+p?16_full_eval|benchmarks",
     r"metric_for_best_model: (eval_)?loss$",
     # Loading and batching.
-    r"dataloader_(?!drop_last)|dataset_(num_proc|prepared_path|processes|keep_in_memory)",
+    r"dataloader_|dataset_(num_proc|prepared_path|processes|keep_in_memory)",
     r"remove_unused_columns|skip_prepare_dataset|pad_to_|padding_free|streaming_multipack_",
     r"sample_packing_(eff_est|group_size|bin_size)|shuffle_(merged_datasets|dataset): True",
     r"(model|tokenizer)_type|type_of_model|cls_model_config|is_\w+_derived_model|tokenizer_use_fast",
