@@ -45,6 +45,7 @@ _ROLES = {
 _SPEAKERS = ("role", "from", "speaker", "author", "sender")
 _SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
 _INSIDE = ("messages", "conversations", "conversation")
+_COMPLETION = "completion"
 
 
 class EmptyError(ValueError):
@@ -93,10 +94,26 @@ def is_message(value: Any) -> bool:
     return _plain(speaker) in _ROLES and any(key in value for key in (*_SAID, "tool_calls"))
 
 
-def exchange(prompt: Any, answer: Any) -> list[Message]:
-    """A question and its answer, each a text or a list of messages; the answer's may have both."""
+def exchange(prompt: Any, answer: Any, marked: bool = False) -> list[Message]:
+    """A question and its answer, each a text or a list of messages; the answer's may have both.
+
+    With ``marked``, the answer's first message notes what ``completion`` tells of it.
+    """
     said = _side(answer, ASSISTANT)
-    return said if said[0]["role"] != ASSISTANT else [*_side(prompt, USER), *said]
+    if said[0]["role"] != ASSISTANT:
+        return said
+    if marked:
+        are_texts = isinstance(prompt, str) and isinstance(answer, str | int | float)
+        said[0] = said[0] | {_COMPLETION: "text" if are_texts else "messages"}
+    return [*_side(prompt, USER), *said]
+
+
+def completion(messages: Sequence[Message]) -> tuple[int, bool]:
+    """Return the place at which the answer of an ``exchange`` begins, and whether the exchange is
+    nothing but two plain texts. Unless it is marked, the answer is its last message."""
+    place = next((i for i, m in enumerate(messages) if _COMPLETION in m), len(messages) - 1)
+    are_texts = messages[place].get(_COMPLETION) == "text"
+    return place, are_texts and len(messages) == 2 and "tools" not in messages[0]
 
 
 def opened(messages: list[Message], system: Any) -> list[Message]:

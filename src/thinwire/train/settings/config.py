@@ -169,8 +169,9 @@ class DataConfig:
     )
     loss: str = setting(
         "all",
-        "tokens that count: all, or of messages those of the assistant",
-        ("all", "assistant"),
+        "the tokens that count: all; those of the assistant's messages; or, in rows with a prompt "
+        "and a completion, those of the completion",
+        ("all", "assistant", "completion"),
         tasks=(CAUSAL,),
     )
     pack: bool = setting(
@@ -216,7 +217,8 @@ class DataConfig:
     )
     chat_template: str | None = setting(
         None,
-        "a file with a Jinja chat template, which replaces the tokenizer's and is exported",
+        "a file with a Jinja chat template, or the template itself, which replaces the "
+        "tokenizer's and is exported",
         tasks=TEXTS,
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 from collections.abc import Iterator, Sequence
@@ -12,13 +13,16 @@ from torch import Tensor
 
 from thinwire.console.bar import tracked
 from thinwire.console.words import one_line
-from thinwire.data.conversations import ASSISTANT, is_learned
+from thinwire.data.conversations import ASSISTANT, completion, is_learned
 from thinwire.data.record import Record
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings import chat_template
+from thinwire.train.settings.config import RULES, Config, ConfigError
+from thinwire.train.tasks.pretrained.chats import ChatTemplate, TemplateError, shared_length
 
 _CHUNK = 2048  # records
+_OF_PROCESSOR = "chat_template.json"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -68,9 +72,18 @@ def chained(parts: Sequence[Tokens]) -> Tokens:
 
 
 class Tokenizer:
-    """The tokenizer of the model in ``source``. Raises ConfigError where it has none."""
+    """The tokenizer of a model.
 
-    def __init__(self, source: str) -> None:
+    Args:
+        source: The model's folder or id.
+        template: The value of ``data.chat_template``, which replaces the model's chat template.
+        rules: The value of ``data.rules``. Runs that began with 1 or 2 keep their tokens.
+
+    Raises:
+        ConfigError: If the model has no tokenizer, or the template can't be used.
+    """
+
+    def __init__(self, source: str, template: str | None = None, rules: int = RULES) -> None:
         import transformers
 
         origin = Files(source)
@@ -94,11 +107,42 @@ class Tokenizer:
         if fault:
             raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
         self.end: int | None = self.own.eos_token_id
+        self._is_legacy = rules < 3
+        adds_begin = self.own("a")["input_ids"][:1] == [self.own.bos_token_id]
+        self._begin_twice = [self.own.bos_token_id] * 2 if adds_begin and rules >= 3 else None
+        self._templates = {
+            tools: ChatTemplate(self.own, tools, self._is_legacy) for tools in (False, True)
+        }
+        if template is not None:
+            self.own.chat_template = chat_template.read(template)
+            try:
+                self.template.check()
+            except TemplateError as error:
+                raise ConfigError(f"--data.chat-template: {error}") from None
+        elif not self.own.chat_template and not self._is_legacy:
+            with contextlib.suppress(HubError):  # most models have none, and need no hub for that
+                if (file := origin.find(_OF_PROCESSOR)) is not None:
+                    self.own.chat_template = chat_template.of_file(file, "--model.path")
 
     @classmethod
     def of(cls, config: Config) -> Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
-        return cls(config.model.source)
+        return cls(config.model.source, config.data.chat_template, config.data.rules)
+
+    @property
+    def template(self) -> ChatTemplate:
+        """The template for chats without tools."""
+        return self._templates[False]
+
+    @property
+    def end_of_turn(self) -> int | None:
+        """The added token with which the chat template ends the last answer, if there is one."""
+        try:
+            tag = self.template.end_of_turn if self.own.chat_template else None
+        except TemplateError:
+            return None
+        token: int | None = self.own.get_added_vocab().get(tag)
+        return token
 
     @property
     def pad(self) -> int:
@@ -112,24 +156,26 @@ class Tokenizer:
     def stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
         """The tokens of texts that follow each other, with a mark behind those that end."""
         ids: list[int] = []
-        for part, (_, ends) in zip(self._ids([text for text, _ in texts]), texts, strict=True):
+        for part, (_, ends) in zip(self.ids([text for text, _ in texts]), texts, strict=True):
             ids += self._ended(part) if ends else part
         return ids
 
     def _continued(self, records: Sequence[Record], loss: str) -> Tokens:
-        plain = iter(self._ids([r.content for r in records if isinstance(r.content, str)]))
+        plain = iter(self.ids([r.content for r in records if isinstance(r.content, str)]))
         texts, counts = [], []
         for record in records:
             if isinstance(record.content, str):
                 ids = self._ended(next(plain))
                 answers = [True] * len(ids)
+            elif loss == "completion" and record.exchange:
+                ids, answers = self._completion(record)
             elif self._joins(record):
                 ids, answers = self._exchange(record)
             else:
                 ids, answers = self._chat(record, loss)
             texts.append(ids)
             counts.append(answers)
-        return joined(texts, counts if loss == ASSISTANT else None)
+        return joined(texts, None if loss == "all" else counts)
 
     def classified(self, records: Sequence[Record], most: int) -> tuple[Tokens, list[int]]:
         """Texts as an encoder takes them, and how many tokens each has; longer ones than ``most``
@@ -139,20 +185,24 @@ class Tokenizer:
 
     def _classified(self, records: Sequence[Record], most: int) -> tuple[Tokens, list[int]]:
         texts = [self._text(record) for record in records]
-        found = self._ids(texts)
+        found = self.ids(texts)
         sizes = list(map(len, found))
         long = [place for place, size in enumerate(sizes) if size > most]
         if long:
             some = [texts[place] for place in long]
-            cut = self.own(some, truncation=True, max_length=most)["input_ids"]
+            cut = self.ids(some, truncation=True, max_length=most)
             for place, ids in zip(long, cut, strict=True):
                 found[place] = ids
         return joined(found), sizes
 
-    def _ids(self, texts: list[str]) -> list[list[int]]:
+    def ids(self, texts: list[str], **options: Any) -> list[list[int]]:
         """The tokens of each text; all at once, which is many times as fast."""
-        found: list[list[int]] = self.own(texts, verbose=False)["input_ids"] if texts else []
-        return found
+        found = self.own(texts, verbose=False, **options)["input_ids"] if texts else []
+        return [ids[self._repeats_begin(ids) :] for ids in found]
+
+    def _repeats_begin(self, ids: list[int]) -> bool:
+        """Whether the tokenizer has added a BOS token to a text that has one."""
+        return ids[:2] == self._begin_twice
 
     def _text(self, record: Record) -> str:
         if isinstance(record.content, str):
@@ -177,62 +227,76 @@ class Tokenizer:
         answers = [stop > len(question) for _, stop in encoded["offset_mapping"]]
         answers += [True] * (len(ids) - len(answers))
         answers[-1] = True  # the mark at the end, which may have no place in the text
-        return ids, answers
+        first = self._repeats_begin(ids)
+        return ids[first:], answers[first:]
 
-    def _rendered(self, record: Record, messages: Any, prompt: bool = False) -> str:
-        """Messages as the model's chat template writes them."""
+    def _completion(self, record: Record) -> tuple[list[int], list[bool]]:
+        """Return the tokens of a prompt and its completion, and which are the completion's: as in
+        TRL, those from the first that the prompt alone does not have."""
+        place, are_texts = completion(record.content)
+        if are_texts:
+            question, answer = (message["content"] for message in record.content)
+            prompt, ids = self.ids([question, question + answer])
+            ids = self._ended(ids)
+        elif self._joins(record):
+            return self._exchange(record)
+        else:
+            ids, _ = self._chat(record, "all")
+            prompt = self.as_written(self._rendered(record, record.content[:place], True))
+        given = shared_length(prompt, ids)
+        return ids, [at >= given for at in range(len(ids))]
+
+    def as_written(self, text: str) -> list[int]:
+        """Return the tokens of a text that has its special tokens already."""
+        ids: list[int] = self.own(text, add_special_tokens=False, verbose=False)["input_ids"]
+        return ids
+
+    @contextlib.contextmanager
+    def _template_for(self, record: Record) -> Iterator[ChatTemplate]:
+        """Yield the template for a conversation; its errors name the record."""
         if not self.own.chat_template:
             raise ConfigError(
                 f"{record.where} has messages, but the model's tokenizer has no chat template; "
-                "take a model for chats, or give texts, or columns for question and answer"
+                "give one with --data.chat-template, take a model for chats, or give texts, or "
+                "columns for question and answer"
             )
         try:
-            text: str = self.own.apply_chat_template(
-                messages,
-                tools=record.content[0].get("tools"),
-                tokenize=False,
-                add_generation_prompt=prompt,
-            )
-        except Exception as error:  # noqa: BLE001  a template may refuse what it likes
-            raise ConfigError(
-                f"{record.where}: the chat template refuses it: {one_line(error)}"
-            ) from None
-        return text
+            yield self._templates[bool(record.content[0].get("tools"))]
+        except TemplateError as error:
+            raise ConfigError(f"{record.where}: {error}") from None
 
-    def _check_calls(self, record: Record, whole: str) -> None:
-        """Many templates leave out calls of tools without a word."""
-        for message in record.content:
-            for call in message.get("tool_calls", ()):
-                if call["function"]["name"] not in whole:
-                    raise ConfigError(
-                        f"{record.where} calls the tool {call['function']['name']}, which the "
-                        "model's chat template leaves out; take a model that uses tools"
-                    )
+    def _rendered(self, record: Record, messages: Any, prompt: bool = False) -> str:
+        """Messages as the model's chat template writes them."""
+        with self._template_for(record) as template:
+            return template.text(messages, prompt)
 
     def _chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
-        """The tokens of a conversation, and which of them the assistant says."""
-        messages = list(record.content)
-        whole = self._rendered(record, messages)
-        self._check_calls(record, whole)
+        """The tokens of a conversation, and which of them count."""
+        if loss == ASSISTANT and not self._is_legacy:
+            with self._template_for(record) as template:
+                return template.tokens(record.content)
+        with self._template_for(record) as template:
+            whole = template.whole(record.content)
+        if loss == ASSISTANT:
+            return self._legacy_answers(record, whole)
+        ids = self.as_written(whole)
+        return ids, [True] * len(ids)
+
+    def _legacy_answers(self, record: Record, whole: str) -> tuple[list[int], list[bool]]:
+        """Return the tokens of a conversation, and which are the assistant's by rules 1 and 2."""
         encoded = self.own(
-            whole,
-            add_special_tokens=False,
-            return_offsets_mapping=loss == ASSISTANT,
-            verbose=False,
+            whole, add_special_tokens=False, return_offsets_mapping=True, verbose=False
         )
-        ids: list[int] = encoded["input_ids"]
-        if loss != ASSISTANT:
-            return ids, [True] * len(ids)
         said = [
             (self._until(record, whole, place, True), self._until(record, whole, place + 1, False))
-            for place, message in enumerate(messages)
+            for place, message in enumerate(record.content)
             if is_learned(message)
         ]
         answers = [
             any(first <= start < stop for first, stop in said)
             for start, _ in encoded["offset_mapping"]
         ]
-        return ids, answers
+        return encoded["input_ids"], answers
 
     def _until(self, record: Record, whole: str, count: int, prompt: bool) -> int:
         """How many characters of ``whole`` the first ``count`` messages take; with ``prompt`` what

@@ -1,0 +1,457 @@
+"""Writes conversations with a chat template, and finds the assistant's answers in the text.
+
+A template without ``{% generation %}`` marks does not say where an answer begins and ends. A few
+short chats with known contents (probes) show what it writes around an answer. A real chat is then
+written with a placeholder in each message next to an answer, so that the answer is searched for
+only between its neighbours, and no message can be mistaken for the template's own text.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import itertools
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from thinwire.console.words import one_line
+from thinwire.data.conversations import ASSISTANT, TOOL, USER, Message, is_learned
+
+# The words of probes have nine letters and digits, which Mistral asks of the id of a call.
+_QUESTION, _ANSWER, _NEXT, _NAME, _ID = (f"probe{number}x7q" for number in range(5))
+_PARAMETERS = {"type": "object", "properties": {"a": {"type": "string", "description": "a"}}}
+_FUNCTION = {"name": _NAME, "description": "a", "parameters": _PARAMETERS | {"required": ["a"]}}
+_CALL = {"id": _ID, "type": "function", "function": {"name": _NAME, "arguments": {"a": _ANSWER}}}
+_ASKED: Message = {"role": USER, "content": _QUESTION}
+_ANSWERED: Message = {"role": ASSISTANT, "content": _ANSWER}
+_CALLED: Message = {"role": ASSISTANT, "content": "", "tool_calls": [_CALL]}
+
+_PLACEHOLDER = re.compile(r"probe5x7q(\d+)q")
+_TAG = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
+_THOUGHT = re.compile(r"<[^<>\s]*think[^<>\s]*>|\[/?THINK\]|<\|channel>")
+_THOUGHT_END, _HIDDEN_END = "</think>", "probe6x7q"
+_GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
+
+
+class TemplateError(ValueError):
+    """The chat template can't write a conversation, or its answers can't be found."""
+
+
+class Answer(NamedTuple):
+    """The characters of an assistant's message: its header from ``opens``, then its own text from
+    ``start`` to ``stop``."""
+
+    opens: int
+    start: int
+    stop: int
+    is_learned: bool
+
+
+class _Prompt(NamedTuple):
+    """The text between a message and the answer to it: the ``header`` that every answer has, and
+    the ``thought`` that only the generation prompt may open or close."""
+
+    header: str
+    thought: str
+
+
+class _Ending(NamedTuple):
+    """The text after an answer: its ``closing`` and the next message's ``heading``, or ``final``
+    at the end of the chat."""
+
+    closing: str
+    heading: str
+    final: str
+
+
+class ChatTemplate:
+    """The chat template of a tokenizer.
+
+    Args:
+        tokenizer: A tokenizer of the transformers library that has a template.
+        with_tools: Whether the chats name tools, for which a tokenizer may have another template.
+        as_they_are: Whether messages are not converted to the form that the template expects.
+    """
+
+    def __init__(self, tokenizer: Any, with_tools: bool, as_they_are: bool) -> None:
+        self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
+        self._as_they_are = as_they_are
+        self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
+        self._prompt = functools.cache(self._probe_prompt)
+        self._ending = functools.cache(self._probe_ending)
+
+    def text(self, messages: Sequence[Message], prompt: bool = False) -> str:
+        """Return the text of a chat, with ``prompt`` followed by the generation prompt."""
+        text: str = self._apply(messages, tokenize=False, add_generation_prompt=prompt)
+        return text
+
+    def whole(self, messages: Sequence[Message]) -> str:
+        """Return the text of a chat; many templates would leave out its calls without a word."""
+        text = self.text(messages)
+        for message in messages:
+            for call in message.get("tool_calls", ()):
+                if (name := call["function"]["name"]) not in text:
+                    raise TemplateError(
+                        f"it calls the tool {name}, which the model's chat template leaves out; "
+                        "take a model that uses tools"
+                    )
+        return text
+
+    def check(self) -> None:
+        """Raise TemplateError unless the template writes a question and its answer."""
+        try:
+            text = self.text([_ASKED, _ANSWERED])
+        except TemplateError as error:
+            raise TemplateError(
+                f"the template fails: {one_line(error.__cause__ or error)}"
+            ) from None
+        if _QUESTION not in text or _ANSWER not in text:
+            raise TemplateError("the template does not write the contents of a chat's messages")
+
+    def tokens(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
+        """Return the tokens of a chat, and which of them are in answers that are to be learned."""
+        if not self._has_marks:
+            text, answers = self._answers(messages, edits=True)
+            ids, offsets = self._encoded(text)
+            return ids, _overlaps(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
+        if any("tool_calls" in message for message in messages):
+            self.whole(messages)
+        ids, counts = self._marked(messages)
+        if all(is_learned(message) for message in messages if message["role"] == ASSISTANT):
+            return ids, counts
+        text, answers = self._answers(messages, edits=False)
+        unlearned = [(a.opens, a.stop) for a in answers if not a.is_learned]
+        left_out = _overlaps(self._encoded(text)[1], unlearned)
+        return ids, [count and not out for count, out in zip(counts, left_out, strict=True)]
+
+    @property
+    def end_of_turn(self) -> str | None:
+        """The tag with which a model learns to end its last answer, if there is one."""
+        text, (answer,) = self._answers([_ASKED, _ANSWERED], edits=True)
+        tags = _TAG.findall(_after(text[: answer.stop], _ANSWER))
+        return tags[-1] if tags else None
+
+    # Calls of the transformers library.
+
+    def _apply(self, messages: Sequence[Message], **options: Any) -> Any:
+        chat, tools = [*map(self._conversion, messages)], messages[0].get("tools", self._tools)
+        try:
+            return self._tokenizer.apply_chat_template(chat, tools=tools, **options)
+        except Exception as error:
+            raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
+
+    def _marked(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
+        found = self._apply(
+            messages,
+            return_dict=True,
+            return_assistant_tokens_mask=True,
+            tokenizer_kwargs={"verbose": False},
+        )
+        return found["input_ids"], [*map(bool, found["assistant_masks"])]
+
+    def _encoded(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
+        found = self._tokenizer(
+            text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
+        )
+        if "offset_mapping" not in found:
+            raise TemplateError(
+                "the tokenizer does not tell where its tokens are in the text, so that the answers "
+                "can't be found; leave out --data.loss assistant"
+            )
+        return found["input_ids"], found["offset_mapping"]
+
+    # Probes.
+
+    @functools.cached_property
+    def _conversion(self) -> Callable[[Message], Message]:
+        """The conversion of messages without which the template fails or loses their text."""
+
+        def writes(word: str, *chat: Message) -> bool:
+            try:
+                text = self._tokenizer.apply_chat_template(
+                    list(chat), tools=self._tools, tokenize=False
+                )
+            except Exception:  # noqa: BLE001  the first real chat reports it
+                return False
+            return word in text
+
+        if self._as_they_are:
+            return dict
+        if not writes(_QUESTION, _ASKED) and writes(_QUESTION, _in_parts(_ASKED)):
+            return _in_parts
+        if not writes(_NAME, _ASKED, _CALLED) and writes(_NAME, _ASKED, _in_json(_CALLED)):
+            return _in_json
+        return dict
+
+    @functools.cached_property
+    def _has_marks(self) -> bool:
+        """Whether the template marks its answers. Marks around the thought tag that its generation
+        prompt writes are not used: a model never generates this tag, and TRL replaces them too."""
+        template = self._tokenizer.chat_template
+        if isinstance(template, dict):
+            template = (self._tools and template.get("tool_use")) or template.get("default", "")
+        if not _GENERATION_MARK.search(template):
+            return False
+        thought = self._prompt(USER).thought.strip()
+        marked = itertools.compress(*self._marked([_ASKED, _ANSWERED]))
+        return not thought or thought not in self._tokenizer.decode(list(marked))
+
+    def _probe_prompt(self, role: str | None) -> _Prompt:
+        """Return what precedes an answer to a message of ``role``, None for any other place."""
+        if role is None:
+            header, thought = self._prompt(USER)
+            closed = _after(self.text([_ASKED]), _QUESTION)
+            return _Prompt(header.removeprefix(_common(header, closed)), thought)
+        chat = [_ASKED] if role == USER else [_ASKED, _CALLED, _message(TOOL, _QUESTION)]
+        prompt = _after(self.text(chat, prompt=True), _QUESTION, _NAME, _ID)
+        written = self.text([*chat, _ANSWERED]).rpartition(_ANSWER)[0]
+        tag = _THOUGHT.search(prompt)
+        header, thought = (prompt[: tag.start()], prompt[tag.start() :]) if tag else (prompt, "")
+        return _Prompt(_common(header, _after(written, _QUESTION, _NAME, _ID)), thought)
+
+    def _probe_ending(self, role: str) -> _Ending:
+        """Return what follows an answer before a message of ``role``."""
+        chat = [_ASKED, _CALLED if role == TOOL else _ANSWERED]
+        final = _after(self.text(chat), _ANSWER)
+        gap = _after(self.text([*chat, _message(role, _NEXT)]), _ANSWER).partition(_NEXT)[0]
+        unended = final.removesuffix(self._eos)
+        if gap.startswith(final):
+            closing = final
+        elif role != USER and (usual := self._ending(USER).closing).strip() and usual in gap:
+            closing = _split_after(gap, usual)[0]
+        elif gap.startswith(unended) and _TAG.search(unended):  # EOS follows the whole chat
+            closing = unended
+        else:  # the last answer has another closing than this one
+            first = re.match(rf"\s*({_TAG.pattern})\s*", gap)
+            closing = first[0] if first else _common(gap, final)
+        return _Ending(closing, re.split(f"{_NAME}|{_ID}", gap.removeprefix(closing))[0], final)
+
+    @functools.cached_property
+    def _drops_thoughts(self) -> bool:
+        """Whether only the last answer has a thought block, even an empty one, as with Qwen3."""
+        last, earlier = (
+            _after(self.text([_ASKED, _ANSWERED, *more]).partition(_ANSWER)[0], _QUESTION)
+            for more in ([], [_message(USER, _NEXT)])
+        )
+        return bool(_THOUGHT.search(last)) and not _THOUGHT.search(earlier)
+
+    @functools.cached_property
+    def _strips_thoughts(self) -> bool:
+        """Whether even the last answer loses the thought in its content, as with DeepSeek-R1."""
+        thinking = _message(ASSISTANT, f"<think>{_NEXT}{_THOUGHT_END}{_ANSWER}")
+        return _NEXT not in self.text([_ASKED, thinking])
+
+    @functools.cached_property
+    def _ends_calls_as_chats(self) -> bool:
+        """Whether a last call of a tool ends as if no result were to follow, as with OLMo 3."""
+        try:
+            closing, _, final = self._ending(TOOL)
+            return _NAME in _after(self.text([_ASKED, _CALLED]), _QUESTION) and closing not in final
+        except TemplateError:  # it knows no tools
+            return False
+
+    # Finding the answers.
+
+    def _answers(self, messages: Sequence[Message], edits: bool) -> tuple[str, list[Answer]]:
+        """Return the text of a chat and its answers.
+
+        With ``edits``, each answer is written as a model has to generate it: with its thought block
+        and with a tag that ends it.
+        """
+        last_question = max((i for i, m in enumerate(messages) if m["role"] == USER), default=0)
+        if edits and self._strips_thoughts:
+            messages = [
+                m | {"content": m["content"].replace(_THOUGHT_END, _HIDDEN_END)} for m in messages
+            ]
+        parts: list[str] = []
+        answers, length = [], 0
+        for piece, places in self._pieces(messages):
+            text = piece.replace(_HIDDEN_END, _THOUGHT_END)
+            if places:
+                place = places.start
+                before = messages[place - 1]["role"] if place else None
+                after = messages[places.stop]["role"] if places.stop < len(messages) else None
+                prompt = self._prompt(before if before in (USER, TOOL) else None)
+                header, body = _split_after(text, prompt.header)
+                body, rest = self._ended(body, after)
+                if edits and len(places) == 1:
+                    body = self._with_thought(body, messages[place], prompt, place > last_question)
+                if edits and after is None:
+                    body = self._with_stop(body, messages[-1])
+                start, stop = len(header) + _given(body, prompt.thought), len(header + body)
+                learned = is_learned(messages[place])
+                answers.append(Answer(length, length + start, length + stop, learned))
+                text = header + body + rest
+            parts.append(text)
+            length += len(text)
+        return "".join(parts), answers
+
+    def _pieces(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
+        """Cut the text of a chat into pieces, each with the places of the answers in it."""
+        answers = [message["role"] == ASSISTANT for message in messages]
+        chat, runs = list(messages), {}
+        for is_answer, group in itertools.groupby(range(len(chat)), answers.__getitem__):
+            if is_answer:
+                places = list(group)
+                runs[places[0]] = range(places[0], places[-1] + 1)
+                _place_around(chat, places[0], places[-1])
+        first, *others = _PLACEHOLDER.split(self.text(chat))
+        pieces, numbers = [first, *others[1::2]], [0, *map(int, others[::2]), len(chat)]
+        if "".join(pieces) != self.whole(messages):
+            raise _lost("it changes with the contents of the messages")
+        for piece, (begin, end) in zip(pieces, itertools.pairwise(numbers), strict=True):
+            if begin in runs and end == runs[begin].stop:
+                yield from self._apart(piece, runs.pop(begin), messages)
+            else:
+                yield piece, range(0)
+        if runs:
+            raise _lost(f"it leaves out a message next to message {min(runs) + 1}")
+
+    def _apart(
+        self, text: str, places: range, messages: Sequence[Message]
+    ) -> Iterator[tuple[str, range]]:
+        """Cut the text of answers that follow each other, if each has a header of its own."""
+        header = self._prompt(None).header
+        starts = [found.start() for found in re.finditer(re.escape(header), text)] if header else []
+        if len(starts) == len(places):
+            cuts = itertools.pairwise([0, *starts[1:], len(text)])
+            for place, (begin, end) in zip(places, cuts, strict=True):
+                yield text[begin:end], range(place, place + 1)
+        elif len({is_learned(messages[place]) for place in places}) == 1:
+            yield text, places
+        else:
+            raise _lost(f"it joins message {places[0] + 1} with one of another weight")
+
+    def _ended(self, text: str, role: str | None) -> tuple[str, str]:
+        """Split ``text`` where its answer ends, before a message of ``role`` or the chat's end."""
+        usual = self._ending(USER)
+        if role is None:
+            extra = usual.final.removeprefix(usual.closing)
+            is_heading = usual.final.startswith(usual.closing) and extra.strip() != self._eos
+            stop = len(text.removesuffix(extra) if is_heading and extra.strip() else text)
+        elif role == ASSISTANT:
+            stop = len(text)
+        else:
+            closing, heading, _ = self._ending(role)
+            stop = text.rfind(heading) if heading in text else len(text)
+            if role != TOOL and closing.strip() and closing in text[:stop]:
+                # The heading may be longer than in the probe, as by Mistral's list of tools.
+                stop = text.rfind(closing, 0, stop) + len(closing)
+            if text.startswith(tag := self._role_tag(role), stop):
+                stop += len(tag)
+        stop = len(text[:stop].rstrip(" "))  # a space belongs to the next word
+        return text[:stop], text[stop:]
+
+    def _role_tag(self, role: str) -> str:
+        """Return the tag that opens a message of ``role`` if it has to end the answer before it,
+        because answers have no closing of their own, as with GLM."""
+        tag = _TAG.match(self._ending(role).heading)
+        if not tag or self._ending(USER).closing.strip() or tag[0] == self._tokenizer.bos_token:
+            return ""
+        return tag[0] if tag[0].startswith("<") else ""
+
+    def _with_stop(self, body: str, message: Message) -> str:
+        """Return the last answer of a chat with a tag that ends it."""
+        closing, _, final = self._ending(USER)
+        if self._ends_calls_as_chats:
+            return body.removesuffix(final) + closing
+        if _TAG.search(final) or body.rstrip().endswith(self._eos):
+            return body
+        return body + (self._role_tag(TOOL if "tool_calls" in message else USER) or self._eos)
+
+    def _with_thought(self, body: str, message: Message, prompt: _Prompt, is_last: bool) -> str:
+        """Return an answer with the thought block that it has while it is generated."""
+        if self._drops_thoughts and not _THOUGHT.match(body.lstrip()):
+            alone = _after(self.text([_ASKED, message]), _QUESTION)
+            closing, _, final = self._ending(USER)
+            return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
+        tags = _TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
+        return prompt.thought + body if is_last and tags[1:] and tags[0] not in body else body
+
+
+def _given(body: str, thought: str) -> int:
+    """Return how many characters of an answer the generation prompt stands for."""
+    if thought.rstrip().endswith(_THOUGHT_END):  # the model is told not to think
+        given = _THOUGHT_END + thought.rpartition(_THOUGHT_END)[2]
+        return len(_split_after(body, given)[0]) if _THOUGHT.match(body) else 0
+    if not thought or not body.startswith(thought):
+        return 0
+    rest = body[len(thought) :].lstrip()
+    return len(body) - len(rest) if rest.startswith(_THOUGHT_END) else len(thought)
+
+
+def _place_around(chat: list[Message], first: int, last: int) -> None:
+    """Put placeholders into the messages before and after the answers from ``first`` to ``last``.
+
+    They go inside of blanks and tags at the edge of a content, since templates look at these.
+    """
+    for place, number in ((first - 1, first), (last + 1, last + 1)):
+        if 0 <= place < len(chat):
+            content = chat[place]["content"]
+            if place < first:
+                at = len(content.rstrip().removesuffix("</tool_response>"))
+            else:
+                at = len(content) - len(content.lstrip().removeprefix("<tool_response>"))
+            placed = f"{content[:at]}probe5x7q{number}q{content[at:]}"
+            chat[place] = chat[place] | {"content": placed}
+
+
+def _overlaps(offsets: Sequence[tuple[int, int]], spans: Sequence[tuple[int, int]]) -> list[bool]:
+    """Return which tokens overlap one of the spans, by the rule of transformers' assistant mask."""
+    found, place = [], 0
+    for start, stop in offsets:
+        while place < len(spans) and start >= spans[place][1]:
+            place += 1
+        found.append(place < len(spans) and stop > spans[place][0])
+    return found
+
+
+def _lost(reason: str) -> TemplateError:
+    return TemplateError(
+        f"the answers can't be found in the text of the chat template, since {reason}; leave out "
+        "--data.loss assistant, or give another template with --data.chat-template"
+    )
+
+
+def _message(role: str, content: str) -> Message:
+    call = {"name": _NAME, "tool_call_id": _ID} if role == TOOL else {}
+    return {"role": role, "content": content, **call}
+
+
+def _in_parts(message: Message) -> Message:
+    """Return a message with a list of parts as its content, as some vision models expect."""
+    return message | {"content": [{"type": "text", "text": message["content"]}]}
+
+
+def _in_json(message: Message) -> Message:
+    """Return a message with the arguments of its calls as JSON text, as DeepSeek-V3 expects."""
+    calls = copy.deepcopy(message.get("tool_calls", []))
+    for function in (call["function"] for call in calls):
+        function["arguments"] = json.dumps(function.get("arguments", {}), ensure_ascii=False)
+    return message | {"tool_calls": calls} if calls else message
+
+
+def _after(text: str, *words: str) -> str:
+    """Return the text after the last of these words."""
+    return re.split("|".join(words), text)[-1]
+
+
+def _split_after(text: str, part: str) -> tuple[str, str]:
+    """Split ``text`` after the first ``part``, or at its beginning if there is none."""
+    at = text.find(part) + len(part) if part in text else 0
+    return text[:at], text[at:]
+
+
+def shared_length(one: Sequence[Any], other: Sequence[Any]) -> int:
+    """Return how many items two sequences share at their beginning."""
+    differences = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
+    return next(differences, min(len(one), len(other)))
+
+
+def _common(text: str, other: str) -> str:
+    """Return the beginning that two texts share, which does not end inside of a tag."""
+    size = shared_length(text, other)
+    cut = (tag.start() for tag in _TAG.finditer(text) if tag.start() < size < tag.end())
+    return text[: next(cut, size)]
