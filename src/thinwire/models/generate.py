@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -31,7 +31,11 @@ _CHANNEL = 0
 
 
 class _Kind(enum.IntEnum):
-    OPENING, VALUES, TOKEN, END, CLOSE = range(5)
+    OPENING, VALUES, TOKEN, END, CLOSE, TEXT = range(6)
+
+
+#: Takes the tokens so far [1, positions] and the logits [1, vocabulary], and returns other logits.
+LogitsProcessor = Callable[[Tensor, Tensor], Tensor]
 
 
 class TextStage(Protocol):
@@ -76,8 +80,9 @@ class TextGenerator:
     code: the codec of the hidden states, the same on all ranks. temperature: of sampling; 0
     takes the most likely token. top_p: from the most likely ones that have this much together.
     transport: its addresses are the stages' numbers; None makes one over all ranks (collective).
-    deadline: seconds that a message may take. Raises SpecError where there is no
-    such codec.
+    deadline: seconds that a message may take. processor_for: makes a logits processor, such as a
+    repetition penalty, from a prompt [1, positions] and the most tokens that follow it; all ranks
+    must have one, or none. Raises SpecError where there is no such codec.
     """
 
     def __init__(
@@ -90,6 +95,7 @@ class TextGenerator:
         top_p: float = 1.0,
         seed: int = 0,
         deadline: float = 60.0,
+        processor_for: Callable[[Tensor, int], LogitsProcessor] | None = None,
     ) -> None:
         if temperature < 0 or not 0 < top_p <= 1:
             raise ValueError(
@@ -106,6 +112,10 @@ class TextGenerator:
             transport = transport_of() if self._last else MemoryTransport()
         self._transport = transport
         self._cache: Any = None
+        self._processor_for = processor_for
+        self._processor: LogitsProcessor | None = None
+        self._text: list[int] = []  # on the first rank, and on the last if it processes logits
+        self._lengths = 0, 0  # of the prompt, and of the answer at most
         self._dtype, self._width, self._position = 0, 0, 0
         self._busy_us = 0
         #: Bytes that this rank has sent, headers and the transport's own included.
@@ -113,27 +123,40 @@ class TextGenerator:
 
     # The first stage's rank.
 
-    def tokens(self, prompt: Tensor, most: int, end: int | None = None) -> Iterator[Token]:
-        """Up to ``most`` tokens that follow ``prompt``, int64 [positions]; none after ``end``."""
+    def tokens(
+        self, prompt: Tensor, most: int, end: int | Collection[int] | None = None
+    ) -> Iterator[Token]:
+        """Up to ``most`` tokens that follow ``prompt``, int64 [positions]; none after ``end``,
+        which is one token or several."""
         if prompt.dim() != 1 or not len(prompt):
             raise ValueError(f"a prompt has the shape [positions], not {tuple(prompt.shape)}")
-        inputs, at = prompt[None], time.perf_counter()
-        self._cache, self._position = self._stage.new_cache(), 0
+        ends = {end} if end is None or isinstance(end, int) else {*end}
+        switches, at = _rope_switches(self._stage), time.perf_counter()
+        self._text, self._lengths, self._position = prompt.tolist(), (len(prompt), most), 0
         try:
             for _ in range(most):
-                token, busy = self._next(inputs)
+                if self._position in switches:  # the cached keys have the earlier factors
+                    self._end_text()
+                token, busy = self._next(torch.tensor([self._text[self._position :]]))
+                self._text.append(token)
                 now = time.perf_counter()
                 yield Token(token, now - at, busy / 1e6)
-                if token == end:
+                if token in ends:
                     return
-                inputs, at = torch.tensor([[token]]), now
+                at = now
         finally:  # also where nobody wants to hear more
-            if self._last and self._position:
-                self._tell(_Kind.END)
+            self._end_text()
+
+    def _end_text(self) -> None:
+        if self._last and self._position:
+            self._tell(_Kind.END)
+        self._position = 0
 
     def _next(self, inputs: Tensor) -> tuple[int, int]:
         """The token that follows, and the microseconds that ranks were computing for it."""
         begins, self._busy_us = self._position == 0, 0
+        if begins:
+            self._begin()
         if not self._last:
             return self._sampled(self._run(inputs)), self._busy_us
         answer = self._transport.post_receive(self._last, _CHANNEL, _HEADER.size)
@@ -147,6 +170,9 @@ class TextGenerator:
     def _open(self, hidden: Tensor) -> None:
         self._dtype, self._width = _DTYPES.index(hidden.dtype), hidden.shape[-1]
         self._tell(_Kind.OPENING, _OPENING.pack(hidden.shape[1], self._width))
+        if self._processor_for is not None:
+            numbers = [*self._lengths, *self._text]
+            self._tell(_Kind.TEXT, struct.pack(f"<{len(numbers)}I", *numbers))
 
     # The others.
 
@@ -169,9 +195,12 @@ class TextGenerator:
         if not 0 < positions <= _LONGEST or not 0 < width <= _WIDEST:
             raise FrameError(f"stage {before} announces {positions} positions of {width} values")
         self._dtype, self._width, self._position = opening.dtype, width, 0
-        self._cache = self._stage.new_cache()
+        text = None if self._processor_for is None else self._receive_text(before, positions)
         handle = self._expect(before, positions)
         self._hand_on(_Kind.OPENING, bytes(opening.payload))
+        if text is not None:
+            self._hand_on(_Kind.TEXT, text)
+        self._begin()
         while True:
             message = self._received(handle, before, patient=self._position > 0)
             if message.kind is _Kind.END:
@@ -187,8 +216,22 @@ class TextGenerator:
             if self._stage.stage_index < self._last:
                 self._pass_on(hidden)
             else:
-                self._send(0, _Kind.TOKEN, position=self._sampled(hidden))
+                self._text.append(self._sampled(hidden))
+                self._send(0, _Kind.TOKEN, position=self._text[-1])
             positions = 1
+
+    def _receive_text(self, before: int, positions: int) -> bytes:
+        """Receive the tokens that the logits processor needs, and return the payload."""
+        layout = struct.Struct(f"<{2 + positions}I")
+        handle = self._transport.post_receive(before, _CHANNEL, _HEADER.size + layout.size)
+        message = self._received(handle, before)
+        if message.kind is not _Kind.TEXT or len(message.payload) != layout.size:
+            raise FrameError(f"stage {before} has not sent the {positions} tokens of its text")
+        prompt, most, *self._text = layout.unpack(message.payload)
+        if not 0 < prompt <= positions or not most:
+            raise FrameError(f"stage {before} announces {most} tokens after a prompt of {prompt}")
+        self._lengths = prompt, most
+        return bytes(message.payload)
 
     def _expect(self, before: int, positions: int) -> Handle:
         shape = (1, positions, self._width)
@@ -196,6 +239,13 @@ class TextGenerator:
         return self._transport.post_receive(before, _CHANNEL, _HEADER.size + most)
 
     # Both.
+
+    def _begin(self) -> None:
+        """Prepare for a text whose first positions follow."""
+        self._cache = self._stage.new_cache()
+        if self._processor_for is not None and self._stage.stage_index == self._last:
+            prompt, most = self._lengths
+            self._processor = self._processor_for(torch.tensor([self._text[:prompt]]), most)
 
     @torch.no_grad()
     def _run(self, inputs: Tensor) -> Tensor:
@@ -209,6 +259,10 @@ class TextGenerator:
 
     def _sampled(self, logits: Tensor) -> int:
         last = logits[0, -1].float()
+        if self._processor is not None:
+            if max(self._text) >= len(last):
+                raise FrameError(f"the text has token {max(self._text)} of only {len(last)}")
+            last = self._processor(torch.tensor([self._text]), last[None])[0]
         if self._temperature == 0:
             return int(last.argmax())
         likely = (last - last.max()) / self._temperature  # the largest is 0, however cold it is
@@ -259,6 +313,17 @@ class TextGenerator:
         self._transport.flush(self._deadline)
         if self._own:
             self._transport.close()
+
+
+def _rope_switches(stage: TextStage) -> set[int]:
+    """Return the lengths beyond which a model with long RoPE takes its long factors."""
+    config = getattr(stage, "config", None)
+    rope = getattr(getattr(config, "text_config", config), "rope_parameters", None) or {}
+    return {
+        found["original_max_position_embeddings"]
+        for found in (rope, *rope.values())  # some have parameters for each type of layer
+        if isinstance(found, dict) and found.get("rope_type") == "longrope"
+    }
 
 
 def _parsed(data: bytes, source: int) -> _Message:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+import sys
 from typing import Any
 
 import torch
@@ -50,9 +51,12 @@ def generate(
         top_p=request.top_p,
         seed=request.seed,
         deadline=config.pipeline.first_deadline,
+        processor_for=speech.processor_for,
     )
     document: dict[str, Any] = {}
     if place.rank == 0:
+        for note in speech.notes:
+            print(f"note: {note}", file=sys.stderr)
         answers = _generate_answer(generator, speech, request, quiet=config.json)
         document = _facts(answers, generator, config, codec) | {"prompt": request.prompt}
         if not config.json:
@@ -106,7 +110,7 @@ def _generate_answer(
 
     if not quiet and not request.chat and speech.continues:
         print(request.prompt, end="", flush=True)
-    for token in generator.tokens(prompt, min(request.tokens, room), speech.end):
+    for token in generator.tokens(prompt, min(request.tokens, room), speech.ends(request.chat)):
         answer.tokens.append(token)
         answer.first_bytes = answer.first_bytes or generator.sent_bytes
         if not quiet and not answer.text.endswith("\ufffd"):  # half a character

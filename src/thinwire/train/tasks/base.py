@@ -8,7 +8,7 @@ this kind. Nothing here needs torch before data are read.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -205,6 +205,14 @@ class Speech(ABC):
     limit: int
     #: Whether what it says goes on with the prompt, rather than answering it.
     continues: bool = True
+    #: As ``TextGenerator`` takes it; None where the logits are taken as they are.
+    processor_for: Callable[[Tensor, int], Callable[[Tensor, Tensor], Tensor]] | None = None
+    #: What the user is to be told before the text is generated.
+    notes: Sequence[str] = ()
+
+    def ends(self, as_message: bool) -> Collection[int]:
+        """Return the tokens that end the answer to a prompt; ``as_message`` as in ``encode``."""
+        return () if self.end is None else (self.end,)
 
     def generator(self, temperature: float, top_p: float, seed: int) -> Any:
         """What gives its tokens as a ``TextGenerator`` does; None where stages do so together."""

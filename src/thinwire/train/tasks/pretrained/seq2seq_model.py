@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -34,6 +34,9 @@ class Answering(Spoken):
 
     continues = False
 
+    def _needs_processor(self) -> bool:
+        return False  # the model's own generate applies it
+
     def generator(self, temperature: float, top_p: float, seed: int) -> Any:
         sampling: dict[str, Any] = {"do_sample": temperature > 0}
         sampling |= {"temperature": temperature, "top_p": top_p} if temperature else {}
@@ -49,10 +52,12 @@ class _Generator:
     def __init__(self, model: Any, sampling: dict[str, Any]) -> None:
         self._whole, self._sampling = model.with_weights().eval(), sampling
 
-    def tokens(self, prompt: Tensor, most: int, end: int | None = None) -> Iterator[Token]:
-        """Up to ``most`` tokens that answer ``prompt``, int64 [positions]."""
+    def tokens(self, prompt: Tensor, most: int, end: Collection[int] = ()) -> Iterator[Token]:
+        """Up to ``most`` tokens that answer ``prompt``, int64 [positions]; none after one of
+        ``end``."""
         times = _Times()
-        settings = {"max_new_tokens": most, "num_beams": 1, **self._sampling}
+        settings = {"max_new_tokens": most, "max_length": None, **self._sampling}
+        settings |= {"eos_token_id": sorted(end)} if end else {}
         prompt = prompt.to(next(self._whole.parameters()).device)
         found = self._whole.generate(prompt[None], streamer=times, **settings)
         for token, seconds in zip(found[0][1:].tolist(), times.seconds, strict=True):
