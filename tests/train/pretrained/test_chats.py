@@ -14,7 +14,7 @@ import transformers
 from thinwire.data import conversations
 from thinwire.data.record import Record
 from thinwire.train.folder import metrics
-from thinwire.train.settings import by_name, resumed_settings
+from thinwire.train.settings import by_name, chat_template, resumed_settings
 from thinwire.train.settings.config import ConfigError
 from thinwire.train.tasks.pretrained.tokens import Tokenizer
 
@@ -246,7 +246,8 @@ def test_a_file_without_a_template_is_refused(
 def test_a_run_keeps_its_template_without_the_file(tmp_path: Path) -> None:
     (file := tmp_path / "given.jinja").write_text(LINES)
     values = {"model.path": saved(tmp_path / "model"), "model.kind": "causal-lm"}
-    metrics.write_config(tmp_path, by_name.build(values | {"data.chat_template": str(file)}))
+    config = by_name.build(values | {"data.chat_template": str(file)})
+    metrics.write_config(tmp_path, chat_template.included(config))
     file.unlink()
     assert Tokenizer.of(resumed_settings.resumed(tmp_path, {}, None)).own.chat_template == LINES
 

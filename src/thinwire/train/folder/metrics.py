@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.disk import patiently
-from thinwire.train.settings import chat_template
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.settings.spelling import CONFIG_FILE, to_toml
 
@@ -80,7 +79,6 @@ def write_config(folder: Path, config: Config) -> None:
     """Write the resolved settings; ``thinwire train folder/config.toml`` repeats the run, from
     wherever it is called."""
     mix = tuple(f"{_absolute(path)}:{weight}" for path, weight in config.data.weights.items())
-    config = chat_template.included(config)
     data = dataclasses.replace(
         config.data, path=_absolute(config.data.path), mix=mix if config.data.mix else ()
     )

@@ -28,7 +28,7 @@ from thinwire.train.joining import inputs, member
 from thinwire.train.machines import lines, point, processes
 from thinwire.train.machines.stop import handled, say
 from thinwire.train.machines.team import Team, address_of
-from thinwire.train.settings import by_name, chat_template
+from thinwire.train.settings import by_name
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.settings.quantities import link_ports
 
@@ -208,7 +208,6 @@ def _offer(config: Config, request: StartRequest) -> dict[str, Any]:
 
 
 def _inputs(config: Config, request: StartRequest, scratch: Path) -> dict[str, Any]:
-    config = chat_template.included(config)
     if not request.script:
         config = launch.with_plan(config, Team(Config()), scratch, request.resume)
     sources = inputs.sources(config, next(iter(request.script), None), request.sent, console(True))

@@ -1,7 +1,7 @@
 """Reads ``data.chat_template``, which names a file or is the template itself.
 
-The settings in a run folder, and those that joining machines receive, hold the template itself. So
-they do not depend on the file.
+The file is read once, when the settings are resolved. From then on they hold the template itself,
+so that the run folder, its checkpoints and joining machines do not depend on the file.
 """
 
 from __future__ import annotations
