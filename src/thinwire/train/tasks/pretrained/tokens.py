@@ -108,7 +108,7 @@ class Tokenizer:
             raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
         self.end: int | None = self.own.eos_token_id
         self._is_legacy = rules < 3
-        adds_begin = self.own("a")["input_ids"][:1] == [self.own.bos_token_id]
+        adds_begin = self.own("")["input_ids"][:1] == [self.own.bos_token_id]
         self._begin_twice = [self.own.bos_token_id] * 2 if adds_begin and rules >= 3 else None
         self._templates = {
             tools: ChatTemplate(self.own, tools, self._is_legacy) for tools in (False, True)
