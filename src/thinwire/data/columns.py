@@ -65,7 +65,8 @@ class Wanted:
     the same as texts. ``by_name``: labels only where the column has a usual name. ``exact``: by the
     first names that were known, and texts as they are. ``plain``: conversations as texts, too.
     ``tagged``: words with tags; ``pairs``: two texts, one made of the other. ``rules``: those of
-    ``data.rules``, by which files belong to splits."""
+    ``data.rules``, by which files belong to splits. ``completions``: whether the beginning of an
+    answer is marked, since it alone is learned."""
 
     text: str | None = None
     label: str | None = None
@@ -77,6 +78,7 @@ class Wanted:
     tagged: bool = False
     pairs: bool = False
     rules: int = splits.RULES
+    completions: bool = False
 
 
 def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
@@ -219,6 +221,11 @@ class _Finder:
         texts = [
             name for name in self.names if _numbered(name) in column_names.TEXTS and name != label
         ]
+        is_paired = {"prompt", "completion"} <= {
+            *self.names
+        } or "text" not in self.names  # as in TRL
+        if self.wanted.completions and is_paired and (pairs := self._exchange(label)) is not None:
+            return pairs
         if self.wanted.answers and (self._called(column_names.CHATS) or self._exchange(label)):
             texts = []
         for name in ("text", "messages"):

@@ -397,7 +397,7 @@ class _Maker:
                 parts = [row.get(column) for column in found.text]
                 texts = [part for part in parts if isinstance(part, str) and part.strip()]
                 prompt = _BETWEEN.join(texts) if len(texts) > 1 else value
-                content = conversations.exchange(prompt, answer)
+                content = conversations.exchange(prompt, answer, self.wanted.completions)
             else:
                 content = conversations.read(value)
             if found.history is not None and row.get(found.history):

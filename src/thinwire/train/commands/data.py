@@ -130,8 +130,15 @@ def _records(config: Config) -> Records:
     if data.label is not None:
         labelled = True
     is_tagged = KINDS[config.model.kind] == TOKEN_CLASSIFIER
+    answers, completions = data.loss == "assistant", data.loss == "completion"
     wanted = Wanted(
-        data.text, data.label, labelled, data.loss != "all", tagged=is_tagged, rules=data.rules
+        data.text,
+        data.label,
+        labelled,
+        answers,
+        tagged=is_tagged,
+        rules=data.rules,
+        completions=completions,
     )
     assert data.path is not None
     return records.load(

@@ -14,6 +14,7 @@ from thinwire.console.words import counted, listed, typed
 from thinwire.train.feasibility import device, replication
 from thinwire.train.feasibility.replication import V_SHAPED
 from thinwire.train.machines import point
+from thinwire.train.settings import chat_template
 from thinwire.train.settings.by_name import settings
 from thinwire.train.settings.config import (
     BY_MODEL,
@@ -55,6 +56,7 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
     _check_paths(config, task)
     config = _with_machines(config, world_size)
     _check_task(config)
+    config = chat_template.included(config)
     task.check(config)
     requested_pipeline = config.pipeline
     config = _with_schedule(_with_stages(config, world_size, task), requested_pipeline, task)

@@ -9,7 +9,7 @@ from typing import Any
 
 from thinwire.console import plugins
 from thinwire.console.words import typed
-from thinwire.train.settings import by_name, quantities, spelling
+from thinwire.train.settings import by_name, chat_template, quantities, spelling
 from thinwire.train.settings.by_name import Setting
 from thinwire.train.settings.config import BY_EPOCHS, Config, ConfigError, PlanConfig
 
@@ -62,6 +62,13 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     values = _values(folder, "--resume ")
     if "out" in given:
         raise ConfigError(f"--out doesn't go with --resume: the run stays in {folder}")
+    if (file := given.get("data.chat_template")) is not None:
+        if chat_template.read(file) != values.get("data.chat_template"):
+            raise ConfigError(
+                f"--data.chat-template is not the template of the run in {folder}, which can't "
+                "change; leave it out, or begin a new run"
+            )
+        given = given | {"data.chat_template": values["data.chat_template"]}
     before = by_name.build(values)
     for entry in changed(before, by_name.build(values | given)):
         raise ConfigError(

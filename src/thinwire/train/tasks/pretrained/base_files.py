@@ -119,6 +119,21 @@ def write_template(template: str, folder: Path) -> None:
     (folder / _TEMPLATE).write_bytes(template.encode())  # transformers reads this file first
 
 
+def add_stop_token(token: int, config: Any, folder: Path) -> None:
+    """Let generation with the model in ``folder``, which has ``config``, stop at ``token`` too."""
+    from transformers import GenerationConfig
+
+    path = folder / "generation_config.json"
+    if not path.is_file():
+        GenerationConfig.from_model_config(config).to_json_file(path)
+    settings = json.loads(path.read_bytes())
+    named = settings.get("eos_token_id")
+    ends = named if isinstance(named, list) else [] if named is None else [named]
+    if token not in ends:
+        settings.pop("_from_model_config", None)  # with it, config.json would override the tokens
+        _write(path, settings | {"eos_token_id": [*ends, token]})
+
+
 def copy_weights(files: Files, model: Any, out: Path) -> None:
     """Copy a base's weights file by file, without a head that has another shape in ``model``."""
     shapes = {name: [*tensor.shape] for name, tensor in model.state_dict().items()}

@@ -155,7 +155,10 @@ def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
             trained = model.config
         base_files.copy_config(source, trained, kept, keeps_dtype=True)
         if config.data.chat_template is not None:
-            base_files.write_template(Tokenizer.of(config).own.chat_template, kept)
+            tokenizer = Tokenizer.of(config)
+            base_files.write_template(tokenizer.own.chat_template, kept)
+            if tokenizer.end_of_turn is not None:
+                base_files.add_stop_token(tokenizer.end_of_turn, trained, kept)
         try:
             patiently(kept.rename, folder / KEPT)
         except OSError:

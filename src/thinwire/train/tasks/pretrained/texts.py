@@ -164,10 +164,9 @@ def _records(config: Config, known: Sequence[str] | None, shared: Path | None) -
     form = data.format
     if first_rules and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
         form = "text"
-    label, answers = data.label if labelled else None, data.loss != "all"
-    wanted = Wanted(
-        data.text, label, labelled, answers, first_rules, tagged=is_tagged, rules=data.rules
-    )
+    label, answers = data.label if labelled else None, data.loss == ASSISTANT
+    wanted = Wanted(data.text, label, labelled, answers, first_rules, tagged=is_tagged)
+    wanted = dataclasses.replace(wanted, rules=data.rules, completions=data.loss == "completion")
     validation = data.validation_path
     request = Request(
         data.path, wanted, form, validation, tuple(known or ()), data.held_out, data.seed
