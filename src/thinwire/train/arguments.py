@@ -170,7 +170,9 @@ def convert(arguments: Sequence[str]) -> int:
         report = {"settings": values, "changes_result": changes, "left_out": left}
         print(json.dumps(report, indent=2))
     else:
-        notes = [f"# {'CHANGES THE RESULT' if n in changes else 'left out'}: {n}\n" for n in left]
+        notes = [
+            f"# {'CHANGES THE RESULT' if n in changes else 'without effect'}: {n}\n" for n in left
+        ]
         print(*notes, spelling.values_to_toml(values), sep="", end="")
     return 0
 

@@ -95,9 +95,10 @@ def _write(
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         publish.write_card(as_trained, form, step, temporary)
     values = sum(tensor.numel() for tensor in weights.values())
+    merged = ", merged into their base" if form == "hf" and config.lora.rank else ""
     say(
         screen,
-        f"step {step} of {folder}: {values:,} values in {len(weights)} tensors, in {out}",
+        f"step {step} of {folder}: {values:,} values in {len(weights)} tensors{merged}, in {out}",
         whole=True,
     )
     plan = config.plan

@@ -90,7 +90,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
         )
     if config.train.eval_steps and not len(samples.validation):
         shown += "\nnote: --train.eval-steps has no effect, since nothing is held out"
-    for note in data.notes[:_NOTES]:
+    for note in (*model.notes, *data.notes[:_NOTES]):
         shown += f"\nnote: {note}"
     if others := len(data.notes[_NOTES:]):
         shown += f"\nnote: {others:,} more on how files were read: thinwire data {data.source}"

@@ -67,7 +67,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     if not len(samples):
         raise ConfigError(
             "the run has no validation samples, since data.validation is 0; name other data with "
-            "--data.path, or take --split test"
+            "--data.path, or take --split test if the data has that split"
         )
     config, shares = run.config, run.replicas.alike
     if run.slices is not None:

@@ -149,7 +149,7 @@ class DataConfig:
         "a UTF-8 text file or a folder of them; none: the Python language reference; of images a "
         "folder in the format of MNIST or of CIFAR's binary version, or one with a folder a class; "
         "for texts also tables, as .csv, .jsonl, .parquet or .xlsx, and what datasets has saved; "
-        "an ending such as #train[:20%] takes these rows",
+        "an ending such as #train[:500] takes these rows",
     )
     format: str | None = setting(
         None,
@@ -183,8 +183,7 @@ class DataConfig:
     )
     pack: bool = setting(
         True,
-        "join texts, with an end mark between them, and cut them into samples of equal length, "
-        "conversations only where one is longer; false: a sample for each",
+        "texts that fit share a sample, without seeing each other; false: a sample for each text",
         tasks=(CAUSAL,),
     )
     validation: float | str = setting(

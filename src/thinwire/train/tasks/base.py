@@ -129,6 +129,11 @@ class Model(ABC):
         """What to say of its parameters where adapters learn alone."""
         return ""
 
+    @property
+    def notes(self) -> Sequence[str]:
+        """What a run tells the user about the model before it begins."""
+        return ()
+
     @abstractmethod
     def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
         """Some of its stages on the CPU, with the weights that any other split starts from."""

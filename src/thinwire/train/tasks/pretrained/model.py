@@ -300,10 +300,21 @@ class Pretrained(Model):
 
     @property
     def learning(self) -> str:
-        towers = " without its vision tower, which stays as it is" if self.towers else ""
         if self.config.lora.rank is None:
-            return towers and f"{towers},"
-        return f"{towers}, of which LoRA trains {self.trained:,},"
+            return ""
+        return f", of which LoRA trains {self.trained:,},"
+
+    @property
+    def notes(self) -> Sequence[str]:
+        notes = []
+        if self.towers:
+            notes.append("only the language model is trained; an export keeps the vision tower")
+        if routers := self._stages[0].routers:
+            notes.append(
+                f"the routers' load-balancing loss is added with a weight of "
+                f"{routers.coefficient:g}, and logged apart as aux_loss"
+            )
+        return notes
 
     @property
     def vocabulary(self) -> int:
