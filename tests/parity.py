@@ -7,6 +7,7 @@ so the change of its weights is the gradient.
 import copy
 import functools
 import json
+import shutil
 import tomllib
 from pathlib import Path
 
@@ -250,3 +251,25 @@ def test_a_step_of_a_classifier_is_that_of_trainer(name, stages, checkpoints, tm
     step = train(base, tmp_path / "run", stages, f"--data.path={file}", "--data.label=label")
     assert step["loss"] == pytest.approx(loss, abs=1e-4)
     assert_same_step(read(exported(tmp_path / "run", "hf"), name), expected, read(base, name))
+
+
+@stage_counts
+@pytest.mark.parametrize("pad", [None, -1, 2, 3])
+def test_a_decoder_classifies_padded_texts_as_each_alone(pad, stages, checkpoints, tmp_path):
+    name = "LlamaForSequenceClassification"
+    shutil.copytree(checkpoints(name).parent, tmp_path / "copy")
+    base = tmp_path / "copy" / "base"
+    settings = json.loads((base / "config.json").read_text())
+    (base / "config.json").write_text(json.dumps(settings | {"pad_token_id": pad}))
+    texts = [f"{text} </s>" for text in saved.texts(ROWS)]
+    file = tmp_path / "ended.jsonl"
+    rows = [{"text": text, "label": saved.WORDS[i % 3]} for i, text in enumerate(texts)]
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    step = train(base, tmp_path / "run", stages, f"--data.path={file}", "--data.label=label")
+    model, tokenizer = read(base, name), transformers.AutoTokenizer.from_pretrained(base)
+    alone = [model(tokenizer(text, return_tensors="pt").input_ids).logits for text in texts]
+    loss = torch.nn.functional.cross_entropy(torch.cat(alone), torch.arange(ROWS) % 3)
+    assert step["loss"] == pytest.approx(loss.item(), abs=1e-4)
+    classify = transformers.pipeline("text-classification", str(exported(tmp_path / "run", "hf")))
+    scores = ([one["score"] for one in classify(texts, batch_size=n)] for n in (1, ROWS))
+    assert next(scores) == pytest.approx(next(scores), abs=1e-4)

@@ -141,3 +141,10 @@ def test_an_interrupt_while_starting_is_exit_code_130_without_traceback(
     _, errors = process.communicate(timeout=30)
     assert process.returncode == 130
     assert errors == "thinwire: stopped\n"
+
+
+@pytest.mark.parametrize("command", ["eval", "generate", "export", "compensate", "start", "join"])
+def test_a_command_that_repeats_the_help_of_settings_shows_it(command, capsys):
+    with pytest.raises(SystemExit, match="0"):
+        main([command, "--help"])
+    assert f"thinwire {command}" in capsys.readouterr().out

@@ -31,7 +31,7 @@ class ModelInputs:
         config: Any = getattr(model, "config", None)
         if any(self.are_texts) and hasattr(config, "get_text_config"):
             config = config.get_text_config()
-        self._pad: int = getattr(config, "pad_token_id", None) or 0
+        self._pad: int = max(getattr(config, "pad_token_id", None) or 0, 0)
         self._is_pooled = self.are_texts[0] and pools_last_token(model)
         # A configuration may ask for these. Some models take them among their **kwargs only.
         unwanted = ["output_router_logits"] if names else []

@@ -119,6 +119,18 @@ def write_template(template: str, folder: Path) -> None:
     (folder / _TEMPLATE).write_bytes(template.encode())  # transformers reads this file first
 
 
+def write_pad_token(tokenizer: Any, pad: int | None, folder: Path) -> None:
+    """Let the tokenizer in ``folder`` pad with the token by which a classifier finds a text's end.
+
+    An ordinary token is not taken, since texts that contain it would then be split in another way.
+    """
+    token = tokenizer.added_tokens_decoder.get(pad)
+    if token is not None and pad != tokenizer.pad_token_id:
+        for path in (folder / "tokenizer_config.json", folder / "special_tokens_map.json"):
+            if path.is_file():
+                _write(path, json.loads(path.read_bytes()) | {"pad_token": token.content})
+
+
 def add_stop_token(token: int, config: Any, folder: Path) -> None:
     """Let generation with the model in ``folder``, which has ``config``, stop at ``token`` too."""
     from transformers import GenerationConfig

@@ -17,7 +17,7 @@ from thinwire.console.words import one_line
 from thinwire.disk import patiently
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.train.settings.config import CAUSAL, KINDS, QUANTIZED, Config, ConfigError
+from thinwire.train.settings.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.pretrained import base_files
 from thinwire.train.tasks.pretrained.adapters import classifies, is_within, new_layers
@@ -77,6 +77,8 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     whole = _trained(config, weights, folder, with_base=False)
     whole.active_peft_config.base_model_name_or_path = name
     whole.active_peft_config.revision = revision
+    if name == str(out.absolute()) and whole.active_peft_config.target_parameters:
+        _note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
     whole.save_pretrained(out, save_embedding_layers=False)
     base_files.copy_inputs(source, out)
 
@@ -154,6 +156,9 @@ def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
             untie(model := bare(config), config)
             trained = model.config
         base_files.copy_config(source, trained, kept, keeps_dtype=True)
+        if KINDS[config.model.kind] == CLASSIFIER:
+            pad = getattr(trained.get_text_config(), "pad_token_id", None)
+            base_files.write_pad_token(Tokenizer.of(config).own, pad, kept)
         if config.data.chat_template is not None:
             tokenizer = Tokenizer.of(config)
             base_files.write_template(tokenizer.own.chat_template, kept)

@@ -57,7 +57,7 @@ def configured(config: Config, classes: Sequence[str] = (), source: str | None =
         found = configuration(source, **changes)
     text = found.get_text_config()
     is_classifier = KINDS[config.model.kind] == CLASSIFIER and config.data.rules > 2
-    if is_classifier and getattr(text, "pad_token_id", 0) is None:
+    if is_classifier and getattr(text, "pad_token_id", 0) in (None, -1):
         text.pad_token_id = Tokenizer(source).pad  # by which a decoder finds the end of a text
     return found
 
