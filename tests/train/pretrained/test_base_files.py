@@ -19,7 +19,6 @@ from tests.models import saved
 from tests.train.pretrained.test_adapters import CLASSES, Run, base
 from thinwire.train.commands import publish
 from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained import exporting
 
 
 def read(path: Path) -> Any:
@@ -57,14 +56,14 @@ def test_a_stored_run_is_exported_in_the_layout_of_its_base(tmp_path):
     assert "rope_theta" in read(Path(Run(tmp_path, "--data.rules=2").export("hf"), "config.json"))
 
 
-def test_another_chat_template_is_where_the_base_has_its_own(tmp_path, monkeypatch):
+def test_another_chat_template_is_where_the_base_has_its_own(tmp_path):
     older_base(tmp_path)
-    (tmp_path / "new.jinja").write_text(template := "{{ messages[0].content }}")
-    tokenizer = SimpleNamespace(own=SimpleNamespace(chat_template=template))
-    monkeypatch.setattr(exporting.Tokenizer, "of", lambda config: tokenizer)
+    template = "{% for m in messages %}{{ m.role }}: {{ m.content }} <unk>{% endfor %}"
+    (tmp_path / "new.jinja").write_text(template)
     out = Path(Run(tmp_path, f"--data.chat-template={tmp_path / 'new.jinja'}").export("adapter"))
     assert read(out / "tokenizer_config.json")["chat_template"] == template
     assert transformers.AutoTokenizer.from_pretrained(out).chat_template == template
+    assert transformers.GenerationConfig.from_pretrained(out).eos_token_id == [2, 3]
 
 
 def test_an_adapter_names_the_revision_of_its_base(tmp_path):

@@ -47,8 +47,10 @@ def test_all_samples_are_full_and_hardly_a_token_is_left_out(
     found, samples, _ = given(saved.save(tmp_path / "model"), path, "--model.context=32")
     every = samples.batch(torch.arange(len(samples)))
     assert every.inputs.shape == every.target.shape == (len(samples), 32)
-    assert torch.equal(every.inputs[:, 1:], every.target[:, :-1])
-    assert samples.targets(torch.tensor([3, 1])) == 64
+    ends = every.inputs == saved.tokenizer().eos_token_id  # no text predicts the next one
+    assert torch.equal(every.inputs[:, 1:].masked_fill(ends[:, :-1], -100), every.target[:, :-1])
+    assert samples.targets(torch.tensor([3, 1])) == 64 - int(ends[[3, 1]].sum())
+    assert torch.equal((every.lengths > 0).sum(1), 1 + ends[:, :-1].sum(1))
     assert torch.equal(samples.batch(torch.tensor([3, 1])).inputs, every.inputs[[3, 1]])
     monkeypatch.undo()
     whole = given(saved.save(tmp_path / "model"), path, "--model.context=32")[0].train.tokens
@@ -104,4 +106,4 @@ def test_ranks_that_read_nothing_arrive_at_as_many_samples(
     assert len(other) == len(samples)
     numbers = torch.arange(4)
     assert other.batch(numbers).inputs.shape == samples.batch(numbers).inputs.shape
-    assert other.targets(numbers) == samples.targets(numbers)
+    assert torch.equal(other.batch(numbers).lengths.sum(1), samples.batch(numbers).lengths.sum(1))

@@ -89,7 +89,8 @@ def test_a_packed_sample_is_the_same_in_every_epoch(causal: str, tmp_path: Path)
     one, other = samples.batch(numbers, 0), samples.batch(numbers, 7)
     assert torch.equal(one.inputs, other.inputs)
     assert torch.equal(samples.ids(numbers, 0), samples.ids(numbers, 7))
-    assert torch.equal(one.inputs.flatten()[1:32], one.target.flatten()[:31])
+    counts = one.target[:, :-1] >= 0
+    assert torch.equal(one.inputs[:, 1:][counts], one.target[:, :-1][counts])
 
 
 def test_packed_samples_have_whole_conversations(causal: str, tmp_path: Path) -> None:

@@ -102,7 +102,8 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
     values |= _chosen(folder, values)
     given = {**given, "plugin": (*own, *plugins)}
     if "data.path" in given:  # others than those that were trained on
-        is_older = values["data.rules"] < 3  # these rules also decide which tensors a model has
+        # These rules also decide which tensors a pretrained model has.
+        is_older = values["data.rules"] < 3 and values.get("model.path") is not None
         values = {k: v for k, v in values.items() if k not in _OF_DATA}
         values |= {"data.rules": 2} if is_older else {}
         values |= _classes_of(folder, values)
