@@ -35,7 +35,7 @@ SIZES = {
     "num_attention_heads": 2,
     "num_key_value_heads": 1,
     "head_dim": 8,
-    "max_position_embeddings": 128,
+    "max_position_embeddings": 256,
     "initializer_range": 0.2,
     "pad_token_id": 0,
     "bos_token_id": 1,
@@ -127,7 +127,7 @@ def train(base, run, stages, *options):
 
 def train_on_chats(base, run, stages, *options):
     data = f"--data.path={base.parent / 'chats.jsonl'}"
-    return train(base, run, stages, data, "--data.loss=assistant", "--model.context=64", *options)
+    return train(base, run, stages, data, "--data.loss=assistant", "--model.context=160", *options)
 
 
 def exported(run, form):
@@ -207,7 +207,7 @@ def test_an_adapter_is_trained_and_read_as_by_peft(name, stages, checkpoints, tm
     step = train_on_chats(base, run, stages, "--lora.rank=4", "--lora.targets=all-linear")
     adapter = exported(run, "adapter")
     found = PeftModel.from_pretrained(read(base, name), adapter)
-    assert_same_logits(read(exported(run, "hf"), name), found)
+    assert_same_logits(read(exported(run, "hf"), name), copy.deepcopy(found).merge_and_unload())
     start = PeftModel.from_pretrained(read(base, name), adapter, is_trainable=True)
     with torch.no_grad():  # the first step changes only these, which began as zeros
         for key, parameter in start.named_parameters():
