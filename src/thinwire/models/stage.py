@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,12 +15,14 @@ from torch import Tensor, nn
 
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
+from thinwire.models.heads import head_of
 from thinwire.models.merging import merge_tokens, prefix_tokens
 from thinwire.models.packing import text_by_text
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
 from thinwire.models.routers import routers_of
 from thinwire.pipeline import PipelineStage
+from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.router_loss import Routers
 
 
@@ -38,6 +41,8 @@ class ModelStage(nn.Module):
     layouts: tuple[Any, Any] | None = None
     #: Set by ``balance_routers``, for a ``Pipeline``.
     routers: Routers | None = None
+    #: Set by ``chunk_head``, for a ``Pipeline``.
+    chunked_head: ChunkedHead | None = None
     _merged_tokens = 0
     _part: Part
     _names: Mapping[str, str]  # of what has another name elsewhere in the model too
@@ -45,7 +50,13 @@ class ModelStage(nn.Module):
     _twins: Sequence[ModelStage]  # all stages, on the meta device
     _whole_config: Any  # of the transformers library, if the model has one
 
-    def forward(self, *inputs: Tensor, lengths: Tensor | None = None, cache: Any = None) -> Any:
+    def forward(
+        self,
+        *inputs: Tensor,
+        lengths: Tensor | None = None,
+        cache: Any = None,
+        hidden: bool = False,
+    ) -> Any:
         """Run this stage.
 
         Args:
@@ -54,13 +65,32 @@ class ModelStage(nn.Module):
                 packed rows of a causal model, the length of each text, int64 [rows, texts], with
                 zeros after the last one. The texts of a row do not see each other.
             cache: The result of ``new_cache``, if the inputs continue earlier ones.
+            hidden: Whether to return the inputs of the head, after ``chunk_head``.
         """
+        run = self._until_head if hidden else functools.partial(self._part.run, self)
         if lengths is not None and lengths.dim() == 2 and not self._part.packs:
-            return text_by_text(lambda x: self._part.run(self, x, None, None), inputs, lengths)
-        output = self._part.run(self, inputs, lengths, cache)
+            return text_by_text(lambda x: run(x, None, None), inputs, lengths)
+        output = run(inputs, lengths, cache)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
         return output
+
+    def _until_head(self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any) -> Tensor:
+        assert self.chunked_head is not None
+        with self.chunked_head.bypassed() as taken:
+            self._part.run(self, inputs, lengths, cache)
+        return taken[0].clone()  # schedules detach what a stage returns, and torch detaches no view
+
+    def chunk_head(self) -> None:
+        """Let a ``Pipeline`` with a ``TokenLoss`` compute the head of a causal language model in
+        chunks, at the trained positions only, so that the whole logits never exist.
+
+        Call it on the last stage, once that has its weights. Loss and gradients change by rounding.
+
+        Raises:
+            ValueError: The head cannot be taken apart from the model.
+        """
+        self.chunked_head = head_of(self, self._whole_config)
 
     def merge_tokens(self, count: int) -> None:
         """Let ``count`` tokens less cross each cut of a vision transformer; call it on every stage,

@@ -5,6 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from thinwire.pipeline.chunked_head import ChunkedHead
+
 
 class TokenLoss:
     """Cross-entropy, summed over each micro-batch and divided by the batch's number of valid
@@ -14,6 +16,9 @@ class TokenLoss:
     number of micro-batches and their padding. ``Pipeline`` sets the count before each step;
     positions with target ``ignore_index`` do not count.
     """
+
+    #: Set by a ``Pipeline`` during a step in which the last stage returns hidden states.
+    head: ChunkedHead | None = None
 
     def __init__(self, ignore_index: int = -100) -> None:
         self.ignore_index = ignore_index
@@ -25,6 +30,8 @@ class TokenLoss:
 
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:
         """``output`` [rows, …, V] logits, ``target`` [rows, …] int64; returns a scalar."""
+        if self.head is not None:
+            return self.head.cross_entropy(output, target, self.ignore_index) / (self.count or 1)
         wide = torch.promote_types(output.dtype, torch.float32)
         total = torch.nn.functional.cross_entropy(
             output.reshape(-1, output.shape[-1]).to(wide),

@@ -15,9 +15,10 @@ A rank that fails tells the others why before it raises; they raise PeerAborted 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -219,11 +220,25 @@ class Pipeline(JoinedStages):
             arguments |= {"target": _uploaded(target, self._last), "losses": losses}
         given = [] if self._first is None else [_uploaded(x, self._first) for x in inputs]
         run = self.schedule.step if plan.train else self.schedule.eval
-        with engine.undivided(self.schedule):
+        with engine.undivided(self.schedule), self._head_in_loss():
             run(*given, **arguments)
         for end in self._ends:
             end.outgoing.finish()
         return devices.numbers(losses)
+
+    @contextlib.contextmanager
+    def _head_in_loss(self) -> Iterator[None]:
+        """Move the head of the last stage into the loss within the block, if both allow it."""
+        last, loss = self._last, self._loss
+        if last is None or type(loss) is not TokenLoss:  # a subclass may read the logits
+            yield
+            return
+        loss.head = getattr(last.submod, "chunked_head", None)
+        last.options = {} if loss.head is None else {"hidden": True}
+        try:
+            yield
+        finally:
+            loss.head, last.options = None, {}
 
     def _begin(self, plan: StepPlan) -> None:
         """Pass the plan to the edges, then to the stages, the last one first."""

@@ -89,6 +89,8 @@ class PipelineStage(pipelining.PipelineStage):
         self.watch: Watch | None = None
         #: Micro-batches of the step whose output nobody will read.
         self.resting: frozenset[int] = frozenset()
+        #: Further keyword arguments of the module's forward.
+        self.options: Mapping[str, Any] = {}
         #: Set by the pipeline if the module has ``routers``.
         self.router_loss: RouterLoss | None = None
         self._plan = StepPlan(0, False, ())
@@ -211,9 +213,11 @@ class PipelineStage(pipelining.PipelineStage):
                 super().set_local_fwd_input(self._on_device(received), fwd_chunk_id)
         if rests:
             return self._rest(fwd_chunk_id)
+        options = dict(self.options)
         if getattr(self.submod, "takes_lengths", False):
-            options = {**(args[1] or {}), "lengths": self._lengths(fwd_chunk_id)}
-            args = (args[0], options, *args[2:])
+            options["lengths"] = self._lengths(fwd_chunk_id)
+        if options:
+            args = (args[0], {**(args[1] or {}), **options}, *args[2:])
         watch = self.watch if self._plan.train else None
         with self.stopwatch.running(), watch.running() if watch else contextlib.nullcontext():
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)

@@ -142,6 +142,9 @@ class Model(ABC):
         """Return the same as ``stages``, on ``device``."""
         return [stage.to(device) for stage in self.stages(indices)]
 
+    def economize(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
+        """Prepare stages with weights to need less memory in a pipeline."""
+
     @property
     def vocabulary(self) -> int:
         """The number of different tokens in its inputs; the built-in GPT reads bytes."""

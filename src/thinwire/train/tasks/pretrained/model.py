@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -337,6 +338,16 @@ class Pretrained(Model):
         for stage in own:
             stage.train()
         return own
+
+    def economize(self, stages: Sequence[Any]) -> None:
+        """Compute the head in chunks, unless the run began with other arithmetic."""
+        config, last = self.config, stages[-1]
+        is_last = last.stage_index == config.num_stages - 1
+        if is_last and KINDS[config.model.kind] == CAUSAL and config.data.rules > 2:
+            try:
+                last.chunk_head()
+            except ValueError as error:
+                print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
 
     def allocated(self, indices: Sequence[int]) -> list[Any]:
         """Stages with memory, but without values."""

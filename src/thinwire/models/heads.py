@@ -1,0 +1,61 @@
+"""Finds out whether the head of a language model can be computed apart from its last stage."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.pipeline.chunked_head import ChunkedHead
+
+_POSITIONS = 3
+_LOUD = 1000.0  # hidden states this large show any soft-capping
+
+
+def head_of(stage: Any, config: Any) -> ChunkedHead:
+    """Return the head of a last stage that has its weights.
+
+    The configuration suggests how the model changes its head's output. One short forward pass
+    shows which suggestion gives the model's logits.
+
+    Raises:
+        ValueError: The logits are not a scaled and soft-capped output of one layer.
+    """
+    layer = stage.get_output_embeddings() if hasattr(stage, "get_output_embeddings") else None
+    if layer is not None and (probed := _probe(stage, layer)) is not None:
+        hidden, logits = probed
+        text = config.get_text_config()
+        factors = (getattr(text, name, None) or 1 for name in ("logit_scale", "lm_head_multiplier"))
+        scale = math.prod(factors) / (getattr(text, "logits_scaling", None) or 1)
+        caps = (getattr(text, n, None) for n in ("final_logit_softcapping", "logits_soft_cap"))
+        for cap in (None, *filter(None, caps)):
+            head = ChunkedHead(layer, logits.shape[-1], scale, cap)
+            with torch.no_grad():
+                found = head.logits(hidden)
+            close = 8 * torch.finfo(found.dtype).eps
+            if found.shape == logits.shape and found.to(logits).allclose(logits, close, close):
+                return head
+    raise ValueError(f"the logits of {stage.whole_class.__name__} are not those of its head alone")
+
+
+def _probe(stage: Any, layer: nn.Module) -> tuple[Tensor, Tensor] | None:
+    """Run the stage with large inputs to its head; return these and the logits."""
+    device, given = next(stage.parameters()).device, []
+
+    def replace(layer: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
+        values = torch.randn(inputs[0].shape, generator=torch.Generator().manual_seed(0))
+        given.append((_LOUD * values).to(inputs[0]))
+        return given[-1]
+
+    entering, _ = stage.arguments(torch.empty(1, _POSITIONS, dtype=torch.int64))
+    modes = [(module, module.training) for module in stage.modules()]
+    try:
+        with torch.no_grad(), layer.register_forward_pre_hook(replace):
+            logits = stage.eval()(*(torch.zeros_like(x, device=device) for x in entering))
+    finally:
+        for module, mode in modes:
+            module.training = mode
+    is_plain = len(given) == 1 and given[0].shape[:-1] == (1, _POSITIONS)
+    return (given[0], logits) if is_plain else None
