@@ -1,6 +1,7 @@
 """Pipelines on an accelerator: where links code, what they ask of the device, and their errors."""
 
 import logging
+import gc
 import sys
 import threading
 from unittest import mock
@@ -189,6 +190,29 @@ def test_the_default_plans_keep_their_budgets(pool, tmp_path, model, epochs, sta
         assert counts.calls["to_host"] <= links * 3 + 2  # the loss and the norm
     if model == "gpt":  # whose batches have one size
         assert all(len({*used[1:4]}) == 1 for _, used in results)
+
+
+def peak_of_a_step(rank, size, words, folder):
+    config, data = runs._given(words, folder, size, resumed=False)
+    run = build(config, data, RankPlace(rank, size, devices.choose(KIND)), folder / str(rank))
+    gc.collect()  # the tensors of earlier runs in this process
+    torch.accelerator.reset_peak_memory_stats()
+    before = torch.accelerator.memory_allocated()
+    result = take_step(run, 1, next(run.upcoming()), None, False, lambda: None)
+    run.close()
+    return torch.accelerator.max_memory_allocated() - before, result.loss, result.grad_norm
+
+
+@on_cuda
+def test_offloading_frees_the_inputs_of_blocks_and_changes_no_result(pool, tmp_path):
+    words = llama_on_chats(tmp_path, "--lora.rank=2", f"--device={KIND}", "--train.recompute")
+    words += ["--pipeline.schedule=GPipe"]  # all micro-batches are in flight
+    kept, offloaded = (
+        pool.run(peak_of_a_step, [*words, *more], tmp_path / "run", world_size=2)[0]
+        for more in ([], ["--train.offload"])
+    )
+    assert offloaded[0] < kept[0]
+    assert offloaded[1:] == kept[1:]
 
 
 def memory_by_samples(rank, size, plan):

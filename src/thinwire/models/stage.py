@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
@@ -24,6 +25,8 @@ from thinwire.models.routers import routers_of
 from thinwire.pipeline import PipelineStage
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.router_loss import Routers
+
+_CHECKPOINT = "_gradient_checkpointing_func"  # of the blocks of transformers
 
 
 class ModelStage(nn.Module):
@@ -262,6 +265,11 @@ def _on_meta(stages: list[ModelStage]) -> list[ModelStage]:
             copies[id(buffer)] = buffer.detach().to("meta")
     twins = copy.deepcopy(stages, copies)
     for module in (module for twin in twins for module in twin.modules()):
-        if isinstance(vars(module).get("rope_type"), str):  # dynamic RoPE would read the positions
-            vars(module)["rope_type"] = "default"
+        own = vars(module)
+        if isinstance(own.get("rope_type"), str):  # dynamic RoPE would read the positions
+            own["rope_type"] = "default"
+        if _CHECKPOINT in own:  # which may copy its inputs to the host
+            own[_CHECKPOINT] = functools.partial(
+                checkpoint, **getattr(own[_CHECKPOINT], "keywords", {})
+            )
     return twins

@@ -28,6 +28,7 @@ _SINGLE = (
     "train.steps",
     "train.log_every",
     "train.measure_every",
+    "train.offload",
     "train.eval_steps",
     "train.early_stopping_patience",
     "data.mix",

@@ -110,6 +110,12 @@ class TrainConfig:
     min_lr_ratio: float = setting(
         0.0, "the fraction of train.lr that the cosine or linear schedule decays to"
     )
+    offload: bool = setting(
+        False,
+        "checkpoint activations as recompute does, and keep the inputs of blocks in RAM instead of "
+        "on the GPU",
+        tasks=PRETRAINED,
+    )
 
     @property
     def keeps_best(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire import devices
 from thinwire.console.words import counted, one_line
 from thinwire.models import adapter_of, split
 from thinwire.models.cutting import Balance, base_of
@@ -181,6 +183,17 @@ def _told(source: str) -> Iterator[None]:
         raise ConfigError(f"--model.path {source}: {one_line(error)}") from None
 
 
+def _checkpoint_activations(model: Any, config: Config) -> None:
+    """Keep only the inputs of blocks for the backward pass, in RAM if the run asks for that."""
+    enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
+    if not config.train.offload or devices.kind_of(config.device) in ("cpu", "mps"):
+        enable()  # these compute in RAM
+    elif "offload" in inspect.signature(enable).parameters:
+        enable(offload=True)
+    else:
+        raise ConfigError("--train.offload needs a newer transformers; pip install -U transformers")
+
+
 def _noisy(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
     """NEFTune (arXiv 2310.05914): uniform noise of one norm, whatever the length and the width."""
     bound = alpha / x[0].numel() ** 0.5
@@ -203,8 +216,8 @@ class Pretrained(Model):
         for name in self.towers:
             model.get_submodule(name).requires_grad_(False)
         self._freeze(model)
-        if config.train.recompute:
-            getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)()
+        if config.train.recompute or config.train.offload:
+            _checkpoint_activations(model, config)
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
