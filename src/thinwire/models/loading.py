@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.cutting import Balance, base_of, split
+from thinwire.models.experts import quantizable_experts, quantize_experts, wide_experts
 from thinwire.models.files import Files
 from thinwire.models.initial_weights import draw
 from thinwire.models.quantized import GROUPS, quantizable, quantize
@@ -20,6 +22,7 @@ from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 
+_LOG = logging.getLogger(__name__)
 _SPREAD = 0.02  # of new weights, where the configuration has no initializer_range
 Prepare = Callable[[Any], Any]
 
@@ -50,8 +53,8 @@ def load(
     that hold them are fetched. Several stages, given by a list, share what is tied between them.
 
     source: a folder with ``config.json`` and safetensors, or the id of a model on the hub.
-    dtype: None: as the weights are stored; "int8", "nf4": the linear layers of the blocks are
-    quantized and frozen, the rest is in float32. auto_class: as
+    dtype: None: as the weights are stored; "int8", "nf4": the linear layers and the experts of the
+    blocks are quantized and frozen, the rest is in float32. auto_class: as
     ``transformers.AutoModelForSequenceClassification``; None: the class that the configuration
     names. prepare: is given the model without its weights, and returns what is to be split, as
     ``lambda model: peft.get_peft_model(model, config)``; what it adds, and a new head, begins from
@@ -175,9 +178,10 @@ def materialise(
     device: torch.device | str = "cpu",
     seed: int = 0,
     form: str | None = None,
+    with_experts: bool = True,
 ) -> None:
     """Give stages of ``model``, which have no memory, their weights; ``form``: what the linear
-    layers of blocks are quantized to, each as it is read.
+    layers of blocks are quantized to, each as it is read, and ``with_experts`` fused experts too.
 
     What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
     anything else.
@@ -188,14 +192,15 @@ def materialise(
         name: stage for stage in stages for name in stage.named_tensors().keys() - stage._shared
     }
     quantized = quantizable(model) & owners.keys() if form else set()
+    experts = quantizable_experts(model) & owners.keys() if form and with_experts else set()
 
     read_tensors = {}
     for name, x in stored.read([*tensors]):
         if form and name in quantized and x.shape == tensors[name].shape:
-            layer = owners[name].get_submodule(name.removesuffix(".weight"))
-            quantize(layer, x, form)  # on the host, so that all devices get the same codes
-            for key, buffer in layer.named_buffers(recurse=False):
-                setattr(layer, key, buffer.to(device))
+            quantize(owners[name].get_submodule(name.removesuffix(".weight")), x, form, device)
+            del tensors[name]
+        elif form and name in experts and x.shape == tensors[name].shape:
+            quantize_experts(owners[name], name, x, form, device)
             del tensors[name]
         else:
             read_tensors[name] = x.to(device, tensors[name].dtype, copy=True)
@@ -216,6 +221,8 @@ def materialise(
     _fill(stages, read_tensors)
     for stage in stages:
         stage.to(device)  # buffers that no file has
+    if form and with_experts and (wide := wide_experts(stages)):
+        _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
 
 
 def materialise_modules(model: Any, names: Sequence[str], files: Files) -> None:

@@ -105,9 +105,14 @@ class _Product(torch.autograd.Function):
         return total, None
 
 
-def quantize(layer: Any, weight: Tensor, form: str) -> None:
-    """Turn a linear layer into a ``QuantizedLinear`` with this weight, where it stands; raises
-    ValueError if a value is not finite."""
+def quantize(layer: Any, weight: Tensor, form: str, device: torch.device | str = "cpu") -> None:
+    """Turn a linear layer into a ``QuantizedLinear`` with this weight, in place.
+
+    The codes are computed on the host, so that all devices get the same, and kept on ``device``.
+
+    Raises:
+        ValueError: A value is not finite.
+    """
     weight, group = weight.T if is_transposed(layer) else weight, GROUPS[form]
     outputs, inputs = weight.shape
     shape = outputs, -(-inputs // group)
@@ -134,7 +139,7 @@ def quantize(layer: Any, weight: Tensor, form: str) -> None:
         "outliers": weight[:, columns].bfloat16(),
     }
     for name, tensor in kept.items():
-        layer.register_buffer(name, tensor, persistent=False)
+        layer.register_buffer(name, tensor.to(device), persistent=False)
 
 
 def _coded(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:

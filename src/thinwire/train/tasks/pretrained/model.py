@@ -333,7 +333,9 @@ class Pretrained(Model):
         with _told(source):
             files = Files(source)
             form = self.config.model.dtype if self.config.model.dtype in QUANTIZED else None
-            materialise(own, base_of(self.whole), files, device, self.config.train.seed, form)
+            with_experts = self.config.data.rules > 2  # Earlier runs keep them in float32.
+            seed = self.config.train.seed
+            materialise(own, base_of(self.whole), files, device, seed, form, with_experts)
         for stage in own:
             stage.train()
         return own

@@ -1,0 +1,178 @@
+"""The fused experts of a mixture in int8 or NF4, with PEFT's LoRA on them.
+
+transformers holds a projection of all experts in one parameter of three dimensions. Here each
+expert's matrix becomes a ``QuantizedLinear``, which is dequantized only while it is multiplied.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import itertools
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.models.quantized import quantize
+from thinwire.models.stored_weights import plain_name, tied_names
+
+_IMPLEMENTATION = "thinwire_quantized"  # the name in transformers' ExpertsInterface
+_PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
+_BATCHED = "Llama4TextExperts"  # It does not use that interface, but calls torch.bmm.
+
+
+class QuantizedExperts(nn.ModuleList):
+    """One projection of all experts, in the place of its parameter.
+
+    Args:
+        weight: The parameter's values, [experts, outputs, inputs].
+        is_transposed: Whether ``weight`` is [experts, inputs, outputs] instead.
+        form: "int8" or "nf4".
+        device: Where the codes are kept.
+    """
+
+    def __init__(
+        self, weight: Tensor, is_transposed: bool, form: str, device: torch.device | str
+    ) -> None:
+        super().__init__(nn.Linear(1, 1, bias=False, device="meta") for _ in weight)
+        for layer, matrix in zip(self, weight, strict=True):
+            quantize(layer, matrix.T if is_transposed else matrix, form, device)
+        self.shape, self.is_transposed = weight.shape, is_transposed
+        #: The active adapters, each as [experts, inputs, rank] and [experts, rank, outputs].
+        self.adapters: list[tuple[Tensor, Tensor]] = []
+
+    def forward(self, inputs: Sequence[Tensor]) -> Tensor:
+        """Project each expert's ``inputs`` [tokens, features], and concatenate the results."""
+        dtype, outputs = inputs[0].dtype, []
+        adapters = [(a.to(dtype).unbind(), b.to(dtype).unbind()) for a, b in self.adapters]
+        for expert, (layer, x) in enumerate(zip(self, inputs, strict=True)):
+            if len(x):
+                y = layer(x)
+                for a, b in adapters:
+                    y = torch.addmm(y, x @ a[expert], b[expert])
+                outputs.append(y)
+        return torch.cat(outputs)
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any, kwargs: Any = None) -> Any:
+        """Compute ``torch.bmm(x, self)``, where ``x`` is [experts, tokens, features]."""
+        if function is not torch.bmm or kwargs:
+            return NotImplemented
+        x, experts = args
+        return experts(x.unbind()).unflatten(0, x.shape[:2])
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tensor) -> Tensor:
+    """Return the weighted sum of each token's experts, for transformers' ``ExpertsInterface``.
+
+    Args:
+        experts: The model's module, whose projections are ``QuantizedExperts``.
+        hidden_states: [tokens, features].
+        indices: The experts of each token, [tokens, top k].
+        weights: Their weights, [tokens, top k].
+    """
+    chosen, order = indices.flatten().sort(stable=True)
+    others = torch.arange(1, len(experts.down_proj), device=chosen.device)
+    starts = torch.searchsorted(chosen, others).tolist()  # the layer's only wait for the device
+    counts = [end - start for start, end in itertools.pairwise([0, *starts, len(chosen)])]
+
+    def projected(name: str, x: Tensor) -> Tensor:
+        y: Tensor = getattr(experts, name)(x.split(counts))
+        if not experts.has_bias:
+            return y
+        return y + getattr(experts, f"{name}_bias").to(y.dtype).index_select(0, chosen)
+
+    # Both selections are permutations, so their gradients are the same in every run on a GPU too.
+    x = hidden_states.repeat_interleave(indices.shape[1], 0).index_select(0, order)
+    if experts.has_gate:
+        x = experts._apply_gate(projected("gate_up_proj", x))
+    else:
+        x = experts.act_fn(projected("up_proj", x))
+    x = projected("down_proj", x)
+    if getattr(experts, "has_post_expert_norm", False):
+        x = experts._apply_post_expert_norm(x, chosen)
+    x = x.index_select(0, order.argsort()).unflatten(0, indices.shape)
+    return (x * weights[..., None]).sum(1).to(hidden_states.dtype)
+
+
+@contextlib.contextmanager
+def _adapted(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
+    """Activate the named adapters of PEFT's ``ParamWrapper`` as factors.
+
+    PEFT itself adds their product to the weights, which builds the matrices of all experts.
+    """
+    projection = wrapper.get_param()
+    before, added = projection.adapters, []
+    for name in filter(wrapper.lora_A.__contains__, names):
+        a = wrapper.lora_A[name].weight.unflatten(0, (len(projection), -1)).mT
+        b = wrapper.lora_B[name].weight.unflatten(1, (-1, len(projection))).permute(2, 1, 0)
+        b = b * wrapper.scaling[name]
+        # PEFT's A lies on the side of the outputs where it takes the layout for the other one.
+        is_reversed = projection.is_transposed == getattr(wrapper, "_did_swap_in_out_features", False)
+        added.append((b.mT, a.mT) if is_reversed else (a, b))
+    projection.adapters = [*before, *added]
+    try:
+        yield
+    finally:
+        projection.adapters = before
+
+
+def quantize_experts(
+    model: nn.Module, name: str, weight: Tensor, form: str, device: torch.device | str
+) -> None:
+    """Replace the parameter ``name``, one of ``quantizable_experts``, by ``weight`` in ``form``.
+
+    Raises:
+        ValueError: A value is not finite.
+    """
+    from transformers.integrations.moe import ExpertsInterface
+
+    path, _, projection = name.rpartition(".")
+    experts: Any = model.get_submodule(path)
+    is_batched = type(experts).__name__ == _BATCHED
+    quantized = QuantizedExperts(weight, is_batched or experts.is_transposed, form, device)
+    delattr(experts, projection)
+    setattr(experts, projection, quantized)
+    if not is_batched:
+        ExpertsInterface.register(_IMPLEMENTATION, _routed)
+        experts.config = copy.copy(experts.config)  # The model's is shared with wide experts.
+        experts.config._experts_implementation = {"": _IMPLEMENTATION}
+    while path.endswith(".base_layer"):  # PEFT nests one wrapper for each adapted parameter.
+        path = path.removesuffix(".base_layer")
+        wrapper: Any = model.get_submodule(path)
+        if wrapper.parameter_name == projection:
+            wrapper._activate_lora = functools.partial(_adapted, wrapper)
+
+
+def quantizable_experts(model: nn.Module) -> set[str]:
+    """Return the names of the fused projections whose layout is known, unless they are shared or
+    PEFT trains them whole."""
+    shared = {name for names in tied_names(model) for name in names}
+    found: set[str] = set()
+    for path, module in model.named_modules():
+        has_interface = all(hasattr(module, key) for key in ("_apply_gate", "has_gate"))
+        if (has_interface or type(module).__name__ == _BATCHED) and "modules_to_save" not in path:
+            own = {f"{path}.{n}": p for n, p in module._parameters.items() if n in _PROJECTIONS}
+            counts = {len(p) if p is not None and p.dim() == 3 else 0 for p in own.values()}
+            if counts == {getattr(module, "num_experts", None)} and shared.isdisjoint(own):
+                found |= own.keys()
+    return found
+
+
+def wide_experts(stages: Sequence[nn.Module]) -> list[str]:
+    """Return the names of the experts' matrices that are not quantized, with * for a layer."""
+    return sorted(
+        {
+            re.sub(r"\.\d+\.", ".*.", plain_name(name))
+            for stage in stages
+            for path, module in stage.named_modules()
+            if "experts" in f"{path} {type(module).__name__}".lower()
+            for name, parameter in module.named_parameters(path, recurse=False)
+            if parameter.dim() > 1 and not re.search("lora_|bias|norm", name)
+        }
+    )
