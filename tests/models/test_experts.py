@@ -101,6 +101,16 @@ def test_lora_has_the_logits_and_gradients_of_peft_on_the_rounded_weights(family
         assert (found[name].grad - parameter.grad).norm() < 1e-4 * parameter.grad.norm(), name
 
 
+def test_a_token_that_continues_a_text_has_the_logits_of_the_whole_text(tmp_path):
+    model = save(tmp_path, "qwen3_moe")
+    stage = tw.load(tmp_path, 0, 1, dtype="int8")
+    dequantize_into(model, [stage])
+    with torch.inference_mode():
+        stage(TOKENS[:1, :-1], cache=(cache := stage.new_cache()))
+        found, expected = stage(TOKENS[:1, -1:], cache=cache), model(TOKENS[:1]).logits[:, -1:]
+    torch.testing.assert_close(found, expected)
+
+
 @pytest.mark.parametrize(("form", "share"), [("int8", 0.53), ("nf4", 0.3)])
 def test_experts_take_a_share_of_the_memory_of_bfloat16(form, share):
     weight = torch.randn(2, 2048, 768)  # as the down projection of Qwen3-30B-A3B
@@ -140,8 +150,8 @@ def test_experts_of_an_unknown_layout_stay_wide_and_are_named(tmp_path, caplog):
 def test_runs_of_earlier_rules_keep_their_experts_in_float32(rules, projections, tmp_path):
     save(tmp_path, "mixtral")
     words = [f"--model.path={tmp_path}", "--model.kind=causal-lm", "--model.dtype=nf4"]
-    config = read_arguments([*words, "--lora.rank=2", f"--data.rules={rules}"])
-    stages = Pretrained(config, 8, ()).stages(range(config.num_stages))
+    words += ["--lora.rank=2", "--pipeline.stages=1", f"--data.rules={rules}"]
+    stages = Pretrained(read_arguments(words), 8, ()).stages([0])
     assert len(modules_of(stages, QuantizedExperts)) == projections
 
 

@@ -113,7 +113,9 @@ def _adapted(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
         b = wrapper.lora_B[name].weight.unflatten(1, (-1, len(projection))).permute(2, 1, 0)
         b = b * wrapper.scaling[name]
         # PEFT's A lies on the side of the outputs where it takes the layout for the other one.
-        is_reversed = projection.is_transposed == getattr(wrapper, "_did_swap_in_out_features", False)
+        is_reversed = projection.is_transposed == getattr(
+            wrapper, "_did_swap_in_out_features", False
+        )
         added.append((b.mT, a.mT) if is_reversed else (a, b))
     projection.adapters = [*before, *added]
     try:
