@@ -83,9 +83,9 @@ def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tenso
 
     def projected(name: str, x: Tensor) -> Tensor:
         y: Tensor = getattr(experts, name)(x.split(counts))
-        if not experts.has_bias:
-            return y
-        return y + getattr(experts, f"{name}_bias").to(y.dtype).index_select(0, chosen)
+        if experts.has_bias:
+            y = y + getattr(experts, f"{name}_bias").to(y.dtype).index_select(0, chosen)
+        return y
 
     # Both selections are permutations, so their gradients are the same in every run on a GPU too.
     x = hidden_states.repeat_interleave(indices.shape[1], 0).index_select(0, order)
@@ -96,7 +96,7 @@ def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tenso
     x = projected("down_proj", x)
     if getattr(experts, "has_post_expert_norm", False):
         x = experts._apply_post_expert_norm(x, chosen)
-    x = x.index_select(0, order.argsort()).unflatten(0, indices.shape)
+    x = x.index_select(0, order.argsort()).view(*indices.shape, -1)
     return (x * weights[..., None]).sum(1).to(hidden_states.dtype)
 
 
@@ -112,7 +112,7 @@ def _adapted(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
         a = wrapper.lora_A[name].weight.unflatten(0, (len(projection), -1)).mT
         b = wrapper.lora_B[name].weight.unflatten(1, (-1, len(projection))).permute(2, 1, 0)
         b = b * wrapper.scaling[name]
-        # PEFT's A lies on the side of the outputs where it takes the layout for the other one.
+        # Where PEFT assumes the other layout, as in Llama 4, its A is on the side of the outputs.
         is_reversed = projection.is_transposed == getattr(
             wrapper, "_did_swap_in_out_features", False
         )
