@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.cutting import Balance, base_of, split
+from thinwire.models.dequantizing import KEY, method_of
 from thinwire.models.files import Files
 from thinwire.models.initial_weights import draw
 from thinwire.models.quantized import GROUPS, quantizable, quantize
@@ -111,11 +112,8 @@ def skeleton(
     """A model of the transformers library whose parameters have no memory; see ``load``."""
     import transformers
 
-    if getattr(config, "quantization_config", None) is not None:
-        raise ValueError(
-            f"{source} has quantized weights, which are not read; take the "
-            "original, with dtype int8 or nf4"
-        )
+    for part in (config, config.get_text_config()):  # the model gets dequantized weights
+        method_of(vars(part).pop(KEY, None), source)
     if auto_class is None:
         name = (config.architectures or ["none"])[0]
         auto_class = getattr(transformers, name, None)

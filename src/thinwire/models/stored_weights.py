@@ -2,7 +2,7 @@
 
 Checkpoints differ from the models that load them: transformers has renamed tensors, and it stacks
 the experts that are stored one by one. Its own conversions are applied here, to the requested
-tensors alone.
+tensors alone, after those that are stored quantized have been dequantized.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.files import Files, read
+from thinwire.models.dequantizing import Dequantized
+from thinwire.models.files import Files
 
 _WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save\.[^.]+)(?=\.)")
 
@@ -32,10 +33,12 @@ class _Group:
     """The stored tensors that are converted together.
 
     ``first`` is the name of the first result, and ``sources`` has the converter's pattern for each
-    stored name. Without a converter there is one tensor, which is only renamed.
+    stored name. Without a converter there is one tensor, which is only renamed. ``dtype`` is the
+    type of the first result in the model.
     """
 
     first: str
+    dtype: torch.dtype
     converter: Any
     sources: dict[str, str | None] = dataclasses.field(default_factory=dict)
 
@@ -53,12 +56,20 @@ class StoredWeights:
         files: The checkpoint.
 
     Raises:
-        ValueError: The checkpoint has no intact safetensors files.
+        ValueError: The checkpoint has no intact safetensors files, or is quantized with a method
+            that is not read.
     """
 
     def __init__(self, model: Any, files: Files) -> None:
-        self._model, self._files, self._file_of = model, files, files.weights()
-        groups = _groups(model, self._file_of)
+        from transformers.pytorch_utils import Conv1D
+
+        self._model, self._files, self._stored = model, files, Dequantized(files)
+        self._transposed = {  # bitsandbytes stores GPT-2's layers as linear ones
+            plain_name(f"{name}.weight")
+            for name, module in model.named_modules()
+            if isinstance(module, Conv1D) and self._stored.method == "bitsandbytes"
+        }
+        groups = _groups(model, self._stored.names)
         self._groups = {name: group for group in groups for name in group.results}
         for tied in tied_names(model):  # a checkpoint may have any one of them
             names = [*map(plain_name, tied)]
@@ -84,10 +95,11 @@ class StoredWeights:
                 yield name, tensors.get(plain_name(name), tensors[group.first])
 
     def _converted(self, group: _Group) -> dict[str, Tensor]:
-        names = {stored: stored for stored in group.sources}
-        tensors = read(self._files, names, self._file_of, lambda name, tensor: tensor)
+        tensors = {stored: self._stored.read(stored, group.dtype) for stored in group.sources}
         if group.converter is None:
-            return {group.first: tensors.popitem()[1]}
+            stored, x = tensors.popitem()
+            is_transposed = group.first in self._transposed and stored in self._stored.parts
+            return {group.first: x.T.contiguous() if is_transposed else x}
         converter = copy.deepcopy(group.converter)
         for stored, pattern in group.sources.items():
             converter.add_tensor(group.first, stored, pattern, tensors.pop(stored))
@@ -128,9 +140,10 @@ def _groups(model: Any, stored_names: Collection[str]) -> list[_Group]:
         if name not in own:
             continue
         if pattern is None:
-            groups[name] = _Group(name, None, {stored: None})
+            groups[name] = _Group(name, own[name].dtype, None, {stored: None})
         else:
-            groups.setdefault(name, _Group(name, by_pattern[pattern])).sources[stored] = pattern
+            group = groups.setdefault(name, _Group(name, own[name].dtype, by_pattern[pattern]))
+            group.sources[stored] = pattern
     return [*groups.values()]
 
 

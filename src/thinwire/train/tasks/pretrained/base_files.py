@@ -17,6 +17,7 @@ from typing import Any
 from safetensors.torch import load_file, save_file
 
 from thinwire.console.words import one_line
+from thinwire.models.dequantizing import KEY, Dequantized
 from thinwire.models.files import INDEX, WHOLE, Files, opened
 from thinwire.models.hub import HubError
 from thinwire.models.loading import configuration
@@ -87,7 +88,8 @@ def copy_config(source: str, trained: Any, out: Path, keeps_dtype: bool = False)
         source: The folder or id of the model.
         trained: The configuration of the model as it was trained.
         out: The folder to write to.
-        keeps_dtype: Whether the weights beside it are the base's; else they are float32.
+        keeps_dtype: Whether the weights beside it are the base's, which may be quantized; else they
+            are float32.
     """
     settings = json.loads(Files(source).need("config.json").read_bytes())
     _update(settings, configuration(source).to_dict(), trained.to_dict(), keeps_dtype)
@@ -103,8 +105,9 @@ def _update(settings: Any, before: Any, after: Any, keeps_dtype: bool) -> None:
             _update(settings[key], before[key], value, keeps_dtype)
     for key in settings.keys() & {"num_labels", "_num_labels"}:
         settings[key] = len(after.get("id2label") or ()) or settings[key]
-    for key in () if keeps_dtype else settings.keys() & {"dtype", "torch_dtype"}:
-        settings[key] = "float32"
+    if not keeps_dtype:
+        settings.pop(KEY, None)
+        settings.update(dict.fromkeys(settings.keys() & {"dtype", "torch_dtype"}, "float32"))
 
 
 def write_template(template: str, folder: Path) -> None:
@@ -150,13 +153,13 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
     """Copy a base's weights file by file, without a head that has another shape in ``model``."""
     shapes = {name: [*tensor.shape] for name, tensor in model.state_dict().items()}
     try:
-        weights = files.weights()
+        weights, quantized = files.weights(), Dequantized(files).parts
         paths = [files.need(name) for name in sorted({*weights.values()})]
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None
     for path in paths:
         with opened(path) as file:
-            common = shapes.keys() & file.keys()
+            common = (shapes.keys() & file.keys()) - quantized.keys()  # whose shapes are packed
             unfit = {name for name in common if file.get_slice(name).get_shape() != shapes[name]}
         if unfit:
             tensors = {name: t for name, t in load_file(path).items() if name not in unfit}

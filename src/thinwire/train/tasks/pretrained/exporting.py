@@ -15,6 +15,7 @@ from torch import Tensor
 
 from thinwire.console.words import one_line
 from thinwire.disk import patiently
+from thinwire.models.dequantizing import quantization_of
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.settings.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
@@ -65,7 +66,8 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     revision = base.revision
     if classifies(model) and not _is_readable(base):
         _note(f"{base.source} can't be read; load the base with the adapter's config.json")
-        base_files.copy_config(source, model.config, out)
+        is_quantized = quantization_of(Files(source)) is not None
+        base_files.copy_config(source, model.config, out, keeps_dtype=is_quantized)
     elif classifies(model):
         weights = {**weights, **_untrained(config, weights, folder, new_layers(model, config))}
         if _needs_own_base(model.config, configured(config, source=config.model.source)):

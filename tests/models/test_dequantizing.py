@@ -1,0 +1,173 @@
+"""Quantized checkpoints have the weights that their own library dequantizes them to."""
+
+import json
+
+import peft
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+
+import thinwire as tw
+from tests.models import saved
+from tests.models.families import tokens
+from tests.models.test_checkpoints import rewrite
+from tests.train.pretrained.test_adapters import CLASSES, EXPERTS, Run, base
+
+
+def set_method(folder, **settings):
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"quantization_config": settings}))
+
+
+def in_bitsandbytes(home, name="LlamaForCausalLM", dtype=torch.float32, **settings):
+    """Write ``home / "base"`` with bitsandbytes, and return the model that it dequantizes."""
+    pytest.importorskip("bitsandbytes")
+    base(home / "plain", name)
+    config = BitsAndBytesConfig(**({"load_in_4bit": "load_in_8bit" not in settings} | settings))
+    model = AutoModelForCausalLM.from_pretrained(
+        home / "plain" / "base", quantization_config=config, dtype=dtype, device_map="cpu"
+    )
+    model.save_pretrained(home / "base", max_shard_size="3KB")
+    saved.tokenizer().save_pretrained(home / "base")
+    return model.dequantize(dtype=dtype).float()
+
+
+def in_fp8(home, block, name="LlamaForCausalLM"):
+    """Write a checkpoint with random values and scales in the projections of its blocks."""
+    base(home, name, **EXPERTS.get(name, {})).save_pretrained(folder := home / "base")
+
+    def change(weights):
+        for key in [key for key in weights if key.endswith("_proj.weight")]:
+            shape = weights[key].shape
+            grid = [-(-size // step) for size, step in zip(shape, block or (), strict=False)]
+            weights[key] = (64 * torch.randn(shape)).to(torch.float8_e4m3fn)
+            weights[f"{key}_scale_inv"] = (1 + torch.rand(grid)) / 512
+
+    rewrite(folder, change)
+    set_method(folder, quant_method="fp8", weight_block_size=block)
+    return folder
+
+
+def in_mxfp4(home):
+    sizes = {"hidden_size": 64, "intermediate_size": 32}
+    base(home, "GptOssForCausalLM", **sizes, num_local_experts=4, num_experts_per_tok=2)
+
+    def change(weights):
+        for key in [key for key in weights if key.endswith("_proj")]:
+            experts, inputs, outputs = weights.pop(key).shape
+            grid = (experts, outputs, inputs // 32)
+            weights[f"{key}_blocks"] = torch.randint(256, (*grid, 16), dtype=torch.uint8)
+            weights[f"{key}_scales"] = torch.randint(120, 124, grid, dtype=torch.uint8)
+
+    rewrite(home / "base", change)
+    set_method(home / "base", quant_method="mxfp4")
+    return home / "base"
+
+
+def logits(folder, dtype=torch.float32):
+    x = tokens(2)
+    with torch.no_grad():
+        for stage in tw.load(folder, [0, 1], 2, dtype=dtype):
+            x = stage.eval()(x)
+    return x
+
+
+def assert_same_logits(folder, model, atol=0.0):
+    with torch.no_grad():
+        expected = model.eval()(tokens(2)).logits
+    torch.testing.assert_close(logits(folder, model.dtype), expected, rtol=0, atol=atol)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"bnb_4bit_quant_type": "nf4"},
+        {"bnb_4bit_quant_type": "fp4", "bnb_4bit_quant_storage": torch.bfloat16},
+        {"bnb_4bit_quant_type": "fp4", "bnb_4bit_use_double_quant": True},
+        {
+            "bnb_4bit_quant_type": "nf4",
+            "bnb_4bit_use_double_quant": True,
+            "llm_int8_skip_modules": ["lm_head", "model.layers.1.mlp"],
+            "dtype": torch.bfloat16,
+        },
+        {"bnb_4bit_quant_type": "nf4", "name": "GPT2LMHeadModel"},
+        {"load_in_8bit": True},
+    ],
+)
+def test_bitsandbytes_gives_the_logits_of_its_dequantized_model(settings, tmp_path):
+    assert_same_logits(tmp_path / "base", in_bitsandbytes(tmp_path, **settings))
+
+
+@pytest.mark.parametrize(
+    ("name", "block"),
+    [("LlamaForCausalLM", None), ("LlamaForCausalLM", [4, 8]), ("Qwen3MoeForCausalLM", [4, 8])],
+)
+def test_fp8_gives_the_logits_of_transformers(name, block, tmp_path):
+    folder = in_fp8(tmp_path, block, name)
+    config = transformers.FineGrainedFP8Config(dequantize=True)
+    assert_same_logits(
+        folder, AutoModelForCausalLM.from_pretrained(folder, quantization_config=config)
+    )
+
+
+def test_the_last_blocks_of_fp8_may_be_cut_off(tmp_path):
+    folder, name = in_fp8(tmp_path, [16, 12]), "model.layers.0.mlp.up_proj.weight"
+    stored = load_file(folder / "model.safetensors")
+    scales = torch.kron(stored[f"{name}_scale_inv"], torch.ones(16, 12))[:24, :16]
+    assert torch.equal(tw.load(folder, 0, 2).named_tensors()[name], stored[name].float() * scales)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_mxfp4_gives_the_logits_of_transformers(dtype, tmp_path):
+    folder, config = in_mxfp4(tmp_path), transformers.Mxfp4Config(dequantize=True)
+    model = AutoModelForCausalLM.from_pretrained(folder, quantization_config=config, dtype=dtype)
+    assert_same_logits(folder, model)
+
+
+def test_a_quantized_source_is_quantized_anew_as_its_dequantized_model(tmp_path):
+    model = AutoModelForCausalLM.from_pretrained(folder := in_fp8(tmp_path, [4, 8]))
+    plain = transformers.LlamaForCausalLM(base(tmp_path / "other").config)
+    plain.load_state_dict(model.state_dict())
+    plain.save_pretrained(tmp_path / "plain")
+    assert torch.equal(logits(folder, "nf4"), logits(tmp_path / "plain", "nf4"))
+
+
+@pytest.mark.parametrize("method", ["gptq", "awq", "compressed-tensors"])
+def test_other_methods_are_refused_by_name(method, tmp_path):
+    base(tmp_path)
+    set_method(tmp_path / "base", quant_method=method)
+    with pytest.raises(ValueError, match=f"quantized with the method '{method}'"):
+        tw.load(tmp_path / "base", 0, 2)
+
+
+@pytest.mark.parametrize("scales", [None, torch.ones(5, 3)])
+def test_values_without_fitting_scales_are_refused(scales, tmp_path):
+    name = "model.layers.0.mlp.up_proj.weight_scale_inv"
+    folder = in_fp8(tmp_path, [4, 8])
+    rewrite(folder, lambda w: w.pop(name) if scales is None else w.update({name: scales}))
+    with pytest.raises(ValueError, match=r"up_proj.weight cannot be dequantized from fp8.*scales"):
+        tw.load(folder, 0, 2)
+
+
+def test_a_merged_export_is_unquantized(tmp_path):
+    in_mxfp4(tmp_path)
+    run = Run(tmp_path)
+    run.check(AutoModelForCausalLM.from_pretrained(run.export("hf")))
+    assert "quantization_config" not in (tmp_path / "hf" / "config.json").read_text()
+
+
+def test_an_adapter_names_its_quantized_base(tmp_path):
+    folder, run = in_fp8(tmp_path, [4, 8]), Run(tmp_path)
+    out = run.export("adapter")
+    assert peft.PeftConfig.from_pretrained(out).base_model_name_or_path == str(folder)
+    run.check(peft.AutoPeftModelForCausalLM.from_pretrained(out))
+
+
+def test_the_base_beside_a_classifiers_adapter_stays_quantized(tmp_path):
+    in_bitsandbytes(tmp_path)
+    out = Run(tmp_path, "--model.kind=classifier", classes=CLASSES).export("adapter")
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(out, device_map="cpu")
+    original = AutoModelForCausalLM.from_pretrained(tmp_path / "base", device_map="cpu")
+    assert torch.equal(*(m.model.layers[0].mlp.up_proj.weight for m in (model, original)))
