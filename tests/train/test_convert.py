@@ -237,6 +237,12 @@ def test_a_setting_that_changes_the_result_is_named_first(write, more):
     assert (foreign.is_harmless(first), foreign.is_harmless(second)) == (False, True)
 
 
+def test_dequantizing_mxfp4_changes_nothing(write):
+    name = "model_quantization_config"
+    content = AXOLOTL | {name: "Mxfp4Config", f"{name}_kwargs": {"dequantize": True}}
+    assert all(map(foreign.is_harmless, foreign.convert(write(content))[1]))
+
+
 USUAL = LORA | {
     "bf16": "auto",
     "optimizer": "paged_adamw_8bit",

@@ -43,6 +43,7 @@ _WITHOUT_EFFECT = (  # how their lines begin
     r"optim(izer)?: (paged_)?adamw(_(torch|bnb|hf|apex))?(_(fused|xla|fp8|\d+bit))?$",
     r"bnb_4bit_(quant_type: nf4|quant_storage)|use_bnb_nested_quant",
     r"bnb_config_kwargs: \{bnb_4bit_use_double_quant\}",
+    r"model_quantization_config(: Mxfp4Config|_kwargs: \{dequantize\})$",
     # The fields of a data set that are recognized by their names.
     r"\S+\.(ds_type|trust_remote_code|field_(tools: tools|system: system)$|train_on_eo[st]: turn)",
     r"\S+\.roles_to_train: assistant$",
