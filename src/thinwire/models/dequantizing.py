@@ -135,9 +135,9 @@ def _fp8(weight: Tensor, scales: Tensor, block: Any) -> Tensor:
     whole = torch.nn.functional.pad(weight.float(), (0, -columns % block[1], 0, -rows % block[0]))
     # Older releases of transformers ask a quantizer for the block, and name the values "weight$".
     quantizer = SimpleNamespace(quantization_config=SimpleNamespace(weight_block_size=block))
-    inputs: Any = {"weight": [whole], "weight$": [whole], "weight_scale_inv": [scales.float()]}
-    results: Any = Fp8Dequantize(quantizer).convert(inputs, full_layer_name="weight")
-    result: Tensor = results["weight"]
+    inputs = {"weight": [whole], "weight$": [whole], "weight_scale_inv": [scales.float()]}
+    conversion: Any = Fp8Dequantize
+    result: Tensor = conversion(quantizer).convert(inputs, full_layer_name="weight")["weight"]
     return result[..., :rows, :columns].contiguous()
 
 
@@ -153,16 +153,16 @@ def _mxfp4(blocks: Tensor, scales: Tensor) -> Tensor:
 def _four_bits(parts: Mapping[str, Tensor]) -> Tensor:
     """Dequantize NF4 or FP4: two indices into a table in each byte, and a scale for each block."""
     state = json.loads(parts["state"].numpy().tobytes())
-    scales = parts["absmax"]
+    shape, scales = torch.Size(state["shape"]), parts["absmax"]
     if "nested_offset" in state:  # double quantization
         nested = parts["nested_quant_map"][scales.int()]
         scales = _scaled(nested, parts["nested_absmax"], state["nested_blocksize"])
         scales += state["nested_offset"]
     packed = parts["weight"].flatten().view(torch.uint8)  # which may be stored as any type
     pairs = torch.cartesian_prod(*[parts["quant_map"].float()] * 2)  # the two values of each byte
-    values = pairs.index_select(0, packed.int()).flatten()[: math.prod(state["shape"])]
+    values = pairs.index_select(0, packed.int()).flatten()[: shape.numel()]
     dtype = {"float16": torch.float16, "bfloat16": torch.bfloat16}.get(state["dtype"], values.dtype)
-    return _scaled(values, scales, state["blocksize"]).view(state["shape"]).to(dtype)
+    return _scaled(values, scales, state["blocksize"]).view(shape).to(dtype)
 
 
 def _scaled(values: Tensor, scales: Tensor, block: int) -> Tensor:
