@@ -121,7 +121,10 @@ def _parts(method: str, stored: Collection[str]) -> dict[str, dict[str, str]]:
 
 def _fp8(weight: Tensor, scales: Tensor, block: Any) -> Tensor:
     """Dequantize a matrix, or a stack of them, that has one scale for each block."""
-    from transformers.integrations.finegrained_fp8 import Fp8Dequantize
+    try:
+        from transformers.integrations.finegrained_fp8 import Fp8Dequantize
+    except ImportError as error:  # older releases import Triton
+        raise ValueError(f"{error}; pip install -U transformers") from None
 
     if not (weight.is_floating_point() and scales.is_floating_point()):
         raise ValueError(f"it has {weight.dtype} values and {scales.dtype} scales, not floats")
