@@ -66,8 +66,14 @@ test-zoo: $(VENV)/installed-dev
 	$(RUN) pytest -n 2 tests/zoo.py $(ARGS)
 
 # Fine-tuning beside transformers, PEFT and TRL, for the families that people use most: five minutes.
-test-parity: $(VENV)/installed-dev
-	$(RUN) pytest -n 2 tests/parity.py $(ARGS)
+# bitsandbytes is kept out of .venv, where PEFT would import it in every process.
+test-parity: $(VENV)/installed-dev build/bitsandbytes/installed
+	$(RUN) pytest -n 2 --dist worksteal tests/parity.py $(ARGS)
+	PYTHONPATH=src:build/bitsandbytes HF_HUB_OFFLINE=1 $(RUN) pytest tests/models/test_dequantizing.py
+
+build/bitsandbytes/installed: | $(VENV)/installed-dev
+	$(INSTALL) --no-deps --upgrade --target $(@D) 'bitsandbytes>=0.50'
+	touch $@
 
 # Runs of start and join that are killed, stopped and cut: ten in two minutes, or ARGS=--trials=100.
 test-chaos: $(VENV)/installed-dev

@@ -1,7 +1,7 @@
 """Pipelines on an accelerator: where links code, what they ask of the device, and their errors."""
 
-import logging
 import gc
+import logging
 import sys
 import threading
 from unittest import mock
