@@ -8,7 +8,7 @@ computed while its logits exist, so nothing is computed twice.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -93,8 +93,8 @@ class ChunkedHead:
         if not torch.is_grad_enabled():
             return loss
         known = [torch.cat(of_hidden), *of_learned]
-        loss = _WithGradients.apply(loss, known, hidden, *learned)  # type: ignore[no-untyped-call]
-        return loss
+        attach: Callable[..., Tensor] = _WithGradients.apply
+        return attach(loss, known, hidden, *learned)
 
     def _chunk(
         self, hidden: Tensor, target: Tensor, learned: Sequence[Tensor]
