@@ -56,6 +56,7 @@ class Cluster(contextlib.ExitStack):
         return self.start(*TINY, f"--data.path={text_in(self.folder)}", "--out=run", *words)
 
     def join(self, machine="second", *words, **environment):
+        self.joined = self.folder / machine / "runs" / "run-joined"
         return self.typed(
             machine, "join", f"127.0.0.1:{self.proxy.address[1]}", *words, **environment
         )
@@ -64,7 +65,9 @@ class Cluster(contextlib.ExitStack):
         return [record["loss"] for record in read_metrics(self.run) if "loss" in record]
 
     def result(self):
-        return self.losses(), digests(self.run, ("model", "optimizer"))
+        """The losses and final digests. Only the machine that joined has its optimizer state."""
+        files = ("model", "optimizer")
+        return self.losses(), digests(self.joined, files) | digests(self.run, files)
 
     def shown(self):
         return "\n--\n".join(process.err.read_text() for process in self.started)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import enum
 import functools
 import json
 import os
@@ -24,11 +25,12 @@ import xxhash
 from thinwire.disk import patiently
 from thinwire.store.flush import flush
 from thinwire.train.folder.manifest import fault
+from thinwire.train.folder.weights import MODEL_FILE
 
 FORMAT = 1  # of the manifest
 MANIFEST = "manifest.json"
 REFERENCES = "references"  # in a rank's folder: rows that its parts name
-COPY = "copy"  # beside the ranks' folders: one whole checkpoint, on the machine of thinwire start
+COPY = "copy"  # beside the ranks' folders: all parts of one step, on the machine of thinwire start
 HELD = ".held-{}"  # in a rank's folder: the part of this step is being copied
 _STEP = re.compile(r"step-(\d{8,})")
 _RANK = re.compile(r"rank-(\d+)")
@@ -37,6 +39,25 @@ _CHUNK = 1 << 20  # bytes read at a time
 
 class DamagedError(ValueError):
     """Raised for a damaged part; the message says what is wrong."""
+
+
+class Content(enum.IntEnum):
+    """How much of a part a copy holds. Each level includes the lower ones."""
+
+    COUNTERS = 0  # the manifest alone
+    WEIGHTS = 1  # enough to export, evaluate and generate
+    TRAINING = 2  # everything but references
+    WHOLE = 3
+
+    @classmethod
+    def of(cls, name: str) -> Content:
+        """Return the lowest level that includes a file of a part, or a file of reference rows."""
+        file = name.rpartition("/")[2]
+        if file == MANIFEST:
+            return cls.COUNTERS
+        if file == MODEL_FILE or file.startswith("learned-"):
+            return cls.WEIGHTS
+        return cls.WHOLE if file.startswith("link-") or file.endswith(".rows") else cls.TRAINING
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,6 +71,11 @@ class CheckpointPart:
     def nbytes(self) -> int:
         """Total size of its files in bytes, without the manifest."""
         return sum(file["bytes"] for file in self.manifest["files"].values())
+
+    @property
+    def content(self) -> Content:
+        """How much of the part is here; only a copy is ever less than whole."""
+        return Content(self.manifest.get("content", Content.WHOLE))
 
 
 def rank_folder(home: Path, rank: int) -> Path:
@@ -120,8 +146,7 @@ def _finish(temporary: Path, target: Path, values: dict[str, Any]) -> Checkpoint
         for path in files
     }
     manifest = {"format": FORMAT, **values, "files": described}
-    text = json.dumps({"xxh3": _digest_of(manifest), "manifest": manifest}, allow_nan=False)
-    (temporary / MANIFEST).write_text(text + "\n", encoding="utf-8")
+    _write_manifest(temporary, manifest)
     for path in [*files, temporary / MANIFEST, *{path.parent for path in files}, temporary]:
         flush(path)
     if os.path.lexists(target):
@@ -129,6 +154,28 @@ def _finish(temporary: Path, target: Path, values: dict[str, Any]) -> Checkpoint
     patiently(temporary.rename, target)
     flush(target.parent)
     return CheckpointPart(target, manifest)
+
+
+def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
+    text = json.dumps({"xxh3": _digest_of(manifest), "manifest": manifest}, allow_nan=False)
+    (folder / MANIFEST).write_text(text + "\n", encoding="utf-8")
+
+
+def reduce_to(folder: Path, content: Content) -> None:
+    """Make the copy of a part in ``folder`` an intact part that holds at most ``content``.
+
+    The files that are left out need not be there. Raises DamagedError or OSError.
+    """
+    manifest = read(folder).manifest
+    left_out = [name for name in manifest["files"] if Content.of(name) > content]
+    if not left_out:
+        return
+    for name in left_out:
+        del manifest["files"][name]
+        (folder / name).unlink(missing_ok=True)
+    manifest["pipeline"]["references"] = []
+    (folder / MANIFEST).unlink()  # it may be a hard link to the manifest of the whole part
+    _write_manifest(folder, manifest | {"content": int(content)})
 
 
 def delete(folder: Path) -> None:
@@ -169,6 +216,8 @@ def read(folder: Path) -> CheckpointPart:
         raise DamagedError(f"its format is {manifest.get('format')}, this thinwire reads {FORMAT}")
     if (why := fault(manifest)) is not None:
         raise DamagedError(f"{MANIFEST} is damaged: {why}")
+    if manifest.get("content", Content.WHOLE) not in list(Content):
+        raise DamagedError(f"{MANIFEST} is damaged: its content is not what thinwire writes")
     if folder.name != _name_of(manifest["step"]):
         raise DamagedError(f"{MANIFEST} is that of step {manifest['step']}")
     return CheckpointPart(folder, manifest)

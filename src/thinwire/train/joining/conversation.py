@@ -31,6 +31,7 @@ class Conversation:
         self._numbers = itertools.count(1)
         self._answers: dict[int, Any] = {}
         self._downloads: dict[int, Generator[None, bytearray, None]] = {}
+        self._uploads: dict[int, asyncio.Task[None]] = {}
 
     def tell(self, kind: str, **values: Any) -> None:
         self.link.send(0, json.dumps([kind, values]).encode())
@@ -43,7 +44,10 @@ class Conversation:
     async def fetch(
         self, files: Mapping[str, Path], advance: Callable[[int], object] = int
     ) -> None:
-        """Write offered files to these paths, each whole or not at all. Raises OSError."""
+        """Write offered files to these paths, each whole or not at all. Raises OSError.
+
+        If this is cancelled, the other end stops sending.
+        """
         if not files:
             return
         number = next(self._numbers)
@@ -51,7 +55,12 @@ class Conversation:
             next(download)
             self._downloads[number] = download
             self.tell("fetch", number=number, names=[*files])
-            if problem := await self._answer(number):
+            try:
+                problem = await self._answer(number)
+            finally:
+                self._downloads.pop(number, None)
+                self.tell("fetched", number=number)
+            if problem:
                 raise problem if isinstance(problem, OSError) else OSError(problem)
 
     async def _answer(self, number: int) -> Any:
@@ -82,7 +91,10 @@ class Conversation:
         self._answers[number] = value
 
     def on_fetch(self, number: int, names: list[str]) -> None:
-        spawn(self._upload(number, [self.offered[name] for name in names]))
+        self._uploads[number] = spawn(self._upload(number, [self.offered[name] for name in names]))
+
+    def on_fetched(self, number: int) -> None:
+        self._uploads.pop(number).cancel()
 
     async def _upload(self, number: int, paths: list[Path]) -> None:
         try:

@@ -19,6 +19,7 @@ from thinwire.console.words import counted
 from thinwire.network.sealed import dialling
 from thinwire.network.sealed.key import Key
 from thinwire.network.sealed.link import Link
+from thinwire.train.folder.checkpoint_part import DamagedError
 from thinwire.train.joining import inputs
 from thinwire.train.joining.conversation import SILENT_S, TICK_S
 from thinwire.train.joining.copies import Copies
@@ -51,7 +52,7 @@ class Hub:
         self._vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
         self._attempt, self._cards, self._relayed = 0, list[Any](), set[frozenset[int]]()
         self._tries = collections.Counter[tuple[str, int]]()
-        self._copies = Copies(Path(config.checkpoint.dir or folder), self._nproc)
+        self._copies = Copies(Path(config.checkpoint.dir or folder), config)
         self._copying: asyncio.Task[None] | None = None
         self._makes_copies = bool(offer["run"]) and config.checkpoint.copy and not offer["elastic"]
 
@@ -310,13 +311,15 @@ class Hub:
         is_due = (
             self._makes_copies and running == self._nodes and time.monotonic() > self._copies.due
         )
-        if is_due and (step := self._saved()) > self._copies.step:
+        # The last checkpoint is left to the end of the run, which needs less of it.
+        if is_due and self._copies.step < (step := self._saved()) < self._saved("steps"):
             self._copying = dialling.spawn(self._copy(step))
 
-    async def _copy(self, step: int, shown: bool = False) -> None:
+    async def _copy(self, step: int, shown: bool = False, is_result: bool = False) -> None:
+        machines = [guest for _, guest in sorted(self._seats.items())]
         try:
-            await self._copies.renew(step, [g for _, g in sorted(self._seats.items())], shown)
-        except OSError as error:
+            await self._copies.renew(step, machines, shown, is_result)
+        except (OSError, DamagedError) as error:
             self._own.on_say(f"note: can't copy the others' checkpoint here: {error}")
 
     def _has_ended(self) -> bool:
@@ -335,7 +338,7 @@ class Hub:
             last = (not code and self._saved("best")) or self._saved()
             links, copying = (
                 [g.link for g in self._seats.values()],
-                dialling.spawn(self._copy(last, True)),
+                dialling.spawn(self._copy(last, shown=True, is_result=not code)),
             )
             while not copying.done() and not any(k.ended or k.silent > 2 * SILENT_S for k in links):
                 await asyncio.sleep(TICK_S)

@@ -201,14 +201,14 @@ class Member(Conversation):
         raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
 
     def _parts(self) -> dict[tuple[int, int], Path]:
-        """Return the folders of the checkpoints here, by rank and step."""
+        """Return the folders of the checkpoints here that can be trained from, by rank and step."""
         from thinwire.train.folder import checkpoint_part as disk
 
         return {
             (rank, part.manifest["step"]): part.folder
             for rank, folder in disk.rank_folders(self.checkpoints).items()
             for part in disk.parts(folder)
-            if part.manifest["run"] == self._offer["run"]
+            if part.manifest["run"] == self._offer["run"] and part.content >= disk.Content.TRAINING
         }
 
     @property

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.train.folder import checkpoint_part
+from thinwire.train.folder.checkpoint_part import Content
 from thinwire.train.run import ranks
 from thinwire.train.run.run_folder import RunFolder, read
 from thinwire.train.saved.checkpoints import Key, key_of
@@ -42,6 +43,14 @@ class _VisibleParts:
     parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]]
     damaged: list[str]
 
+    def holding(self, content: Content) -> _VisibleParts:
+        """Return this view without the copies that hold less than ``content``."""
+        parts = {
+            key: {writer: part for writer, part in by_writer.items() if part.content >= content}
+            for key, by_writer in self.parts.items()
+        }
+        return _VisibleParts(parts, self.damaged)
+
     def told(self, rank: int, fits: Fits) -> dict[str, Any]:
         """Return this view as JSON values: for each checkpoint the ranks whose parts are present,
         and whether this rank's own part fits."""
@@ -61,12 +70,16 @@ def choose(
 
     ``fits``: returns whether a manifest matches this rank's stages; None where only the model is
     wanted, which is the best one if the run keeps that. Returns None if the run never saved a
-    checkpoint; raises ConfigError if it did, but none is complete.
+    checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
+    back behind a result of which only the weights are here.
     """
-    own_view, facts = look(home), read(home.folder)
+    everything, facts = look(home), read(home.folder)
+    own_view = everything.holding(Content.TRAINING) if fits else everything
+    results = [key for key, parts in everything.parts.items() if parts != own_view.parts[key]]
     views = ranks.gather_json(
         own_view.told(rank, fits or (lambda manifest: False))
         | {"committed": facts.get("committed", 0), "best": None if fits else facts.get("best")}
+        | {"results": results}
     )
     lines = [f"{line}, so it is skipped" for line in _unique_lines(views, "damaged")]
     viewers: dict[Key, dict[int, set[int]]] = {}  # by checkpoint and writer, the ranks that see it
@@ -76,6 +89,9 @@ def choose(
             fitting[Key(*key)] = fitting.get(Key(*key), 0) + does_fit
             for writer in writers:
                 viewers.setdefault(Key(*key), {}).setdefault(writer, set()).add(viewer)
+    oldest = max((Key(*key).step for view in views for key in view["results"]), default=0)
+    viewers = {key: by_writer for key, by_writer in viewers.items() if key.step >= oldest}
+    missing = ""
     for key in sorted(viewers, key=lambda k: (k.step == views[0]["best"], k), reverse=True):
         if len(viewers[key]) < key.parts:
             lacking = sorted(set(range(key.world_size)) - set(viewers[key]))
@@ -88,9 +104,16 @@ def choose(
         if is_complete:
             return LatestCheckpoint(key, same, parts), lines
     committed = max(view["committed"] for view in views)
+    models = own_view.holding(Content.WEIGHTS).parts
     for key in sorted(viewers if committed else (), reverse=True):
-        if (choice := _of_one_replica(own_view.parts.get(key, {}), key, rank)) is not None:
+        if (choice := _of_one_replica(models.get(key, {}), key, rank)) is not None:
             return choice, [f"step {key.step} lacks parts; replica {choice.replica} has the model"]
+    if oldest and missing:
+        raise ConfigError(
+            f"--resume {home.folder}: the optimizer state of {missing} is missing, since the end "
+            f"of the run fetched only weights; let the same machines join, or copy {missing} from "
+            "their run folders here"
+        )
     if committed:
         raise ConfigError(
             f"{home.folder}: no checkpoint is complete on the machines of this run, "
@@ -119,7 +142,8 @@ def replica_size(part: checkpoint_part.CheckpointPart) -> int:
 
 
 def look(home: RunFolder) -> _VisibleParts:
-    """List the parts of this run on this machine, by their manifests alone."""
+    """List the parts of this run on this machine, by their manifests alone; of two copies of
+    a part, the fuller one."""
     parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]] = {}
     damaged = []
     for folder in _step_folders([home.parts / checkpoint_part.COPY, *home.all_parts()]):
@@ -129,7 +153,9 @@ def look(home: RunFolder) -> _VisibleParts:
             damaged.append(f"{folder.parent.name}/{folder.name}: {error}")
             continue
         if part.manifest["run"] == home.run:
-            parts.setdefault(key_of(part), {})[part.manifest["rank"]] = part
+            by_writer, writer = parts.setdefault(key_of(part), {}), part.manifest["rank"]
+            if part.content >= by_writer.get(writer, part).content:
+                by_writer[writer] = part
     return _VisibleParts(parts, damaged)
 
 

@@ -12,13 +12,13 @@ import dataclasses
 import hashlib
 import math
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from rich.console import Console
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file
 
 from thinwire.console.words import counted
@@ -26,6 +26,7 @@ from thinwire.data_parallel.exchanges import exchange
 from thinwire.pipeline.state import fresh
 from thinwire.train.feasibility import storage
 from thinwire.train.folder import checkpoint_part, metrics, weights
+from thinwire.train.folder.checkpoint_part import Content
 from thinwire.train.folder.manifest import versions
 from thinwire.train.report.journal import Journal
 from thinwire.train.run import ranks
@@ -194,6 +195,11 @@ def _restore_own_part(
             run.replicas.load(part.folder, part.manifest)
     _copy_references(part.folder.parent, checkpoint_part.rank_folder(home.parts, run.place.rank))
     lines = run.pipeline.restore(part.folder, part.manifest["pipeline"])
+    if any(ranks.gather_json(part.content < Content.WHOLE)):
+        lines += [
+            "note: a copy without references stands in for a lost checkpoint, so the run no longer "
+            "equals an undisturbed one to the bit; --checkpoint.copy-references always avoids that"
+        ]
     if not is_same_exchange:
         run.replicas.restart(choice.key.step)
         lines += ["replicas average in another way now: what they keep of it begins anew"]
@@ -344,17 +350,24 @@ def fetched(
     entries: dict[str, weights.Entry] = {}
     for part in parts.values():
         names = [n for n in tensors if has.get(n) is part]
-        with _reporting_damage(part):
-            entries |= weights.read(part.folder, part.manifest["weights"], names)
+        entries |= _entries(part, names)
     for receiver, held in enumerate(tensors_of_ranks):
         for name in held["lacking"]:
             if name not in owners:
                 raise ConfigError(f"--resume: no part of the checkpoint holds {name}")
             if rank == owners[name]:
-                written = has[name].manifest["weights"]
-                with _reporting_damage(has[name]):
-                    (entry,) = weights.read(has[name].folder, written, [name]).values()
-                ranks.send_bytes(weights.to_bytes(entry), receiver)
+                ranks.send_bytes(weights.to_bytes(_entries(has[name], [name])[name]), receiver)
             elif rank == receiver:
                 entries[name] = weights.from_bytes(ranks.receive_bytes(owners[name]))
     return entries
+
+
+def _entries(
+    part: checkpoint_part.CheckpointPart, names: Iterable[str]
+) -> dict[str, weights.Entry]:
+    """Read entries from a part, with their optimizer state if the part has any."""
+    with _reporting_damage(part):
+        if part.content >= Content.TRAINING:
+            return weights.read(part.folder, part.manifest["weights"], names)
+        with safe_open(part.folder / weights.MODEL_FILE, framework="pt") as file:
+            return {name: weights.Entry(file.get_tensor(name), {}) for name in names}

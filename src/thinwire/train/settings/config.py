@@ -418,6 +418,12 @@ class CheckpointConfig:
         None, "where this machine keeps the parts of its ranks; none: the run folder"
     )
     copy: bool = setting(True, "with start, copy the others' parts to the starting machine")
+    copy_references: str = setting(
+        "auto",
+        "whether these copies include references; auto: while they take under a minute of the "
+        "link; always: even the copy at the end of a run is whole, not only its weights",
+        ("auto", "always", "never"),
+    )
 
 
 @dataclass(frozen=True)
