@@ -9,6 +9,7 @@ resumed after a clear end on all machines within 10 s.
 import argparse
 import collections
 import contextlib
+import functools
 import itertools
 import os
 import random
@@ -155,13 +156,13 @@ def main():
     options, tally = parser.parse_args(), collections.Counter()
     with tempfile.TemporaryDirectory() as name:
         folders = (Path(name, str(number)) for number in itertools.count())
-        expected = {layout: trial(next(folders), layout)[1] for layout in LAYOUTS}
+        expected = functools.cache(lambda layout: trial(next(folders), layout)[1])
         for number in range(options.first, options.first + options.trials):
             turn, place = divmod(number, len(FAULTS))
             fault, layout = FAULTS[place], [*LAYOUTS][(turn + place) % len(LAYOUTS)]
             try:
                 how, result = trial(next(folders), layout, fault, number)
-                how += ", equal" if result == expected[layout] else ", DIFFERS"
+                how += ", equal" if result == expected(layout) else ", DIFFERS"
             except AssertionError:
                 traceback.print_exc()
                 how = "FAILED"

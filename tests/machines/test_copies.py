@@ -148,7 +148,7 @@ def test_the_end_of_a_run_fetches_only_weights(undisturbed):
 
 
 @pytest.mark.parametrize(
-    "line", ["export run --out=model", "eval run", "generate run the --tokens=2", "inspect run"]
+    "line", ["export run --to=safetensors --out=model", "eval run", "generate run the --tokens=2", "inspect run"]
 )
 def test_the_weights_suffice_to_use_the_model(finished, line):
     forks.done(*line.split(), cwd=finished.run.parent)

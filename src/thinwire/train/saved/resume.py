@@ -196,10 +196,10 @@ def _restore_own_part(
     _copy_references(part.folder.parent, checkpoint_part.rank_folder(home.parts, run.place.rank))
     lines = run.pipeline.restore(part.folder, part.manifest["pipeline"])
     if any(ranks.gather_json(part.content < Content.WHOLE)):
-        lines += [
+        lines.append(
             "note: a copy without references stands in for a lost checkpoint, so the run no longer "
             "equals an undisturbed one to the bit; --checkpoint.copy-references always avoids that"
-        ]
+        )
     if not is_same_exchange:
         run.replicas.restart(choice.key.step)
         lines += ["replicas average in another way now: what they keep of it begins anew"]
