@@ -148,7 +148,13 @@ def test_the_end_of_a_run_fetches_only_weights(undisturbed):
 
 
 @pytest.mark.parametrize(
-    "line", ["export run --to=safetensors --out=model", "eval run", "generate run the --tokens=2", "inspect run"]
+    "line",
+    [
+        "export run --to=safetensors --out=model",
+        "eval run",
+        "generate run the --tokens=2",
+        "inspect run",
+    ],
 )
 def test_the_weights_suffice_to_use_the_model(finished, line):
     forks.done(*line.split(), cwd=finished.run.parent)
@@ -165,3 +171,11 @@ def test_without_that_machine_one_line_says_what_is_missing(finished):
     machines = finished.start("--resume=run", "--steps=82"), finished.join("third")
     assert [machine.wait(60) for machine in machines] == [2, 2], finished.shown()
     assert "optimizer state of rank-1 is missing" in machines[0].err.read_text().splitlines()[-1]
+
+
+def test_one_whole_replica_is_enough_to_train_longer(pool, tmp_path):
+    words, folder = [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"], tmp_path / "r"
+    pool.run(run, [*words, "--steps=3"], str(folder), world_size=2)
+    checkpoint_part.reduce_to(folder / "rank-1/step-00000003", Content.COUNTERS)
+    outcome = pool.run(run, ["--steps=4"], str(folder), True, world_size=2)[0]
+    assert (outcome.how, "replica 0 has the model" in outcome.shown) == ("complete", True)

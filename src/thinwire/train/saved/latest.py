@@ -89,6 +89,7 @@ def choose(
             fitting[Key(*key)] = fitting.get(Key(*key), 0) + does_fit
             for writer in writers:
                 viewers.setdefault(Key(*key), {}).setdefault(writer, set()).add(viewer)
+    # Training from before a result would replace it.
     oldest = max((Key(*key).step for view in views for key in view["results"]), default=0)
     viewers = {key: by_writer for key, by_writer in viewers.items() if key.step >= oldest}
     missing = ""
