@@ -9,6 +9,7 @@ resumed after a clear end on all machines within 10 s.
 import argparse
 import collections
 import contextlib
+import functools
 import itertools
 import os
 import random
@@ -56,6 +57,7 @@ class Cluster(contextlib.ExitStack):
         return self.start(*TINY, f"--data.path={text_in(self.folder)}", "--out=run", *words)
 
     def join(self, machine="second", *words, **environment):
+        self.joined = self.folder / machine / "runs" / "run-joined"
         return self.typed(
             machine, "join", f"127.0.0.1:{self.proxy.address[1]}", *words, **environment
         )
@@ -64,7 +66,9 @@ class Cluster(contextlib.ExitStack):
         return [record["loss"] for record in read_metrics(self.run) if "loss" in record]
 
     def result(self):
-        return self.losses(), digests(self.run, ("model", "optimizer"))
+        """The losses and final digests. Only the machine that joined has its optimizer state."""
+        files = ("model", "optimizer")
+        return self.losses(), digests(self.joined, files) | digests(self.run, files)
 
     def shown(self):
         return "\n--\n".join(process.err.read_text() for process in self.started)
@@ -152,13 +156,13 @@ def main():
     options, tally = parser.parse_args(), collections.Counter()
     with tempfile.TemporaryDirectory() as name:
         folders = (Path(name, str(number)) for number in itertools.count())
-        expected = {layout: trial(next(folders), layout)[1] for layout in LAYOUTS}
+        expected = functools.cache(lambda layout: trial(next(folders), layout)[1])
         for number in range(options.first, options.first + options.trials):
             turn, place = divmod(number, len(FAULTS))
             fault, layout = FAULTS[place], [*LAYOUTS][(turn + place) % len(LAYOUTS)]
             try:
                 how, result = trial(next(folders), layout, fault, number)
-                how += ", equal" if result == expected[layout] else ", DIFFERS"
+                how += ", equal" if result == expected(layout) else ", DIFFERS"
             except AssertionError:
                 traceback.print_exc()
                 how = "FAILED"
