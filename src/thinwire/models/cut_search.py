@@ -51,7 +51,7 @@ class Blueprint:
         for gate in gates(self._hollow):
             gate.run = run
         kind = type(self._hollow)
-        with _evaluating(self._hollow):
+        with evaluating(self._hollow):
             return run(lambda: self._inputs.call(self._hollow, kind, inputs), received)
 
     def _proven(self, cuts: Sequence[Cut]) -> list[Cut]:
@@ -94,7 +94,7 @@ class Blueprint:
 
 
 @contextlib.contextmanager
-def _evaluating(model: nn.Module) -> Iterator[None]:
+def evaluating(model: nn.Module) -> Iterator[None]:
     """No dropout meanwhile, which would look like something that is not known."""
     modes = [(module, module.training) for module in model.modules()]
     for module, _ in modes:  # one by one: those without weights are the whole model's own

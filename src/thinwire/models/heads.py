@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.models.cut_search import evaluating
 from thinwire.pipeline.chunked_head import ChunkedHead
 
 _POSITIONS = 3
@@ -50,12 +51,7 @@ def _probe(stage: Any, layer: nn.Module) -> tuple[Tensor, Tensor] | None:
         return given[-1]
 
     entering, _ = stage.arguments(torch.empty(1, _POSITIONS, dtype=torch.int64))
-    modes = [(module, module.training) for module in stage.modules()]
-    try:
-        with torch.no_grad(), layer.register_forward_pre_hook(replace):
-            logits = stage.eval()(*(torch.zeros_like(x, device=device) for x in entering))
-    finally:
-        for module, mode in modes:
-            module.training = mode
+    with evaluating(stage), torch.no_grad(), layer.register_forward_pre_hook(replace):
+        logits = stage(*(torch.zeros_like(x, device=device) for x in entering))
     is_plain = len(given) == 1 and given[0].shape[:-1] == (1, _POSITIONS)
     return (given[0], logits) if is_plain else None

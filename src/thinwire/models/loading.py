@@ -259,7 +259,8 @@ def _fill(stages: Sequence[ModelStage], values: Mapping[str, Tensor]) -> None:
             setattr(stage.get_submodule(path), last, tensors[first])
 
 
-def _classifies(model: Any) -> bool:
+def classifies(model: Any) -> bool:
+    """Return whether ``model`` is a classifier of texts, tokens or images."""
     kinds = ("ForSequenceClassification", "ForTokenClassification", "ForImageClassification")
     return type(model).__name__.endswith(kinds)
 
@@ -281,12 +282,12 @@ def _other_classes(
 def _check_new(model: Any, new: Iterable[str], files: Files) -> None:
     """A head that tells classes may be new, with the pooler before it, and what PEFT adds."""
     names, body = dict(model.named_modules()), f"{model.base_model_prefix}."
-    classifies = _classifies(model)
+    is_classifier = classifies(model)
     lacking = [
         name
         for name in sorted(new)
         if not _is_added(name, names)
-        and not (classifies and (not name.startswith(body) or ".pooler." in name))
+        and not (is_classifier and (not name.startswith(body) or ".pooler." in name))
     ]
     if lacking:
         raise ValueError(

@@ -229,10 +229,8 @@ class PipelineStage(pipelining.PipelineStage):
 
     def _lengths(self, chunk: int) -> Tensor | None:
         """Return the valid positions of a micro-batch's rows; None if there is no padding."""
-        lengths, texts = (
-            self._plan.microbatches[chunk].lengths,
-            self._plan.microbatches[chunk].texts,
-        )
+        microbatch = self._plan.microbatches[chunk]
+        lengths, texts = microbatch.lengths, microbatch.texts
         if (most := max(map(len, texts), default=0)) > 1:
             return torch.tensor([[*row, *[0] * (most - len(row))] for row in texts])
         if lengths is None or min(lengths) == self._plan.seq_len:

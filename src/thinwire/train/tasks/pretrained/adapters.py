@@ -12,7 +12,7 @@ from torch import nn
 
 from thinwire.console.words import one_line
 from thinwire.models.files import Files
-from thinwire.models.loading import missing, parameters_on_meta
+from thinwire.models.loading import classifies, missing, parameters_on_meta
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.stored_weights import tied_names
 from thinwire.spec import nearest
@@ -64,11 +64,6 @@ def adapted(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
         for name in frozen:
             model.get_submodule(name).requires_grad_(False)
     return whole
-
-
-def classifies(model: Any) -> bool:
-    """Return whether ``model`` is a classifier of texts, tokens or images."""
-    return type(model).__name__.endswith(tuple(_CLASSIFIERS))
 
 
 def new_layers(model: Any, config: Config) -> list[str]:

@@ -17,11 +17,12 @@ from thinwire.console.words import one_line
 from thinwire.disk import patiently
 from thinwire.models.dequantizing import quantization_of
 from thinwire.models.files import SHRUNK, WHOLE, Files
+from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.settings.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.pretrained import base_files
-from thinwire.train.tasks.pretrained.adapters import classifies, is_within, new_layers
+from thinwire.train.tasks.pretrained.adapters import is_within, new_layers
 from thinwire.train.tasks.pretrained.model import Pretrained, bare, configured, dropouts, untie
 from thinwire.train.tasks.pretrained.tokens import Tokenizer
 
