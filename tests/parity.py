@@ -273,3 +273,17 @@ def test_a_decoder_classifies_padded_texts_as_each_alone(pad, stages, checkpoint
     classify = transformers.pipeline("text-classification", str(exported(tmp_path / "run", "hf")))
     scores = ([one["score"] for one in classify(texts, batch_size=n)] for n in (1, ROWS))
     assert next(scores) == pytest.approx(next(scores), abs=1e-4)
+
+
+@pytest.mark.parametrize("name", [*LANGUAGE, *CLASSIFIERS])
+def test_a_quantized_base_has_about_the_loss_of_its_source(name, checkpoints, tmp_path):
+    base, losses = checkpoints(name), {}
+    data = [f"--data.path={base.parent / 'chats.jsonl'}"]
+    if name in CLASSIFIERS:
+        data = [f"--data.path={base.parent / 'classes.jsonl'}", "--data.label=label"]
+    for dtype, precision in (("float32", "fp32"), ("int8", "fp32"), ("int8", "bf16")):
+        options = ["--lora.rank=2", f"--model.dtype={dtype}", f"--train.precision={precision}"]
+        options += ["--model.context=160", "--train.recompute"]
+        step = train(base, tmp_path / f"{dtype}-{precision}", 2, *data, *options)
+        losses[dtype, precision] = step["loss"]
+    assert [*losses.values()] == pytest.approx([losses["float32", "fp32"]] * 3, rel=0.02)

@@ -77,6 +77,15 @@ def describe(device: torch.device) -> str:
     return str(device) if name is None else f"{device} ({name(device)})"
 
 
+def has_bf16(device: torch.device) -> bool:
+    """Return whether ``device`` is an accelerator that multiplies bfloat16 without emulation."""
+    if device.type == "cuda":
+        return bool(torch.version.hip) or torch.cuda.get_device_properties(device).major >= 8
+    if device.type == "mps":
+        return torch.backends.mps.is_macos_or_newer(14, 0)
+    return device.type == "xpu" and torch.xpu.is_bf16_supported(including_emulation=False)
+
+
 def fault_of(name: str) -> str:
     """Try a copy, and a small forward and backward pass, on the device ``name``.
 

@@ -174,6 +174,8 @@ def trained(base, *options):
 def test_a_run_in_two_stages_equals_one_on_the_rounded_weights(tmp_path):
     model = save(tmp_path / "base", "mixtral")
     dequantize_into(model, [tw.load(tmp_path / "base", 0, 1, dtype="nf4")])
+    for layer in (model.model.embed_tokens, model.lm_head):
+        layer.bfloat16().float()
     model.save_pretrained(tmp_path / "rounded")
     options = "--model.dtype=nf4", "--train.recompute", "--pipeline.stages=2"
     found = trained(tmp_path / "base", *options)

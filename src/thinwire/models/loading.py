@@ -17,6 +17,7 @@ from thinwire.models.dequantizing import KEY, method_of
 from thinwire.models.experts import quantizable_experts, quantize_experts, wide_experts
 from thinwire.models.files import Files
 from thinwire.models.initial_weights import draw
+from thinwire.models.narrow import narrow, vocabulary_matrices
 from thinwire.models.quantized import GROUPS, quantizable, quantize
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
@@ -55,7 +56,8 @@ def load(
 
     source: a folder with ``config.json`` and safetensors, or the id of a model on the hub.
     dtype: None: as the weights are stored; "int8", "nf4": the linear layers and the experts of the
-    blocks are quantized and frozen, the rest is in float32. auto_class: as
+    blocks are quantized and frozen, and the rest computes in float32; a frozen embedding and head
+    that are stored in bfloat16 stay so. auto_class: as
     ``transformers.AutoModelForSequenceClassification``; None: the class that the configuration
     names. prepare: is given the model without its weights, and returns what is to be split, as
     ``lambda model: peft.get_peft_model(model, config)``; what it adds, and a new head, begins from
@@ -69,6 +71,7 @@ def load(
         raise ValueError(f"stage {stage} of {of}: stages count from 0 to {of - 1}")
     config = configuration(source, revision, **changes)
     form = dtype if isinstance(dtype, str) and dtype in GROUPS else None
+    narrows = form is not None and config.dtype == torch.bfloat16
     model = skeleton(source, auto_class, config, torch.float32 if form else dtype)
     files = Files(source, revision)
     untie_as_stored(model, files)
@@ -78,7 +81,7 @@ def load(
         check_adapters(model)
     stages = split(model, of, balance)
     chosen = [stages[index] for index in indices]
-    materialise(chosen, base_of(model), files, device, seed, form)
+    materialise(chosen, base_of(model), files, device, seed, form, narrows=narrows)
     return chosen[0] if isinstance(stage, int) else chosen
 
 
@@ -177,9 +180,11 @@ def materialise(
     seed: int = 0,
     form: str | None = None,
     with_experts: bool = True,
+    narrows: bool = False,
 ) -> None:
     """Give stages of ``model``, which have no memory, their weights; ``form``: what the linear
     layers of blocks are quantized to, each as it is read, and ``with_experts`` fused experts too.
+    With ``narrows`` a frozen embedding and head are held in bfloat16.
 
     What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
     anything else.
@@ -191,6 +196,9 @@ def materialise(
     }
     quantized = quantizable(model) & owners.keys() if form else set()
     experts = quantizable_experts(model) & owners.keys() if form and with_experts else set()
+
+    narrowed = vocabulary_matrices(model) if narrows else set()
+    tensors |= {name: tensors[name].bfloat16() for name in narrowed & tensors.keys()}
 
     read_tensors = {}
     for name, x in stored.read([*tensors]):
@@ -219,6 +227,8 @@ def materialise(
     _fill(stages, read_tensors)
     for stage in stages:
         stage.to(device)  # buffers that no file has
+        for name in narrowed & stage.state_dict().keys():
+            narrow(stage.get_submodule(name.removesuffix(".weight")))
     if form and with_experts and (wide := wide_experts(stages)):
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
 

@@ -43,10 +43,14 @@ def _pairs(device: torch.device) -> Tensor:
     return torch.cartesian_prod(nf4_levels(), nf4_levels()).view(torch.int64).flatten().to(device)
 
 
+def scratch(device: torch.device) -> Tensor:
+    """Return the buffer in which all layers widen their rows; new pages would take longer."""
+    return _scratch(device, threading.get_ident())
+
+
 @functools.lru_cache(maxsize=8)
 @torch.inference_mode(False)
-def _room(device: torch.device, thread: int) -> Tensor:
-    """Where all layers widen their rows: new pages would take longer than the arithmetic."""
+def _scratch(device: torch.device, thread: int) -> Tensor:
     return torch.empty(_WIDENED, dtype=torch.float32, device=device)
 
 
@@ -70,7 +74,7 @@ class QuantizedLinear(nn.Module):
         """Yield the weight in float32, some rows at a time, each valid until the next."""
         count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
         group = GROUPS["nf4" if self.codes.dtype == torch.uint8 else "int8"]
-        room = _room(self.codes.device, threading.get_ident())
+        room = scratch(self.codes.device)
         for first in range(0, len(self.codes), count):
             codes, scales, exact = (
                 x[first : first + count] for x in (self.codes, self.scales, self.outliers)
@@ -85,13 +89,18 @@ class QuantizedLinear(nn.Module):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
-        y: Tensor = _Product.apply(x, self)  # type: ignore[no-untyped-call]
-        return y if self.bias is None else y + self.bias.to(y.dtype)
+        return by_rows(x, self)
+
+
+def by_rows(x: Tensor, layer: Any) -> Tensor:
+    """Apply a frozen linear layer whose method ``rows`` yields its weight."""
+    y: Tensor = _Product.apply(x, layer)  # type: ignore[no-untyped-call]
+    return y if layer.bias is None else y + layer.bias.to(y.dtype)
 
 
 class _Product(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, layer: QuantizedLinear) -> Tensor:
+    def forward(ctx: Any, x: Tensor, layer: Any) -> Tensor:
         ctx.layer = layer
         parts = [functional.linear(x, rows.to(x.dtype)) for rows in layer.rows()]
         return parts[0] if len(parts) == 1 else torch.cat(parts, -1)

@@ -404,7 +404,7 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     with out_of_memory.accounted(place.device):
         stages = model.stages_on(indices, place.device)
         model.economize(stages)
-    return [precision.prepared(stage, config.train) for stage in stages]
+    return [precision.prepared(stage, config, place.device) for stage in stages]
 
 
 def build_pipeline(

@@ -3,11 +3,14 @@ underflowing."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from thinwire.train.settings.config import TrainConfig
+from thinwire import devices
+from thinwire.train.settings.config import Config
 from thinwire.train.tasks.stage import BuiltInStage
 
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -15,19 +18,38 @@ _FIRST, _LARGEST = 2.0**16, 2.0**24
 _PATIENCE = 2000  # steps without an overflow after which the scale is doubled
 
 
-def prepared(stage: BuiltInStage, config: TrainConfig) -> BuiltInStage:
-    """Apply the run's precision and compiler to ``stage``; its outputs stay in float32."""
-    dtype = _DTYPES.get(config.precision)
-    if config.precision == "tf32":
+def precision_on(device: torch.device, config: Config) -> str:
+    """Return the run's ``train.precision``, with ``auto`` decided for ``device``."""
+    if config.train.precision != "auto":
+        return config.train.precision
+    return "bf16" if config.narrows and devices.has_bf16(device) else "fp32"
+
+
+def prepared(stage: BuiltInStage, config: Config, device: torch.device) -> BuiltInStage:
+    """Apply the run's precision and compiler to ``stage``.
+
+    Its outputs stay in float32, so that neighbouring stages may differ in their precision.
+    """
+    precision = precision_on(device, config)
+    if precision == "tf32":
         torch.backends.cuda.matmul.fp32_precision = "tf32"
-    if dtype is not None:
-        device = next((p.device.type for p in stage.parameters()), "cpu")
-        forward = torch.autocast(device, dtype)(stage.forward)
-        # no hook: the stages of one model share those
-        stage.forward = lambda *x, **named: tree_map_only(Tensor, _widened, forward(*x, **named))
-    if config.compile is not None:
-        stage.compile(backend=config.compile)
+    if dtype := _DTYPES.get(precision):
+        mixed = torch.autocast(device.type, dtype)(stage.forward)
+        narrows = config.narrows and precision == "bf16"
+
+        def forward(*inputs: Tensor, **named: Any) -> Any:
+            outputs = mixed(*(map(_narrowed, inputs) if narrows else inputs), **named)
+            return tree_map_only(Tensor, _widened, outputs)
+
+        stage.forward = forward  # no hook: the stages of one model share those
+    if config.train.compile is not None:
+        stage.compile(backend=config.train.compile)
     return stage
+
+
+def _narrowed(x: Tensor) -> Tensor:
+    """Round hidden states, but not masks and biases of attention, which have four dimensions."""
+    return x.bfloat16() if x.is_floating_point() and x.dim() == 3 else x
 
 
 def _widened(x: Tensor) -> Tensor:

@@ -484,6 +484,11 @@ class Config:
         object.__setattr__(self, "plugin", tuple(self.plugin))  # JSON has lists
 
     @property
+    def narrows(self) -> bool:
+        """Whether the embedding and the head are stored in bfloat16, beside quantized blocks."""
+        return self.model.dtype in QUANTIZED and self.data.rules > 3
+
+    @property
     def is_on_cpu(self) -> bool:
         """Whether this machine's stages compute on its CPU; for ``auto`` this imports torch."""
         if self.device != "auto":

@@ -11,7 +11,7 @@ from thinwire.console import plugins
 from thinwire.console.words import typed
 from thinwire.train.settings import by_name, chat_template, quantities, spelling
 from thinwire.train.settings.by_name import Setting
-from thinwire.train.settings.config import BY_EPOCHS, Config, ConfigError, PlanConfig
+from thinwire.train.settings.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
 _SINGLE = (
@@ -104,9 +104,9 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
     given = {**given, "plugin": (*own, *plugins)}
     if "data.path" in given:  # others than those that were trained on
         # These rules also decide which tensors a pretrained model has.
-        is_older = values["data.rules"] < 3 and values.get("model.path") is not None
+        rules = max(values["data.rules"], 2) if values.get("model.path") is not None else RULES
         values = {k: v for k, v in values.items() if k not in _OF_DATA}
-        values |= {"data.rules": 2} if is_older else {}
+        values |= {"data.rules": rules}
         values |= _classes_of(folder, values)
         if values.get("data.validation") == 0:  # or nothing of them would be evaluated
             del values["data.validation"]

@@ -58,10 +58,11 @@ class TrainConfig:
         tasks=PRETRAINED,
     )
     precision: str = setting(
-        "fp32",
-        "what a stage multiplies in, its weights in fp32; fp16 scales the loss, and leaves out "
-        "steps whose gradient overflows; tf32 is fp32 with the faster products of NVIDIA's GPUs",
-        ("fp32", "tf32", "bf16", "fp16"),
+        "auto",
+        "The type in which stages multiply. auto is bf16 for an int8 or nf4 model on a GPU that "
+        "supports it, and fp32 otherwise. fp16 scales the loss, and skips steps whose gradient "
+        "overflows. tf32 is fp32 with the faster products of NVIDIA's GPUs",
+        ("auto", "fp32", "tf32", "bf16", "fp16"),
     )
     compile: str | None = setting(
         None, "compile stages with this backend of torch.compile, as inductor; none: run as written"

@@ -81,16 +81,19 @@ def _weights(file: Section) -> None:
 
 
 def _precision(file: Section) -> None:
-    """Convert mixed precision. axolotl's ``bf16: auto`` depends on the device, and stays fp32."""
+    """Convert mixed precision. axolotl's ``bf16: auto`` becomes ``train.precision auto``."""
     fp16 = file.flag("fp16") | file.flag("float16")
     if file.rest.get("bf16") == "full":
         file.rest["bf16"] = True
     by_default = not file.is_axolotl and not fp16
+    is_off = file.rest.get("bf16") is False
     bf16 = file.rest.get("bf16") != "auto" and file.flag("bf16", by_default)
     if bf16 | file.flag("bfloat16"):
         file.values["train.precision"] = "bf16"
     elif fp16:
         file.values["train.precision"] = "fp16"
+    elif is_off and file.values.get("model.dtype") in ("int8", "nf4"):
+        file.values["train.precision"] = "fp32"
     name = file.first("gradient_checkpointing", "activation_checkpointing")
     if file.rest.get(name) in ("offload", "offload_disk", "unsloth"):
         file.rest[name] = True

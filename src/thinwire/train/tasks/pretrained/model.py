@@ -348,8 +348,8 @@ class Pretrained(Model):
             files = Files(source)
             form = self.config.model.dtype if self.config.model.dtype in QUANTIZED else None
             with_experts = self.config.data.rules > 2  # Earlier runs keep them in float32.
-            seed = self.config.train.seed
-            materialise(own, base_of(self.whole), files, device, seed, form, with_experts)
+            model, seed = base_of(self.whole), self.config.train.seed
+            materialise(own, model, files, device, seed, form, with_experts, self.config.narrows)
         for stage in own:
             stage.train()
         return own

@@ -65,7 +65,8 @@ class Causal(Task):
             raise ConfigError(
                 f"in model.dtype {config.model.dtype} small changes of weights would be lost; "
                 "train adapters beside them with --lora.rank 8, or leave --model.dtype out"
-                + (" and take --train.precision bf16" if config.train.precision == "fp32" else "")
+                + " and take --train.precision bf16"
+                * (config.train.precision in ("auto", "fp32"))
             )
         from thinwire.models.releases import outdated  # last: it imports torch
 

@@ -1,0 +1,77 @@
+"""The frozen embedding and head of a quantized model, stored in bfloat16.
+
+Under bfloat16 autocast they compute in that type. Otherwise they compute in float32, for which the
+head is widened some rows at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from thinwire.models.quantized import by_rows, scratch
+
+
+def vocabulary_matrices(model: Any) -> set[str]:
+    """Return the names of the frozen embedding of tokens and of the frozen head."""
+    try:
+        ends = [model.get_input_embeddings(), model.get_output_embeddings()]
+    except NotImplementedError:
+        return set()
+    layers = [getattr(end, "base_layer", end) for end in ends]  # PEFT may have wrapped them
+    if not isinstance(layers[0], nn.Embedding):
+        return set()
+    weights = {layer.weight for layer in layers if _is_supported(layer)}
+    owners = [*model.named_modules(remove_duplicate=False)]
+    for _, layer in owners:
+        if not _is_supported(layer):
+            weights -= {*layer.parameters(recurse=False)}
+    return {
+        f"{name}.weight"
+        for name, layer in owners
+        if _is_supported(layer) and layer.weight in weights and not layer.weight.requires_grad
+    }
+
+
+def _is_supported(layer: nn.Module | None) -> bool:
+    return isinstance(layer, nn.Embedding) or type(layer) in (nn.Linear, NarrowLinear)
+
+
+def narrow(layer: nn.Module) -> None:
+    """Let an embedding or a linear layer compute with a weight in bfloat16, in place."""
+    if not isinstance(layer, nn.Embedding):
+        layer.__class__ = NarrowLinear
+    elif _widen_output not in layer._forward_hooks.values():
+        layer.register_forward_hook(_widen_output, prepend=True)
+
+
+def _is_bf16_autocast(x: Tensor) -> bool:
+    kind = x.device.type
+    is_mixed = not x.is_meta and torch.is_autocast_enabled(kind)
+    return is_mixed and torch.get_autocast_dtype(kind) == torch.bfloat16
+
+
+def _widen_output(layer: nn.Module, inputs: Any, output: Tensor) -> Tensor:
+    return output if _is_bf16_autocast(output) else output.float()
+
+
+class NarrowLinear(nn.Linear):
+    """A frozen linear layer whose weight is in bfloat16."""
+
+    def rows(self) -> Iterator[Tensor]:
+        """Yield the weight in float32, some rows at a time, each valid until the next."""
+        space = scratch(self.weight.device)
+        for rows in self.weight.split(max(1, len(space) // self.in_features)):
+            yield space[: rows.numel()].view_as(rows).copy_(rows)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(self, x: Tensor) -> Tensor:
+        if _is_bf16_autocast(x):
+            return functional.linear(x, self.weight, self.bias)
+        if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
+            return x.new_empty(*x.shape[:-1], self.out_features, dtype=torch.float32)
+        return by_rows(x.float(), self)
