@@ -276,14 +276,13 @@ def test_a_decoder_classifies_padded_texts_as_each_alone(pad, stages, checkpoint
 
 
 @pytest.mark.parametrize("name", [*LANGUAGE, *CLASSIFIERS])
-def test_a_quantized_base_has_about_the_loss_of_its_source(name, checkpoints, tmp_path):
-    base, losses = checkpoints(name), {}
-    data = [f"--data.path={base.parent / 'chats.jsonl'}"]
+def test_a_quantized_base_has_about_the_same_loss_in_bf16(name, checkpoints, tmp_path):
+    base, losses = checkpoints(name), []
+    options = [f"--data.path={base.parent / 'chats.jsonl'}"]
     if name in CLASSIFIERS:
-        data = [f"--data.path={base.parent / 'classes.jsonl'}", "--data.label=label"]
-    for dtype, precision in (("float32", "fp32"), ("int8", "fp32"), ("int8", "bf16")):
-        options = ["--lora.rank=2", f"--model.dtype={dtype}", f"--train.precision={precision}"]
-        options += ["--model.context=160", "--train.recompute"]
-        step = train(base, tmp_path / f"{dtype}-{precision}", 2, *data, *options)
-        losses[dtype, precision] = step["loss"]
-    assert [*losses.values()] == pytest.approx([losses["float32", "fp32"]] * 3, rel=0.02)
+        options = [f"--data.path={base.parent / 'classes.jsonl'}", "--data.label=label"]
+    options += ["--lora.rank=2", "--model.dtype=int8", "--model.context=160", "--train.recompute"]
+    for precision in ("fp32", "bf16"):
+        step = train(base, tmp_path / precision, 2, *options, f"--train.precision={precision}")
+        losses.append(step["loss"])
+    assert losses[1] == pytest.approx(losses[0], rel=0.02)

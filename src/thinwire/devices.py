@@ -289,6 +289,16 @@ class Memory(NamedTuple):
     total: int
 
 
+def capacity(device: torch.device) -> int | None:
+    """Return the bytes of an accelerator, without taking any of them for a context."""
+    backend = torch.get_device_module(device)
+    with contextlib.suppress(RuntimeError, AttributeError):
+        if device.type == "mps":
+            return int(backend.recommended_max_memory())
+        return int(backend.get_device_properties(device).total_memory)
+    return None
+
+
 def memory(device: torch.device) -> Memory | None:
     """Return the memory of an accelerator; None if torch does not report it."""
     backend = torch.get_device_module(device)

@@ -15,6 +15,7 @@ import os
 import subprocess
 import sys
 import types
+import warnings
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -63,7 +64,8 @@ def install(kind, count, memory):
     for key in (kind.upper(), f"Autograd{kind.upper()}"):
         _installed.kernels.impl("scaled_dot_product_attention", _attention, key)
     if kind == "cuda":
-        _installed.kernels.impl("histc", _histogram, "CUDA")
+        with warnings.catch_warnings(action="ignore"):  # that it replaces the CPU's kernel
+            _installed.kernels.impl("histc", _histogram, "CUDA")
 
 
 def _bind_mps(torch, generator, memory):

@@ -121,7 +121,9 @@ class Launch {
     for (size_t i = 0; i < declared.size(); i++) move_to_host(declared[i], arguments[i]);
     if (!aliases_.device) aliases_.require(setup.type);
     widen_softmax(arguments);
+    const auto half = widen_product(arguments);
     compute();
+    if (half) round_results(*half);
     aliases_.follow_changes();
     for (auto result = stack_.end() - op_.schema().returns().size(); result != stack_.end(); ++result)
       for_tensors(*result, [&](const at::Tensor& x) { return aliases_.on_device(x); });
@@ -163,6 +165,30 @@ class Launch {
     } else if (name_.ends_with("softmax_backward_data")) {
       arguments[3] = arguments[0].toTensor().scalar_type();
     }
+  }
+
+  // Most CPUs multiply half precision slowly. Only the rounded results take memory of the device.
+  std::optional<at::ScalarType> widen_product(c10::IValue* arguments) const {
+    const bool is_product = name_ == "mm" || name_ == "addmm" || name_ == "bmm" || name_ == "baddbmm" ||
+                            name_.starts_with("_scaled_dot_product_flash_attention_for_cpu");
+    if (!is_product || !op_.schema().overload_name().empty()) return {};
+    const at::ScalarType type = arguments[0].toTensor().scalar_type();
+    if (type != at::kBFloat16 && type != at::kHalf) return {};
+    auto wide = [&](const at::Tensor& x) {
+      const bool is_attention = name_.starts_with("_scaled");  // which also takes float32 statistics
+      TORCH_CHECK(is_attention || x.scalar_type() == type, "Expected the same dtype, but got ", type,
+                  " and ", x.scalar_type());
+      return x.to(at::kFloat);
+    };
+    for (size_t i = 0; i < op_.schema().arguments().size(); i++) for_tensors(arguments[i], wide);
+    return type;
+  }
+
+  void round_results(at::ScalarType type) {
+    const size_t count = op_.schema().returns().size();
+    const size_t rounded = name_.ends_with("for_cpu") ? 1 : count;  // without those statistics
+    for (size_t i = 0; i < rounded; i++)
+      for_tensors(stack_[stack_.size() - count + i], [&](const at::Tensor& x) { return x.to(type); });
   }
 
   void compute() {

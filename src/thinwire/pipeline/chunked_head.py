@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-_LOGITS_A_CHUNK = 1 << 25  # 134 MB in float32; 220 positions with Qwen's vocabulary
+LOGITS_A_CHUNK = 1 << 25  # 134 MB in float32; 220 positions with Qwen's vocabulary
 
 
 class _WithGradients(torch.autograd.Function):
@@ -47,7 +47,7 @@ class ChunkedHead:
         self, layer: nn.Module, vocabulary: int, scale: float = 1.0, cap: float | None = None
     ) -> None:
         self._layer, self._scale, self._cap = layer, scale, cap
-        self._rows = max(1, _LOGITS_A_CHUNK // vocabulary)
+        self._rows = max(1, LOGITS_A_CHUNK // vocabulary)
         self._autocast: torch.dtype | None = None
 
     def logits(self, hidden: Tensor) -> Tensor:

@@ -23,6 +23,7 @@ from thinwire.pipeline.frozen import Watch
 from thinwire.pipeline.link import EdgeEnd
 from thinwire.pipeline.link.boundary import Boundary, Layout, StepPlan
 from thinwire.pipeline.router_loss import RouterLoss
+from thinwire.pipeline.torch_internals import release_gradients, release_inputs
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -221,6 +222,10 @@ class PipelineStage(pipelining.PipelineStage):
         watch = self.watch if self._plan.train else None
         with self.stopwatch.running(), watch.running() if watch else contextlib.nullcontext():
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
+        if self.previous is not None:  # Our edges bring their own tensors.
+            release_inputs(self)
+        if self.next is not None:
+            release_gradients(self)
         self._outputs[fwd_chunk_id] = _tuple(output)
         return output
 
@@ -275,6 +280,8 @@ class PipelineStage(pipelining.PipelineStage):
                 kwargs["loss"] = kwargs["loss"] * factor
         with self.stopwatch.running():
             super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
+        if self.next is not None:
+            release_gradients(self)
 
     def _splits(self, outputs: Sequence[Tensor]) -> bool:
         """Return whether torch can split the backward pass.

@@ -7,7 +7,7 @@ release needs changes only here. ``missing`` says what a release lacks.
 from __future__ import annotations
 
 import typing
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch.distributed.pipelining import schedules, stage
@@ -62,6 +62,22 @@ def start_without_messages(schedule: Any) -> bool:
     for name in names:
         setattr(schedule, name, start)
     return bool(names)
+
+
+def release_inputs(of: Any) -> None:
+    """Free the buffers in which a stage would receive the inputs of all its micro-batches."""
+    _release(getattr(of, "args_recv_info", {}))
+
+
+def release_gradients(of: Any) -> None:
+    """Free the buffers in which a stage would receive the gradients of all its micro-batches."""
+    _release(getattr(of, "grad_recv_info", {}))
+
+
+def _release(receives: Mapping[int, Sequence[Any]]) -> None:
+    for receive in (one for of_microbatch in receives.values() for one in of_microbatch):
+        if (buffer := getattr(receive, "buffer", None)) is not None and buffer.numel():
+            receive.buffer = buffer.detach().new_empty(0)
 
 
 class OrderedSchedule(schedules.ScheduleLoopedBFS):

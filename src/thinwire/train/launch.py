@@ -140,6 +140,7 @@ def _resolved(config: Config) -> Config:
 def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = None) -> Config:
     """Choose the plan by the data, on machines whose ranks read them, and wait until all machines
     are ready. ``folder``: of a resumed run."""
+    from thinwire.train.feasibility import memory
     from thinwire.train.report import overview as report
     from thinwire.train.run import build
     from thinwire.train.run import data_ranks as sharing
@@ -147,6 +148,8 @@ def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = N
     lines: list[str] = []
     error_of_data = None
     source = f" and {config.model.path}" if config.model.path else ""
+    if team.index == 0 and folder is None:  # which has the first ranks
+        memory.check_early(config)
     try:
         with waiting(console(config.json, quiet=team.index > 0), f"reading the data{source} …"):
             config, data = _loaded(config, scratch, folder is not None, lines.append)

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import itertools
 import math
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,7 +19,7 @@ from rich.console import Console
 from thinwire.console.screen import say, waiting
 from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
 from thinwire.train.auto.depth import Depth
-from thinwire.train.feasibility import storage
+from thinwire.train.feasibility import memory, storage
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.folder.metrics import SUMMARY, write_json
 from thinwire.train.machines.stop import Stop, Stopped
@@ -84,8 +85,14 @@ def _train(
     earlier = home.gradients if home.resumed and not times else None
     config, automatic = begin(config, data, place, screen, times, earlier)
     rank_folder = checkpoint_part.rank_folder(home.parts, place.rank)
+    first = place.rank - home.local_rank
+    local, shown = (
+        range(first, first + place.local_world_size),
+        screen if opens else Console(quiet=True),
+    )
+    check = partial(memory.announced, config, local, place.rank, partial(say, shown))
     with waiting(screen, "building the model …"):
-        run = build(config, data, place, rank_folder, _has_rows(home, place.rank))
+        run = build(config, data, place, rank_folder, _has_rows(home, place.rank), check)
     # for dropout; it differs between replicas, so nothing that they share may depend on it
     torch.manual_seed(config.train.seed + place.shard)
     with run.accounted():

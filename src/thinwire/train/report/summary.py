@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from thinwire.optimizers import HALP
+from thinwire.train.feasibility import memory
 from thinwire.train.folder.manifest import versions
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.step_costs import bound_sentence, brief, next_flag, step_costs
@@ -20,6 +21,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
     """The summary of a run that has ended; gathers counters, so all ranks call it."""
     config, data, unit = run.config, run.data, run.task.unit
     per_rank, remembered = journal.clock.of_all_ranks(), references(run)
+    held = memory.facts(run.need, run.place.device)
     sent = traffic(run, everywhere=True)  # last, since what ranks tell each other counts too
     links = sent.links
     hops = len({link["edge"] for link in links})
@@ -62,6 +64,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
             "sentence": bound_sentence(costs, coded, config),
             "brief": brief(costs, coded, run.steps, config),
         },
+        "memory": held,
         "cpu": cpu_costs(per_rank, timed),
         "checkpoints": dataclasses.asdict(journal.checkpoints),
         "data": {

@@ -20,7 +20,7 @@ from thinwire.console.words import counted, listed
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.network.sealed.group import transport_of
 from thinwire.optimizers.registry import OptimizerSpec
-from thinwire.train.feasibility import step_time, storage
+from thinwire.train.feasibility import memory, step_time, storage
 from thinwire.train.feasibility.placement import TILE_ON_A_V, V, placed
 from thinwire.train.feasibility.replication import unused_settings
 from thinwire.train.feasibility.traffic import small_ones_raw
@@ -137,6 +137,7 @@ class Run:
     remembered: str | None  # what this rank will remember, and where
     scale: precision.Scale
     slices: Slices | None = None
+    need: memory.Need | None = None  # of this rank, as estimated
 
     def entries(self) -> dict[str, weights.Entry]:
         """The weights and optimizer state of this rank's stages (collective among their slices)."""
@@ -310,11 +311,20 @@ def _check_samples(config: Config, data: Data, samples: Split) -> None:
             )
 
 
-def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: bool = False) -> Run:
+def build(
+    config: Config,
+    data: Data,
+    place: RankPlace,
+    own: Path,
+    is_on_disk: bool = False,
+    check: Callable[[Model, Samples, int], memory.Need | None] = lambda *given: None,
+) -> Run:
     """Cut the data into samples, and build this rank's stages, its pipeline and its optimizer.
 
     ``own``: the folder of this rank alone, which need not be there yet. ``is_on_disk``: a resumed
-    run has rows of references elsewhere, which will be brought here.
+    run has rows of references elsewhere, which will be brought here. ``check`` is given the model
+    before it is loaded, its samples and the bytes of this rank's references, and returns the rank's
+    need.
     """
     task = task_of(config)
     samples, model = task.split(config, data), task.model(config, data)
@@ -326,6 +336,9 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
     tables = storage.checked_tables(config, model, place.position, place.local_world_size)
     kept = storage.storage_of(
         config, need, own / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk
+    )
+    estimate = check(
+        model, samples.training, need.total if kept.ram is None else min(need.total, kept.ram)
     )
     groups = groups_of(config)
     transport, among, busy_s = build_transports(config, place)
@@ -366,6 +379,7 @@ def build(config: Config, data: Data, place: RankPlace, own: Path, is_on_disk: b
         "\n".join(filter(None, lines)) or None,
         precision.Scale(config.train.precision == "fp16"),
         slices,
+        estimate,
     )
 
 

@@ -67,6 +67,15 @@ class Tie(NamedTuple):
     stages: tuple[int, ...]
 
 
+class Activations(NamedTuple):
+    """The bytes of a micro-batch in a stage: ``held`` by its blocks and at its ``boundary`` between
+    its forward and its backward pass, and needed only while it is ``passing``."""
+
+    held: float = 0
+    boundary: float = 0
+    passing: float = 0
+
+
 class SlicedLayer(NamedTuple):
     """A linear layer that is sliced by its outputs (``dim`` 0) or inputs (1), each of its ``fused``
     parts by itself, as queries, keys and values are."""
@@ -141,6 +150,15 @@ class Model(ABC):
     def stages_on(self, indices: Sequence[int], device: torch.device) -> list[BuiltInStage]:
         """Return the same as ``stages``, on ``device``."""
         return [stage.to(device) for stage in self.stages(indices)]
+
+    def weight_bytes(self, indices: Sequence[int]) -> tuple[int, int] | None:
+        """Return the bytes of the weights of some stages, and how many of their parameters learn;
+        None if this kind of model has no estimate."""
+        return None
+
+    def activations(self, index: int, rows: int, positions: int, is_mixed: bool) -> Activations:
+        """Estimate a micro-batch of texts in a stage; ``is_mixed``: under autocast."""
+        return Activations()
 
     def economize(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
         """Prepare stages with weights to need less memory in a pipeline."""
@@ -281,6 +299,10 @@ class Task(ABC):
     def cut_at(self, config: Config) -> tuple[int, ...]:
         """What tells two cuts into as many stages apart."""
         return self.cuts(config)
+
+    def early_model(self, config: Config) -> Model | None:
+        """Return the run's model if its weights are known without the data."""
+        return None
 
     def check_size(self, config: Config, local_processes: int) -> None:  # noqa: B027  optional
         """Refuse what cannot fit into this machine's memory, ``local_processes`` being on it."""

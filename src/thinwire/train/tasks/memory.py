@@ -47,11 +47,14 @@ def check_size(config: Config, local_processes: int) -> None:
 
 
 def physical_memory() -> int | None:
-    """Bytes of RAM; None where the system doesn't tell."""
-    try:
-        return psutil.virtual_memory().total
-    except OSError:
-        return None
+    """Bytes of RAM, within a container's limit; None where the system doesn't tell."""
+    total = None
+    with contextlib.suppress(OSError):
+        total = psutil.virtual_memory().total
+    with contextlib.suppress(OSError, ValueError):  # no container, or one without a limit
+        limit = int((_CONTAINER / "memory.max").read_text())
+        return min(total or limit, limit)
+    return total
 
 
 def available_memory() -> int | None:

@@ -41,7 +41,15 @@ from thinwire.train.settings.config import (
 )
 from thinwire.train.settings.resumed_settings import is_kept
 from thinwire.train.tasks import cuts
-from thinwire.train.tasks.base import Model, Tie, Undivided, averages_parameters, ties_across_ranks
+from thinwire.train.tasks.base import (
+    Activations,
+    Model,
+    Tie,
+    Undivided,
+    averages_parameters,
+    ties_across_ranks,
+)
+from thinwire.train.tasks.pretrained import footprint
 from thinwire.train.tasks.pretrained.adapters import adapted
 from thinwire.train.tasks.pretrained.tokens import Tokenizer
 
@@ -353,6 +361,15 @@ class Pretrained(Model):
         for stage in own:
             stage.train()
         return own
+
+    def weight_bytes(self, indices: Sequence[int]) -> tuple[int, int]:
+        tensors = {n: t for i in indices for n, t in self._stages[i].named_tensors().items()}
+        sizes = footprint.weight_sizes(base_of(self.whole), self.config)
+        trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
+        return round(sum(sizes[name] for name in tensors)), trained
+
+    def activations(self, index: int, rows: int, positions: int, is_mixed: bool) -> Activations:
+        return footprint.activations_of(self._stages[index], rows, positions, self.config, is_mixed)
 
     def economize(self, stages: Sequence[Any]) -> None:
         """Compute the head in chunks, unless the run began with other arithmetic."""

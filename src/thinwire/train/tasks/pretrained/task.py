@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import importlib.util
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
 from thinwire.console.words import counted
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.train.tasks.base import Data, Model, Speech, Task, limits
 
 if TYPE_CHECKING:
@@ -169,6 +170,13 @@ class Causal(Task):
 
         assert isinstance(data, Texts)
         return Pretrained(config, data.context, data.classes)
+
+    def early_model(self, config: Config) -> Model | None:
+        from thinwire.train.tasks.pretrained.model import Pretrained
+
+        with contextlib.suppress(ConfigError):  # which loading the data reports
+            return Pretrained(config, 1, ()) if KINDS[config.model.kind] == CAUSAL else None
+        return None
 
     def speech(self, config: Config, folder: Path) -> Speech:
         from thinwire.train.tasks.pretrained.model import bare
