@@ -31,6 +31,7 @@ from tests.distributed.test_pretrained import options as llama_on_chats
 from tests.images import idx_in
 from tests.models import saved
 from tests.train.pretrained import test_seq2seq
+from thinwire import devices
 from thinwire.train.folder.metrics import read_metrics
 
 pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]
@@ -168,8 +169,13 @@ def test_a_run_with_predictions_is_evaluated_continued_and_exported(tmp_path):
 @pytest.mark.parametrize("dtype", ["float32", "int8", "nf4"])
 def test_lora_on_padded_chats_has_the_losses_of_the_cpu(dtype, tmp_path):
     words = ["--lora.rank=2", f"--model.dtype={dtype}", "--train.recompute", "--train.epochs=2"]
-    beside_the_cpu(tmp_path, llama_on_chats(tmp_path, *words), DEVICES[-1])
+    words = llama_on_chats(tmp_path, *words)
+    beside_the_cpu(tmp_path, [*words, "--train.precision=fp32"], DEVICES[-1])
     if dtype == "nf4":
+        thinwire("train", *words, f"--device={DEVICES[-1]}", "--out=bf16", cwd=tmp_path)
+        found, wide = losses(tmp_path / "bf16"), losses(tmp_path / "there")
+        assert found == pytest.approx(wide, abs=0.02)
+        assert found != wide or not devices.has_bf16(torch.device(DEVICES[-1]))
         assert_used_alike(tmp_path, DEVICES[-1], "red green")
         assert_exported_alike(tmp_path)
 
@@ -285,6 +291,23 @@ def test_out_of_memory_names_what_took_it_and_what_helps(memory, holder, tmp_pat
     line = shown.splitlines()[-1]
     assert re.search(rf"no room for [1-9][\d.]* [kM]?B more on {KIND}:\d .*{holder}", line), shown
     assert all(s in line for s in ("--pipeline.cuts", "--pipeline.microbatches", "precision"))
+
+
+@on_cuda  # MPS records no peak
+def test_memory_is_near_its_estimate_whatever_the_number_of_micro_batches(tmp_path):
+    base = saved.save(
+        tmp_path / "wide", hidden_size=128, intermediate_size=384, max_position_embeddings=64
+    )
+    words = [f"--model.path={base}", f"--data.path={saved.chats(tmp_path / 'many.jsonl', 400)}"]
+    words += ["--lora.rank=2", "--train.recompute", "--model.context=64", "--train.steps=1"]
+    peaks = []
+    for count in (4, 16):
+        sizes = [f"--pipeline.microbatches={count}", f"--train.batch={2 * count}"]
+        summary = document("train", *words, *sizes, f"--device={KIND}", cwd=tmp_path)
+        peaks.append([rank["device_peak"] for rank in summary["memory"]])
+        estimates = [sum(rank["estimate"].values()) for rank in summary["memory"]]
+        assert peaks[-1] == pytest.approx(estimates, rel=0.2)
+    assert peaks[1] == pytest.approx(peaks[0], rel=0.02)
 
 
 def test_selftest_reports_on_the_device(tmp_path):

@@ -17,8 +17,9 @@ from thinwire.train.tasks.base import Activations
 
 _BITS = {"int8": 8.3, "nf4": 4.55}  # of a weight, with its share of the scales and outliers
 #: A block keeps about as many values as enter and leave its matrices. These are the bytes for each,
-#: and those that its backward pass adds, in float32 and in half precision (benchmarks/fit.py).
+#: and those that its backward pass adds, in float32 and in half precision, as measured on Qwen3.
 _KEPT, _BACKWARD = {False: 4.0, True: 2.8}, {False: 2.0, True: 1.7}
+_ALL_LEARN = 1.25  # times as much is kept for the gradients of all weights
 _SCRATCH = 25e6  # bytes in which quantized rows are widened
 _COPIES_OF_LOGITS = 4  # the logits, their log-softmax, and the gradients of both
 _BLOCK = re.compile(r".*?\.\d+\.")
@@ -44,13 +45,14 @@ def activations_of(
     if text._attn_implementation == "eager":  # which keeps the scores and their softmax
         scores = 2 * getattr(text, "num_attention_heads", 0) * positions
         features = [count + scores for count in features]
-    held = tokens * sum(features) * _KEPT[is_half]
+    kept = _KEPT[is_half] * (_ALL_LEARN if config.lora.rank is None else 1)
+    held = tokens * sum(features) * kept
     passing = tokens * max(features) * _BACKWARD[is_half]
     boundary = 4 * tokens * getattr(text, "hidden_size", 0)
     if config.train.recompute or config.train.offload:
         is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
         held = len(features) * boundary / (2 if is_narrow else 1)
-        passing += tokens * max(features) * _KEPT[is_half]
+        passing += tokens * max(features) * kept
     passing += _SCRATCH * (config.model.dtype in _BITS)
     if stage.stage_index == stage.num_stages - 1:
         passing = max(passing, _of_head(stage, tokens * getattr(text, "vocab_size", 0), config))
