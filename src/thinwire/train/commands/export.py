@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import shutil
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import torch
-from safetensors import safe_open
-from safetensors.torch import load, save_file
 from torch import Tensor
 
 import thinwire as tw
 from thinwire.console import plugins
+from thinwire.console.bar import Bar
 from thinwire.console.screen import console, say, waiting
 from thinwire.train.commands import inspect as inspection
 from thinwire.train.commands import publish
 from thinwire.train.folder import checkpoint_part, metrics
 from thinwire.train.folder.new_folder import writing
+from thinwire.train.folder.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.train.folder.weights import MODEL_FILE
 from thinwire.train.report import loggers
 from thinwire.train.run import ranks
@@ -30,16 +32,20 @@ from thinwire.train.settings.config import KINDS, VISION, Config, ConfigError
 from thinwire.train.settings.plans import OFF, forward_text
 from thinwire.train.tasks.registry import task_of
 
+_CHUNK_BYTES = 2**23  # of a file that one rank sends to another
 
-def export(config: Config, folder: Path, form: str, out: Path) -> int:
+
+def export(config: Config, folder: Path, form: str, out: Path, dtype: str | None = None) -> int:
     """Write the model of the run in ``folder`` into the new folder ``out``; returns the exit code.
 
     Raises ConfigError if it can't be exported; nothing is written then.
     """
+    if dtype is not None and form != "hf":
+        raise ConfigError(f"--to {form} writes the weights as they were trained; leave --dtype out")
     plugins.load(config.plugin)
     parts = first_replica(folder)
     check_targets(config)
-    _write(config, folder, read(parts), parts[0].manifest["step"], form, out)
+    _write(config, folder, lambda _: read(parts), parts[0].manifest["step"], form, out, dtype)
     return 0
 
 
@@ -64,37 +70,69 @@ def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
     (collective)."""
     choice, _ = choose(home, place.rank, place.world_size)
     assert choice is not None
-    parts = resume.first_replica(choice)
-    holders = ranks.gather_json([*parts])
-    weights = read([*parts.values()]) if place.rank == 0 else {}
-    for writer in sorted({writer for held in holders for writer in held} - {*holders[0]}):
-        sender = next(rank for rank, held in enumerate(holders) if writer in held)
-        if place.rank == sender:
-            ranks.send_bytes((parts[writer].folder / MODEL_FILE).read_bytes(), 0)
-        elif place.rank == 0:
-            weights |= load(ranks.receive_bytes(sender))
+    own = {n: part.folder / MODEL_FILE for n, part in resume.first_replica(choice).items()}
+    held = ranks.gather_json([[n, path.stat().st_size] for n, path in own.items()])
+    senders = {n: (rank, size) for rank in reversed(range(len(held))) for n, size in held[rank]}
+    lacking = {n: senders[n] for n in sorted(senders) if senders[n][0] != 0}
+    for n, (sender, _) in lacking.items():
+        if sender == place.rank:
+            _send(own[n])
+
+    def collected(scratch: Path) -> Mapping[str, Tensor]:
+        return TensorFiles([*own.values(), *_receive([*lacking.values()], scratch)])
+
     if place.rank == 0:
         whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
         form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
         alone = resumed_settings.evaluated(home.folder, {"push": config.push, "json": config.json})
-        _write(alone, home.folder, weights, choice.key.step, form, out)
+        _write(alone, home.folder, collected, choice.key.step, form, out)
     if home.local_rank == 0:  # which is done: to repeat the run, or make it longer, uploads nothing
         metrics.write_config(home.folder, dataclasses.replace(config, export_to=None, push=None))
 
 
+def _send(path: Path) -> None:
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            ranks.send_bytes(chunk, 0)
+
+
+def _receive(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
+    """Store files in ``folder`` as they arrive; each is given by its sender and its size."""
+    total = sum(size for _, size in files)
+    check_space(folder, total)
+    paths = [folder / f"{index}.safetensors" for index in range(len(files))]
+    with Bar("collecting the weights", total) as bar:
+        for path, (sender, size) in zip(paths, files, strict=True):
+            with path.open("wb") as file:
+                for _ in range(0, size, _CHUNK_BYTES):
+                    bar.advance(file.write(ranks.receive_bytes(sender)))
+    return paths
+
+
 def _write(
-    config: Config, folder: Path, weights: dict[str, Tensor], step: int, form: str, out: Path
+    config: Config,
+    folder: Path,
+    fetch: Callable[[Path], Mapping[str, Tensor]],
+    step: int,
+    form: str,
+    out: Path,
+    dtype: str | None = None,
 ) -> None:
+    """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
     with writing(out) as temporary, waiting(screen, "writing the model …"):
+        (scratch := temporary / ".received").mkdir()
+        layout = layout_of(weights := fetch(scratch))
         if form == "safetensors":
-            save_file(weights, temporary / MODEL_FILE, metadata={"format": "pt"})
+            write_tensors(layout, weights.items(), temporary / MODEL_FILE)
         else:
-            task_of(config).export(config, weights, form, folder, temporary)
+            stored_as = getattr(torch, dtype) if dtype else None
+            task_of(config).export(config, weights, form, folder, temporary, stored_as)
             publish.move_base(temporary, out)
+        shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         publish.write_card(as_trained, form, step, temporary)
-    values = sum(tensor.numel() for tensor in weights.values())
+    values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form == "hf" and config.lora.rank else ""
     say(
         screen,
@@ -114,13 +152,9 @@ def _write(
         say(screen, f"uploaded to {publish.push(out, config.push)}", whole=True)
 
 
-def read(parts: list[checkpoint_part.CheckpointPart]) -> dict[str, Tensor]:
-    """Read all weights of a checkpoint, by name."""
-    tensors: dict[str, torch.Tensor] = {}
-    for part in parts:
-        with safe_open(part.folder / MODEL_FILE, framework="pt") as file:
-            tensors |= {name: file.get_tensor(name) for name in part.manifest["weights"]["names"]}
-    return tensors
+def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:
+    """Return the weights of a checkpoint by name; each is read when it is asked for."""
+    return TensorFiles(part.folder / MODEL_FILE for part in parts)
 
 
 def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:

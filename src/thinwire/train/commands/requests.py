@@ -188,9 +188,9 @@ def read_generate(arguments: Sequence[str]) -> tuple[Config, Path, GenerateReque
     return resumed_settings.continued(folder, _settings(options)), folder, request
 
 
-def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path]:
-    """Parse the arguments of ``thinwire export``: settings, the run's folder, format and output
-    path."""
+def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str | None]:
+    """Parse the arguments of ``thinwire export``: settings, the run's folder, format, output
+    path and dtype."""
     parser = Parser(
         prog="thinwire export",
         description="Write the model that a run has trained as other libraries read it.",
@@ -205,6 +205,11 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path]:
         "safetensors: the weights by their names here (default hf)",
     )
     parser.add_argument("--out", help="a new folder (default: one in the run's)")
+    parser.add_argument(
+        "--dtype",
+        choices=("float32", "bfloat16", "float16"),
+        help="the type of the weights with --to hf (default: float32 for a merge, else as trained)",
+    )
     parser.add_argument("--model.path", dest="model", help=_settings_by_name()["model.path"].help)
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
     options = parser.read(arguments)
@@ -216,6 +221,7 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path]:
         folder,
         options.to,
         out,
+        options.dtype,
     )
 
 

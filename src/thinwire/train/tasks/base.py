@@ -330,10 +330,16 @@ class Task(ABC):
         """Put what its model needs beside weights into the folder of a run that begins."""
 
     def export(
-        self, config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path
+        self,
+        config: Config,
+        weights: Mapping[str, Tensor],
+        form: str,
+        folder: Path,
+        out: Path,
+        dtype: torch.dtype | None = None,
     ) -> None:
         """Write the model of the run in ``folder``, whose weights are given by name, in the form
-        ``hf`` or ``adapter`` into ``out``."""
+        ``hf`` or ``adapter`` into ``out``; a model in ``dtype`` if that is given."""
         raise ConfigError(
             f"{folder} has trained a {config.model.kind}, which no other library knows; take "
             "--to safetensors"

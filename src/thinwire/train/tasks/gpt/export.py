@@ -7,9 +7,10 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from safetensors.torch import save_file
+import torch
 from torch import Tensor
 
+from thinwire.train.folder.tensor_files import layout_of, write_tensors
 from thinwire.train.settings.config import ModelConfig
 
 _VOCABULARY = 256  # bytes
@@ -31,7 +32,9 @@ _OTHERS = {
 }
 
 
-def save(config: ModelConfig, weights: Mapping[str, Tensor], out: Path) -> None:
+def save(
+    config: ModelConfig, weights: Mapping[str, Tensor], out: Path, dtype: torch.dtype | None = None
+) -> None:
     """Write ``config.json`` and ``model.safetensors`` into ``out``; tokens are bytes."""
     described = {
         "architectures": ["GPT2LMHeadModel"],
@@ -48,11 +51,13 @@ def save(config: ModelConfig, weights: Mapping[str, Tensor], out: Path) -> None:
         "resid_pdrop": config.dropout,
         "bos_token_id": None,
         "eos_token_id": None,
-        "dtype": "float32",
+        "dtype": str(dtype or torch.float32).removeprefix("torch."),
     }
     (out / "config.json").write_text(json.dumps(described, indent=2) + "\n", encoding="utf-8")
-    renamed = dict(_renamed(name, tensor) for name, tensor in weights.items())
-    save_file(renamed, out / "model.safetensors", metadata={"format": "pt"})
+    layout = dict(_renamed(*item) for item in layout_of(weights).items())
+    write_tensors(
+        layout, (_renamed(*item) for item in weights.items()), out / "model.safetensors", dtype
+    )
 
 
 def _renamed(name: str, tensor: Tensor) -> tuple[str, Tensor]:

@@ -13,6 +13,7 @@ from thinwire.train.tasks.base import Data, Model, Speech, Task, limits
 from thinwire.train.tasks.memory import check_size
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
     import thinwire as tw
@@ -124,13 +125,19 @@ class Language(Task):
         return _Spoken(config)
 
     def export(
-        self, config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path
+        self,
+        config: Config,
+        weights: Mapping[str, Tensor],
+        form: str,
+        folder: Path,
+        out: Path,
+        dtype: torch.dtype | None = None,
     ) -> None:
         from thinwire.train.tasks.gpt import export as gpt2
 
         if form == "adapter":
             raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
-        gpt2.save(config.model, weights, out)
+        gpt2.save(config.model, weights, out, dtype)
 
     def loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw

@@ -14,13 +14,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from safetensors.torch import load_file, save_file
+import torch
 
 from thinwire.console.words import one_line
 from thinwire.models.dequantizing import KEY, Dequantized
 from thinwire.models.files import INDEX, WHOLE, Files, opened
 from thinwire.models.hub import HubError
 from thinwire.models.loading import configuration
+from thinwire.train.folder.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.train.settings.config import ConfigError
 
 _TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
@@ -81,33 +82,33 @@ def _listing(files: Files) -> list[str]:
         return []
 
 
-def copy_config(source: str, trained: Any, out: Path, keeps_dtype: bool = False) -> None:
+def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None = None) -> None:
     """Copy a model's ``config.json`` to ``out``, with the entries that differ in ``trained``.
 
     Args:
         source: The folder or id of the model.
         trained: The configuration of the model as it was trained.
         out: The folder to write to.
-        keeps_dtype: Whether the weights beside it are the base's, which may be quantized; else they
-            are float32.
+        dtype: The type of the weights beside it, unless they are the base's own.
     """
     settings = json.loads(Files(source).need("config.json").read_bytes())
-    _update(settings, configuration(source).to_dict(), trained.to_dict(), keeps_dtype)
+    _update(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
     _write(out / "config.json", settings)
 
 
-def _update(settings: Any, before: Any, after: Any, keeps_dtype: bool) -> None:
+def _update(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
     """Change the stored ``settings`` where the parsed ones have changed, in nested ones too."""
     for key, value in after.items():
         if key in _TRAINED and value != before.get(key):
             settings[key] = value
         elif all(isinstance(one.get(key), dict) for one in (settings, before, after)):
-            _update(settings[key], before[key], value, keeps_dtype)
+            _update(settings[key], before[key], value, dtype)
     for key in settings.keys() & {"num_labels", "_num_labels"}:
         settings[key] = len(after.get("id2label") or ()) or settings[key]
-    if not keeps_dtype:
+    if dtype is not None:
         settings.pop(KEY, None)
-        settings.update(dict.fromkeys(settings.keys() & {"dtype", "torch_dtype"}, "float32"))
+        keys = settings.keys() & {"dtype", "torch_dtype"}
+        settings.update(dict.fromkeys(keys, str(dtype).removeprefix("torch.")))
 
 
 def write_template(template: str, folder: Path) -> None:
@@ -157,13 +158,15 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
         paths = [files.need(name) for name in sorted({*weights.values()})]
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None
+    check_space(out, sum(path.stat().st_size for path in paths))
     for path in paths:
         with opened(path) as file:
             common = (shapes.keys() & file.keys()) - quantized.keys()  # whose shapes are packed
             unfit = {name for name in common if file.get_slice(name).get_shape() != shapes[name]}
         if unfit:
-            tensors = {name: t for name, t in load_file(path).items() if name not in unfit}
-            save_file(tensors, out / path.name, {"format": "pt"})
+            stored = TensorFiles([path])
+            layout = {name: x for name, x in layout_of(stored).items() if name not in unfit}
+            write_tensors(layout, ((name, stored[name]) for name in layout), out / path.name)
             weights = {name: shard for name, shard in weights.items() if name not in unfit}
         else:
             shutil.copyfile(path, out / path.name)

@@ -19,20 +19,29 @@ from thinwire.models.dequantizing import quantization_of
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
+from thinwire.train.folder.tensor_files import check_space, write_tensors
 from thinwire.train.settings.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.train.settings.resumed_settings import KEPT
 from thinwire.train.tasks.pretrained import base_files
 from thinwire.train.tasks.pretrained.adapters import is_within, new_layers
 from thinwire.train.tasks.pretrained.model import Pretrained, bare, configured, dropouts, untie
 from thinwire.train.tasks.pretrained.tokens import Tokenizer
+from thinwire.train.tasks.pretrained.trained import SAVED, TrainedModel
 
-_SAVED = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
+_SHARD_BYTES = 5 * 10**9
 
 
 def export(
-    config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path
+    config: Config,
+    weights: Mapping[str, Tensor],
+    form: str,
+    folder: Path,
+    out: Path,
+    dtype: torch.dtype | None = None,
 ) -> None:
     """Write the run in ``folder`` to ``out``, as a model of transformers or an adapter of PEFT.
+
+    A model is written block by block, in ``dtype`` if that is given.
 
     Raises:
         ConfigError: The run has trained no adapter, or the base that it is merged into is gone.
@@ -43,21 +52,41 @@ def export(
         config = dataclasses.replace(
             config, model=dataclasses.replace(config.model, dtype="float32")
         )
-    (_write_adapter if form == "adapter" else _write_model)(config, weights, folder, out)
+    if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
+        weights = dict(weights)
+    if form == "adapter":
+        _write_adapter(config, weights, folder, out)
+    else:
+        _write_model(config, weights, folder, out, dtype)
 
 
-def _write_model(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
-    whole, source = _merged(config, weights, folder), _files_source(config, folder)
-    original = configured(config, source=source)
-    for name, rate in dropouts(original).items():
-        setattr(whole.config, name, rate)  # the run's own is no part of the model
-    whole.save_pretrained(out)
-    base_files.copy_inputs(source, out)
-    if whole.config.model_type == original.model_type:  # else it is a part of the checkpoint
-        base_files.copy_config(source, whole.config, out)
-    if getattr(whole.config, LAYOUT, None):
-        (out / WHOLE).rename(out / SHRUNK)
+def _write_model(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    folder: Path,
+    out: Path,
+    dtype: torch.dtype | None,
+) -> None:
+    trained, source = (
+        TrainedModel(_restored(config, weights, folder), weights),
+        _files_source(config, folder),
+    )
+    model, original = trained.skeleton, configured(config, source=source)
+    if getattr(model.config, LAYOUT, None):
+        write_tensors(*trained.as_saved(), out / SHRUNK, dtype)
         _note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
+    else:
+        write_tensors(*trained.as_saved(), out / WHOLE, dtype, _SHARD_BYTES)
+    for name, rate in dropouts(original).items():
+        setattr(model.config, name, rate)  # the run's own is no part of the model
+    model.config.dtype, model.config.architectures = dtype or model.dtype, [type(model).__name__]
+    if model.can_generate():
+        model.generation_config.save_pretrained(out)
+    base_files.copy_inputs(source, out)
+    if model.config.model_type == original.model_type:
+        base_files.copy_config(source, model.config, out, dtype=model.config.dtype)
+    else:  # It is a part of the checkpoint.
+        model.config.save_pretrained(out)
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
@@ -67,22 +96,24 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     revision = base.revision
     if classifies(model) and not _is_readable(base):
         _note(f"{base.source} can't be read; load the base with the adapter's config.json")
-        is_quantized = quantization_of(Files(source)) is not None
-        base_files.copy_config(source, model.config, out, keeps_dtype=is_quantized)
+        dtype = torch.float32 if quantization_of(Files(source)) is None else None
+        base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
         weights = {**weights, **_untrained(config, weights, folder, new_layers(model, config))}
         if _needs_own_base(model.config, configured(config, source=config.model.source)):
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
-            base_files.copy_config(source, model.config, out, keeps_dtype=True)
+            base_files.copy_config(source, model.config, out)
             base_files.copy_weights(base, model, out)
             name, revision = str(out.absolute()), None
-    whole = _trained(config, weights, folder, with_base=False)
+    run = _restored(config, weights, folder)
+    whole, state = run.whole, TrainedModel(run, weights).adapter()
     whole.active_peft_config.base_model_name_or_path = name
     whole.active_peft_config.revision = revision
     if name == str(out.absolute()) and whole.active_peft_config.target_parameters:
         _note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
-    whole.save_pretrained(out, save_embedding_layers=False)
+    check_space(out, sum(tensor.nbytes for tensor in weights.values()))
+    whole.save_pretrained(out, state_dict=state, save_embedding_layers=False)
     base_files.copy_inputs(source, out)
 
 
@@ -107,37 +138,24 @@ def _untrained(
     saved = _saved_layers(weights)
     if not (layers := [layer for layer in new if not is_within(layer, saved)]):
         return {}
-    whole = _merged(config, weights, folder)
-    return {
-        layer + _SAVED + name: tensor
+    trained = TrainedModel(_restored(config, weights, folder), weights)
+    names = {
+        f"{layer}.{name}": layer + SAVED + name
         for layer in layers
-        for name, tensor in whole.get_submodule(layer).state_dict().items()
+        for name in trained.skeleton.get_submodule(layer).state_dict()
     }
+    return {names[name]: tensor for name, tensor in trained.tensors(names)}
 
 
 def _saved_layers(weights: Mapping[str, Tensor]) -> list[str]:
-    return sorted({name.partition(_SAVED)[0] for name in weights if _SAVED in name})
+    return sorted({name.partition(SAVED)[0] for name in weights if SAVED in name})
 
 
-def _trained(config: Config, weights: Mapping[str, Tensor], folder: Path, with_base: bool) -> Any:
-    """Return the run's model; without ``with_base`` only the tensors in ``weights`` have values."""
+def _restored(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
+    """Return the run's model in one stage, with the layers that ``weights`` has trained whole."""
     saved = ",".join([config.lora.modules_to_save or "", *_saved_layers(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
-    model = restored(dataclasses.replace(config, lora=lora), folder, 1)
-    own = model.stages([0]) if with_base else model.allocated([0])
-    with torch.no_grad():
-        for name, tensor in model.named_tensors(own).items():
-            tensor.copy_(weights[name])
-    if with_base or config.lora.rank is None:
-        model.load_towers()
-    return model.with_weights()
-
-
-def _merged(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Any:
-    """Return the run's model in float32, since bfloat16 would round most of an adapter away."""
-    merges = config.lora.rank is not None
-    whole = _trained(config, weights, folder, with_base=merges)
-    return whole.float().merge_and_unload() if merges else whole
+    return restored(dataclasses.replace(config, lora=lora), folder, 1)
 
 
 def _note(message: str) -> None:
@@ -158,7 +176,7 @@ def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
         if KINDS[config.model.kind] == CAUSAL:
             untie(model := bare(config), config)
             trained = model.config
-        base_files.copy_config(source, trained, kept, keeps_dtype=True)
+        base_files.copy_config(source, trained, kept)
         if KINDS[config.model.kind] == CLASSIFIER:
             pad = getattr(trained.get_text_config(), "pad_token_id", None)
             base_files.write_pad_token(Tokenizer.of(config).own, pad, kept)

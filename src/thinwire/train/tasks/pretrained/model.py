@@ -22,11 +22,10 @@ from thinwire.models.loading import (
     allocate,
     configuration,
     materialise,
-    materialise_modules,
     skeleton,
 )
-from thinwire.models.shells import edited
-from thinwire.models.stored_weights import untie_as_stored
+from thinwire.models.shells import edited, kept
+from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.watched import Watched
 from thinwire.train.settings.config import (
     CAUSAL,
@@ -409,7 +408,7 @@ class Pretrained(Model):
 
     def with_weights(self) -> Any:
         """The whole model, whose only stage has its weights."""
-        (stage,), base = self._stages, base_of(self.whole)
+        stage, base = self.only_stage, base_of(self.whole)
         for tensors in (
             "_parameters",
             "_buffers",
@@ -417,11 +416,33 @@ class Pretrained(Model):
             getattr(base, tensors).update(getattr(stage, tensors))
         return self.whole
 
-    def load_towers(self) -> None:
-        """Read the encoders for images or sound from the source, for an export of the whole."""
-        if self.towers:
-            with _told(source := self.config.model.source):
-                materialise_modules(base_of(self.whole), self.towers, Files(source))
+    @property
+    def only_stage(self) -> Any:
+        """The stage of a model that has a single one, with or without its weights."""
+        (stage,) = self._stages
+        return stage
+
+    def base_tensor(self, name: str, like: Tensor) -> Tensor:
+        """Return the value with which a tensor began the run; it may be mapped from its file.
+
+        Raises:
+            ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
+        """
+        with _told(source := self.config.model.source):
+            value = dict(self._stored.read([name])).get(name)
+            if value is not None and value.shape == like.shape:
+                return value
+            part: Any = kept(self.only_stage, {name})
+            if name not in part.state_dict():  # No stage has the towers.
+                raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
+            # A new layer is drawn as it was for the run, and anything else is refused.
+            materialise([part], base_of(self.whole), Files(source), seed=self.config.train.seed)
+            drawn: Tensor = part.state_dict()[name]
+            return drawn
+
+    @functools.cached_property
+    def _stored(self) -> StoredWeights:
+        return StoredWeights(base_of(self.whole), Files(self.config.model.source))
 
     @property
     def ties(self) -> Sequence[Tie]:

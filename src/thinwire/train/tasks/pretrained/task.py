@@ -16,6 +16,7 @@ from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.tasks.base import Data, Model, Speech, Task, limits
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
     import thinwire as tw
@@ -184,11 +185,17 @@ class Causal(Task):
         keep(config, data.classes, folder)
 
     def export(
-        self, config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path
+        self,
+        config: Config,
+        weights: Mapping[str, Tensor],
+        form: str,
+        folder: Path,
+        out: Path,
+        dtype: torch.dtype | None = None,
     ) -> None:
         from thinwire.train.tasks.pretrained.exporting import export
 
-        export(config, weights, form, folder, out)
+        export(config, weights, form, folder, out, dtype)
 
     def loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw
