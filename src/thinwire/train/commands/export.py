@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -21,6 +24,7 @@ from thinwire.train.folder import checkpoint_part, metrics
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.folder.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.train.folder.weights import MODEL_FILE
+from thinwire.train.machines.stop import handled, heeded
 from thinwire.train.report import loggers
 from thinwire.train.run import ranks
 from thinwire.train.run.build import RankPlace
@@ -120,7 +124,11 @@ def _write(
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
-    with writing(out) as temporary, waiting(screen, "writing the model …"):
+    with (
+        writing(out) as temporary,
+        _removed_on_signal(temporary),
+        waiting(screen, "writing the model …"),
+    ):
         (scratch := temporary / ".received").mkdir()
         layout = layout_of(weights := fetch(scratch))
         if form == "safetensors":
@@ -150,6 +158,21 @@ def _write(
         )
     if config.push is not None:
         say(screen, f"uploaded to {publish.push(out, config.push)}", whole=True)
+
+
+@contextlib.contextmanager
+def _removed_on_signal(folder: Path) -> Iterator[None]:
+    """Delete ``folder`` before a signal is handled, since that ends the process without cleanup."""
+    previous = {number.value: signal.getsignal(number) for number in heeded()}
+
+    def remove(number: int, frame: object) -> None:
+        shutil.rmtree(folder, ignore_errors=True)
+        signal.signal(number, previous[number])
+        signal.raise_signal(number)
+
+    sees_signals = threading.current_thread() is threading.main_thread()
+    with handled(remove) if sees_signals else contextlib.nullcontext():
+        yield
 
 
 def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:

@@ -52,6 +52,7 @@ def export(
         config = dataclasses.replace(
             config, model=dataclasses.replace(config.model, dtype="float32")
         )
+    out.mkdir(parents=True, exist_ok=True)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
     if form == "adapter":

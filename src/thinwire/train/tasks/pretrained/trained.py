@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from thinwire.models.cutting import base_of
@@ -16,6 +17,7 @@ from thinwire.train.settings.config import ConfigError
 from thinwire.train.tasks.pretrained.model import Pretrained
 
 SAVED = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
+_LORA = ".lora_"
 
 
 class TrainedModel:
@@ -24,15 +26,10 @@ class TrainedModel:
     Args:
         run: The run's model in one stage, without weights.
         weights: The tensors of the run's checkpoint.
-
-    Example:
-        >>> for name, tensor in TrainedModel(run, weights).tensors():  # doctest: +SKIP
-        ...     print(name, tensor.shape)
     """
 
     def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
         self._run, self._weights, self._adapted = run, weights, base_of(run.whole)
-        self._merges = run.config.lora.rank is not None
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
 
@@ -42,8 +39,14 @@ class TrainedModel:
 
         A merged model is float32, since bfloat16 would round most of an adapter away.
         """
-        whole = self._run.whole
-        return copy.deepcopy(whole).float().merge_and_unload() if self._merges else whole
+        if self._run.config.lora.rank is None:
+            return self._adapted
+        model = copy.deepcopy(self._run.whole).float().merge_and_unload()
+        head = model.get_output_embeddings()
+        is_tied = getattr(model.config, "tie_word_embeddings", False) and head is not None
+        if is_tied and head.weight is not model.get_input_embeddings().weight:
+            model.config.tie_word_embeddings = False  # PEFT compares addresses, which are all 0.
+        return model
 
     @functools.cached_property
     def layout(self) -> dict[str, Tensor]:
@@ -96,7 +99,7 @@ class TrainedModel:
         """Return the state dict of PEFT's model, in which only the adapter has values."""
         prefix = next(n for n, m in self._run.whole.named_modules() if m is self._adapted)
         return {
-            f"{prefix}.{name}": self._value(name) if id(x) in self._saved_as or SAVED in name else x
+            f"{prefix}.{name}": self._value(name) if _LORA in name or SAVED in name else x
             for name, x in self._tensors.items()
         }
 
@@ -119,7 +122,10 @@ class TrainedModel:
     def _value(self, name: str, copies: bool = False) -> Tensor:
         """Return a tensor as the run had it, from the checkpoint if it was trained."""
         tensor = self._tensors[name]
-        if (saved_as := self._saved_as.get(id(tensor))) is None:
+        saved_as = self._saved_as.get(id(tensor))
+        if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
+            return torch.zeros(tensor.shape, dtype=tensor.dtype)
+        if saved_as is None:
             return self._run.base_tensor(name, tensor).to(tensor.dtype, copy=copies)
         value = self._weights.get(saved_as)
         if value is None or value.shape != tensor.shape:
