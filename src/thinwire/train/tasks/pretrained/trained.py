@@ -110,14 +110,14 @@ class TrainedModel:
 
     def _merged(self, path: str) -> dict[str, Tensor]:
         """Let PEFT merge a copy of one of its layers, and return the tensors of that."""
-        layer = copy.deepcopy(self._adapted.get_submodule(path))
+        layer: Any = copy.deepcopy(self._adapted.get_submodule(path))
         values = {name: self._value(f"{path}.{name}", copies=True) for name in layer.state_dict()}
         layer.load_state_dict(values, assign=True)
         del values  # which may be narrower than float32
         for module in layer.float().modules():  # Each tensor of fused experts has its own wrapper.
             if hasattr(module, "base_layer"):
                 module.merge()
-        return layer.state_dict(prefix=f"{path}.")
+        return dict(layer.state_dict(prefix=f"{path}."))
 
     def _value(self, name: str, copies: bool = False) -> Tensor:
         """Return a tensor as the run had it, from the checkpoint if it was trained."""
