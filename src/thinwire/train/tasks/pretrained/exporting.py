@@ -68,10 +68,8 @@ def _write_model(
     out: Path,
     dtype: torch.dtype | None,
 ) -> None:
-    trained, source = (
-        TrainedModel(_restored(config, weights, folder), weights),
-        _files_source(config, folder),
-    )
+    source = _files_source(config, folder)
+    trained = TrainedModel(_restored(config, weights, folder), weights)
     model, original = trained.skeleton, configured(config, source=source)
     if getattr(model.config, LAYOUT, None):
         write_tensors(*trained.as_saved(), out / SHRUNK, dtype)
