@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.models.files import Files, read
+from thinwire.models.files import Files, read, tensor_file
 
 KEY = "quantization_config"
 _STATES = (".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__fp4")
@@ -67,13 +67,16 @@ class Dequantized:
         used = {key for parts in self.parts.values() for key in parts.values()}
         self.names = (self._file_of.keys() - used) | self.parts.keys()
 
-    def read(self, name: str, dtype: torch.dtype) -> Tensor:
+    def read(self, name: str, dtype: torch.dtype, is_narrow: bool = False) -> Tensor:
         """Return the tensor for a parameter or buffer of ``dtype``.
 
-        An unquantized tensor keeps its own type, and may be mapped from its file.
+        An unquantized tensor keeps its own type, and may be mapped from its file. With
+        ``is_narrow``, one that a joining machine has received in bfloat16 is enough.
         """
-        names = self.parts.get(name, {"weight": name})
-        parts = read(self._files, names, self._file_of, lambda name, tensor: tensor)
+        names, file_of = self.parts.get(name, {"weight": name}), self._file_of
+        if is_narrow and self._files.partial and self._files.find(tensor_file(name, "bfloat16")):
+            file_of = {name: tensor_file(name, "bfloat16")}
+        parts = read(self._files, names, file_of, lambda name, tensor: tensor)
         try:
             if name in self.parts:
                 return self._decoded(parts).to(dtype)

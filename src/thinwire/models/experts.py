@@ -11,7 +11,7 @@ import copy
 import functools
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -33,14 +33,21 @@ class QuantizedExperts(nn.ModuleList):
         is_transposed: Whether ``weight`` is [experts, inputs, outputs] instead.
         form: "int8" or "nf4".
         device: Where the codes are kept.
+        parts: The stacked buffers of all experts, if they are quantized already.
     """
 
     def __init__(
-        self, weight: Tensor, is_transposed: bool, form: str, device: torch.device | str
+        self,
+        weight: Tensor,
+        is_transposed: bool,
+        form: str,
+        device: torch.device | str,
+        parts: Mapping[str, Tensor] | None = None,
     ) -> None:
         super().__init__(nn.Linear(1, 1, bias=False, device="meta") for _ in weight)
-        for layer, matrix in zip(self, weight, strict=True):
-            quantize(layer, matrix.T if is_transposed else matrix, form, device)
+        for expert, (layer, matrix) in enumerate(zip(self, weight, strict=True)):
+            own = parts and {name: stack[expert] for name, stack in parts.items()}
+            quantize(layer, matrix.T if is_transposed else matrix, form, device, own)
         self.shape, self.is_transposed = weight.shape, is_transposed
         #: The active adapters, each as [experts, inputs, rank] and [experts, rank, outputs].
         self.adapters: list[tuple[Tensor, Tensor]] = []
@@ -124,10 +131,22 @@ def _adapted(wrapper: Any, names: Sequence[str]) -> Iterator[None]:
         projection.adapters = before
 
 
+def are_transposed(experts: Any) -> bool:
+    """Return whether the projections of a module are [experts, inputs, outputs]."""
+    return type(experts).__name__ == _BATCHED or experts.is_transposed
+
+
 def quantize_experts(
-    model: nn.Module, name: str, weight: Tensor, form: str, device: torch.device | str
+    model: nn.Module,
+    name: str,
+    weight: Tensor,
+    form: str,
+    device: torch.device | str,
+    parts: Mapping[str, Tensor] | None = None,
 ) -> None:
     """Replace the parameter ``name``, one of ``quantizable_experts``, by ``weight`` in ``form``.
+
+    If ``parts`` has the stacked buffers already, only the shape of ``weight`` is used.
 
     Raises:
         ValueError: A value is not finite.
@@ -136,11 +155,10 @@ def quantize_experts(
 
     path, _, projection = name.rpartition(".")
     experts: Any = model.get_submodule(path)
-    is_batched = type(experts).__name__ == _BATCHED
-    quantized = QuantizedExperts(weight, is_batched or experts.is_transposed, form, device)
+    quantized = QuantizedExperts(weight, are_transposed(experts), form, device, parts)
     delattr(experts, projection)
     setattr(experts, projection, quantized)
-    if not is_batched:
+    if type(experts).__name__ != _BATCHED:
         ExpertsInterface.register(_IMPLEMENTATION, _routed)
         experts.config = copy.copy(experts.config)  # The model's is shared with wide experts.
         experts.config._experts_implementation = {"": _IMPLEMENTATION}

@@ -3,11 +3,13 @@ fetched when it is first asked for."""
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import xxhash
 from safetensors import SafetensorError, safe_open
 
 from thinwire.models.hub import HubError, fetch, has, nowhere
@@ -15,6 +17,26 @@ from thinwire.models.hub import HubError, fetch, has, nowhere
 WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers
 _OTHERS = ("pytorch_model.bin", "pytorch_model.bin.index.json", "tf_model.h5", "flax_model.msgpack")
+PARTIAL = "thinwire-partial.json"
+
+
+class Partial(NamedTuple):
+    """Describes the checkpoint from which a joining machine has received its stages.
+
+    Its folder has this as the file ``PARTIAL``, and each received tensor in ``tensor_file``.
+
+    Attributes:
+        names: The stored names of all tensors of the checkpoint.
+        has_own_head: Whether the checkpoint stores other values for a head that is tied.
+    """
+
+    names: list[str]
+    has_own_head: bool
+
+
+def tensor_file(name: str, form: str = "") -> str:
+    """Return the file of a received tensor: as stored, or in "bfloat16", "int8" or "nf4"."""
+    return f"{xxhash.xxh3_64_hexdigest(f'{form} {name}'.encode())}.safetensors"
 
 
 class Files:
@@ -31,6 +53,17 @@ class Files:
         if not self._is_folder and "@" in self.source and not Path(source).is_absolute():
             self.source, _, self.revision = self.source.partition("@")
 
+    @functools.cached_property
+    def partial(self) -> Partial | None:
+        """None unless this folder holds only the stages of a joining machine."""
+        if not self._is_folder or (path := self.find(PARTIAL)) is None:
+            return None
+        try:
+            names, has_own_head = json.loads(path.read_bytes())
+            return Partial([*map(str, names)], bool(has_own_head))
+        except (ValueError, TypeError, RecursionError):
+            raise ValueError(f"{path} is damaged; join the run again") from None
+
     def find(self, name: str) -> Path | None:
         """Where a file lies on this machine; None if the model has none of that name.
 
@@ -44,6 +77,11 @@ class Files:
     def need(self, name: str) -> Path:
         """As ``find``, of a file that every model has: without it there is none."""
         path = self.find(name)
+        if path is None and self.partial:
+            raise ValueError(
+                f"{self.source} holds only the stages that thinwire join has received, not the "
+                "whole model; use the starting machine, or name the whole model with --model.path"
+            )
         if path is None and self._has("adapter_config.json"):
             raise ValueError(
                 f"{self.source} is an adapter without its model; merge them with PEFT's "
@@ -82,6 +120,8 @@ class Files:
                 f"{self.source} has an adapter, which would be left out; merge it with thinwire "
                 "export --to hf or PEFT's merge_and_unload, and name that folder"
             )
+        if self.partial:
+            return {name: tensor_file(name) for name in self.partial.names}
         path = self.first(INDEX, WHOLE) or self.find(SHRUNK)
         if path is None:
             raise ValueError(self._why_none())
@@ -141,7 +181,7 @@ def read(
         of_file.setdefault(weights[stored], []).append(name)
     tensors = {}
     for file, wanted in of_file.items():
-        path = files.find(file)
+        path = files.need(file) if files.partial else files.find(file)
         if path is None:
             raise ValueError(f"{files.source}: {file} is missing, which its index names")
         for name in wanted:

@@ -14,11 +14,12 @@ from torch import Tensor, nn
 
 from thinwire.models.cutting import Balance, base_of, split
 from thinwire.models.dequantizing import KEY, method_of
-from thinwire.models.experts import quantizable_experts, quantize_experts, wide_experts
+from thinwire.models.experts import wide_experts
 from thinwire.models.files import Files
+from thinwire.models.holding import Holding, received_parts
 from thinwire.models.initial_weights import draw
-from thinwire.models.narrow import narrow, vocabulary_matrices
-from thinwire.models.quantized import GROUPS, quantizable, quantize
+from thinwire.models.narrow import narrow
+from thinwire.models.quantized import GROUPS
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
@@ -189,24 +190,17 @@ def materialise(
     What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
     anything else.
     """
-    stored = StoredWeights(model, files)
-    tensors = {name: t for stage in stages for name, t in stage.named_tensors().items()}
-    owners = {
-        name: stage for stage in stages for name in stage.named_tensors().keys() - stage._shared
-    }
-    quantized = quantizable(model) & owners.keys() if form else set()
-    experts = quantizable_experts(model) & owners.keys() if form and with_experts else set()
-
-    narrowed = vocabulary_matrices(model) if narrows else set()
-    tensors |= {name: tensors[name].bfloat16() for name in narrowed & tensors.keys()}
-
-    read_tensors = {}
-    for name, x in stored.read([*tensors]):
-        if form and name in quantized and x.shape == tensors[name].shape:
-            quantize(owners[name].get_submodule(name.removesuffix(".weight")), x, form, device)
-            del tensors[name]
-        elif form and name in experts and x.shape == tensors[name].shape:
-            quantize_experts(owners[name], name, x, form, device)
+    stored, holding = (
+        StoredWeights(model, files),
+        Holding(stages, model, form, with_experts, narrows),
+    )
+    tensors, read_tensors = holding.tensors, {}
+    for name in holding.quantized:
+        if form and (parts := received_parts(files, name, holding.shape(name), form)):
+            holding.quantize(name, tensors.pop(name), device, parts)
+    for name, x in stored.read([*tensors], holding.narrow):
+        if name in holding.quantized and x.shape == tensors[name].shape:
+            holding.quantize(name, x, device)
             del tensors[name]
         else:
             read_tensors[name] = x.to(device, tensors[name].dtype, copy=True)
@@ -227,7 +221,7 @@ def materialise(
     _fill(stages, read_tensors)
     for stage in stages:
         stage.to(device)  # buffers that no file has
-        for name in narrowed & stage.state_dict().keys():
+        for name in holding.vocabulary & stage.state_dict().keys():
             narrow(stage.get_submodule(name.removesuffix(".weight")))
     if form and with_experts and (wide := wide_experts(stages)):
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))

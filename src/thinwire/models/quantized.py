@@ -9,7 +9,7 @@ import collections
 import functools
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import NormalDist
 from typing import Any
 
@@ -114,41 +114,83 @@ class _Product(torch.autograd.Function):
         return total, None
 
 
-def quantize(layer: Any, weight: Tensor, form: str, device: torch.device | str = "cpu") -> None:
+def quantize(
+    layer: Any,
+    weight: Tensor,
+    form: str,
+    device: torch.device | str = "cpu",
+    parts: Mapping[str, Tensor] | None = None,
+) -> None:
     """Turn a linear layer into a ``QuantizedLinear`` with this weight, in place.
 
     The codes are computed on the host, so that all devices get the same, and kept on ``device``.
+    If ``parts`` has them already, only the shape of ``weight`` is used.
 
     Raises:
         ValueError: A value is not finite.
     """
-    weight, group = weight.T if is_transposed(layer) else weight, GROUPS[form]
-    outputs, inputs = weight.shape
-    shape = outputs, -(-inputs // group)
+    weight = weight.T if is_transposed(layer) else weight
+    kept = parts or encode(weight, form)
+    del layer.weight
+    layer.__class__, (layer.out_features, layer.in_features) = QuantizedLinear, weight.shape
+    for name, tensor in kept.items():
+        layer.register_buffer(name, tensor.to(device, copy=bool(parts)), persistent=False)
+
+
+def empty_parts(shape: Sequence[int], form: str, device: str = "meta") -> dict[str, Tensor]:
+    """Return the buffers for matrices of ``shape``, [..., outputs, inputs], without values."""
+    (*stack, outputs, inputs), group = shape, GROUPS[form]
+    groups, columns = -(-inputs // group), inputs // _COLUMNS_AN_OUTLIER
     width, dtype = (group, torch.int8) if form == "int8" else (group // 2, torch.uint8)
-    codes = torch.empty(*shape, width, dtype=dtype)
-    scales = torch.empty(*shape, 1, dtype=torch.bfloat16)
+    empty = functools.partial(torch.empty, *stack, device=device)
+    return {
+        "codes": empty(outputs, groups, width, dtype=dtype),
+        "scales": empty(outputs, groups, 1, dtype=torch.bfloat16),
+        "columns": empty(columns, dtype=torch.int64),
+        "outliers": empty(outputs, columns, dtype=torch.bfloat16),
+    }
+
+
+def encode(weight: Tensor, form: str) -> dict[str, Tensor]:
+    """Return the buffers of a ``QuantizedLinear`` for ``weight``, [outputs, inputs].
+
+    Raises:
+        ValueError: A value is not finite.
+    """
+    (outputs, inputs), group = weight.shape, GROUPS[form]
+    parts = empty_parts(weight.shape, form, "cpu")
+    codes, scales, columns = parts["codes"], parts["scales"], parts["columns"]
     count = max(1, _CODED // inputs)
     largest = functools.reduce(torch.maximum, (rows.abs().amax(0) for rows in weight.split(count)))
     if not largest.isfinite().all():
         raise ValueError("a weight has values that are not finite")
-    columns = largest.argsort(descending=True, stable=True)[: inputs // _COLUMNS_AN_OUTLIER].clone()
+    columns.copy_(largest.argsort(descending=True, stable=True)[: len(columns)])
+    parts["outliers"].copy_(weight[:, columns])
     for first in range(0, outputs, count):
         rows = slice(first, first + count)
         values = functional.pad(
             weight[rows].float().index_fill(1, columns, 0), (0, -inputs % group)
         )
         codes[rows], scales[rows] = _coded(values.contiguous().unflatten(1, (-1, group)), form)
-    del layer.weight
-    layer.__class__, layer.in_features, layer.out_features = QuantizedLinear, inputs, outputs
-    kept = {
-        "codes": codes,
-        "scales": scales,
-        "columns": columns,
-        "outliers": weight[:, columns].bfloat16(),
-    }
-    for name, tensor in kept.items():
-        layer.register_buffer(name, tensor.to(device), persistent=False)
+    return parts
+
+
+def check_parts(parts: Mapping[str, Tensor], shape: Sequence[int], form: str) -> None:
+    """Raise ValueError unless ``parts`` are valid buffers for matrices of ``shape``."""
+    expected = empty_parts(shape, form)
+    if parts.keys() != expected.keys():
+        raise ValueError(f"it has the parts {sorted(parts)}, not {sorted(expected)}")
+    for name, like in expected.items():
+        x = parts[name]
+        if (x.dtype, x.shape) != (like.dtype, like.shape):
+            raise ValueError(
+                f"its {name} are {x.dtype} {[*x.shape]}, not {like.dtype} {[*like.shape]}"
+            )
+        if x.is_floating_point() and not x.isfinite().all():
+            raise ValueError(f"its {name} are not finite")
+    columns = parts["columns"].sort().values
+    if ((columns < 0) | (columns >= shape[-1])).any() or not columns.diff().all():
+        raise ValueError(f"its columns are not distinct indices below {shape[-1]}")
 
 
 def _coded(groups: Tensor, form: str) -> tuple[Tensor, Tensor]:

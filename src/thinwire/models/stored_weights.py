@@ -21,6 +21,9 @@ from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 
 _WRAPPED = re.compile(r"\.(base_layer|original_module|modules_to_save\.[^.]+)(?=\.)")
+#: The starting machine's results of ``untie_as_stored``, by the id of the model. With them, a rank
+#: does not download the shards of other stages to compare their tensors.
+HAS_OWN_HEAD: dict[str, bool] = {}
 
 
 def plain_name(name: str) -> str:
@@ -79,23 +82,38 @@ class StoredWeights:
     def __contains__(self, name: str) -> bool:
         return plain_name(name) in self._groups
 
-    def read(self, names: Collection[str]) -> Iterator[tuple[str, Tensor]]:
+    def read(
+        self, names: Collection[str], narrow: Collection[str] = ()
+    ) -> Iterator[tuple[str, Tensor]]:
         """Yield those of the named tensors that are stored, one after the other.
 
         A tensor may be mapped from its file, so copy what you keep. Only the files that hold these
-        tensors are opened or downloaded.
+        tensors are opened or downloaded. ``narrow`` names those that are kept in bfloat16.
         """
-        by_group: dict[str, list[str]] = {}
-        for name in filter(self.__contains__, names):
-            by_group.setdefault(self._groups[plain_name(name)].first, []).append(name)
-        for wanted in by_group.values():
-            group = self._groups[plain_name(wanted[0])]
-            tensors = self._converted(group)
+        for group, wanted in self._grouped(names):
+            tensors = self._converted(group, all(name in narrow for name in wanted))
             for name in wanted:
                 yield name, tensors.get(plain_name(name), tensors[group.first])
 
-    def _converted(self, group: _Group) -> dict[str, Tensor]:
-        tensors = {stored: self._stored.read(stored, group.dtype) for stored in group.sources}
+    def sources(self, names: Collection[str], narrow: Collection[str]) -> dict[str, bool]:
+        """Return the stored names that ``read`` needs, each with whether bfloat16 is enough."""
+        found: dict[str, bool] = {}
+        for group, wanted in self._grouped(names):
+            for stored in group.sources:
+                if stored in self._stored.parts:
+                    found |= dict.fromkeys(self._stored.parts[stored].values(), False)
+                else:
+                    found[stored] = all(name in narrow for name in wanted)
+        return found
+
+    def _grouped(self, names: Collection[str]) -> list[tuple[_Group, list[str]]]:
+        by_group: dict[str, list[str]] = {}
+        for name in filter(self.__contains__, names):
+            by_group.setdefault(self._groups[plain_name(name)].first, []).append(name)
+        return [(self._groups[plain_name(wanted[0])], wanted) for wanted in by_group.values()]
+
+    def _converted(self, group: _Group, is_narrow: bool) -> dict[str, Tensor]:
+        tensors = {name: self._stored.read(name, group.dtype, is_narrow) for name in group.sources}
         if group.converter is None:
             stored, x = tensors.popitem()
             is_transposed = group.first in self._transposed and stored in self._stored.parts
@@ -155,18 +173,23 @@ def tied_names(model: nn.Module) -> list[list[str]]:
     return [shared for shared in names.values() if len(shared) > 1]
 
 
-def untie_as_stored(model: Any, files: Files) -> None:
+def untie_as_stored(model: Any, files: Files) -> bool:
     """Give a tied head a parameter of its own if the checkpoint stores other values for it.
 
     ``from_pretrained`` does the same. The configuration is corrected, so that the head is saved.
+    Returns whether the head has been untied.
     """
     head, tied = model.get_output_embeddings(), tied_names(model)
     name = next((f"{n}.weight" for n, module in model.named_modules() if module is head), None)
     embedding = next((names[0] for names in tied if name in names[1:]), None)
-    if name is None or embedding is None or not StoredWeights(model, files).differ(embedding, name):
-        return
+    if name is None or embedding is None:
+        return False
+    differs = files.partial.has_own_head if files.partial else HAS_OWN_HEAD.get(files.source)
+    if not (StoredWeights(model, files).differ(embedding, name) if differs is None else differs):
+        return False
     head.weight = nn.Parameter(torch.empty_like(head.weight), head.weight.requires_grad)
     model.all_tied_weights_keys.pop(name, None)
     if not model.config.is_encoder_decoder:  # whose other embeddings stay tied
         model.config.tie_word_embeddings = False
         model.config.get_text_config().tie_word_embeddings = False
+    return True

@@ -29,7 +29,7 @@ from thinwire.train.machines import lines, point, processes
 from thinwire.train.machines.stop import handled, say
 from thinwire.train.machines.team import Team, address_of
 from thinwire.train.settings import by_name
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.train.settings.quantities import link_ports
 
 
@@ -212,9 +212,20 @@ def _inputs(config: Config, request: StartRequest, scratch: Path) -> dict[str, A
         config = launch.with_plan(config, Team(Config()), scratch, request.resume)
     sources = inputs.sources(config, next(iter(request.script), None), request.sent, console(True))
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
+    has_own_head, stages = None, None
+    if not request.script and KINDS[config.model.kind] in PRETRAINED:
+        from thinwire.train.joining import packing
+
+        place = [source.setting for source in sources].index("model.path")
+        has_own_head = packing.has_own_head(config)
+        if sources[place].is_sent:
+            sources[place] = sources[place]._replace(by_stage=True)
+            stages = packing.plan(config, next(iter(sources[place].roots)), has_own_head, scratch)
     return {
         "settings": by_name.values_of(config),
         "sources": sources,
+        "has_own_head": has_own_head,
+        "stages": stages,
         "revision": next(iter(commits), None),
     }
 

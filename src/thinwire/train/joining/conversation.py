@@ -8,7 +8,7 @@ import itertools
 import json
 import os
 import secrets
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -42,19 +42,24 @@ class Conversation:
         return await self._answer(number)
 
     async def fetch(
-        self, files: Mapping[str, Path], advance: Callable[[int], object] = int
+        self,
+        files: Mapping[str, Path],
+        advance: Callable[[int], object] = int,
+        resumes: bool = False,
     ) -> None:
         """Write offered files to these paths, each whole or not at all. Raises OSError.
 
-        If this is cancelled, the other end stops sending.
+        If this is cancelled, the other end stops sending. With ``resumes``, the beginning of a file
+        outlasts an interruption and is not sent again; the caller has to verify the result.
         """
         if not files:
             return
         number = next(self._numbers)
-        with contextlib.closing(_writing([*files.values()], advance)) as download:
+        offsets = {name: n for name, path in files.items() if resumes and (n := arrived(path))}
+        with contextlib.closing(_writing([*files.values()], advance, resumes)) as download:
             next(download)
             self._downloads[number] = download
-            self.tell("fetch", number=number, names=[*files])
+            self.tell("fetch", number=number, names=[*files], offsets=offsets)
             try:
                 problem = await self._answer(number)
             finally:
@@ -90,39 +95,71 @@ class Conversation:
     def on_answer(self, number: int, value: Any) -> None:
         self._answers[number] = value
 
-    def on_fetch(self, number: int, names: list[str]) -> None:
-        self._uploads[number] = spawn(self._upload(number, [self.offered[name] for name in names]))
+    def on_fetch(self, number: int, names: list[str], offsets: dict[str, int]) -> None:
+        starts = [max(0, int(offsets.get(name, 0))) for name in names]
+        self._uploads[number] = spawn(self._upload(number, self._served(names), starts))
+
+    def _served(self, names: list[str]) -> AsyncGenerator[Path, None]:
+        """Return the named files, each of which is sent before the next is asked for."""
+        paths = [self.offered[name] for name in names]
+
+        async def each() -> AsyncGenerator[Path, None]:
+            for path in paths:
+                yield path
+
+        return each()
 
     def on_fetched(self, number: int) -> None:
         self._uploads.pop(number).cancel()
 
-    async def _upload(self, number: int, paths: list[Path]) -> None:
+    async def _upload(
+        self, number: int, paths: AsyncGenerator[Path, None], offsets: list[int]
+    ) -> None:
         try:
-            for path in paths:
-                with path.open("rb") as file:
+            for offset in offsets:
+                with (await anext(paths)).open("rb") as file:
+                    file.seek(offset)
                     while not self.link.ended and (data := file.read(RECORD_BYTES)):
                         self.link.send(number, data)
-                        while self.link.unconfirmed_bytes > _WINDOW:
+                        self._note_sent(len(data))
+                        while self.link.unconfirmed_bytes > _WINDOW and not self.link.ended:
                             await asyncio.sleep(0.005)
+                if self.link.ended:
+                    return
                 self.link.send(number, b"")
-        except OSError as error:
+        except (OSError, ValueError) as error:
             self.tell("answer", number=number, value=f"the other machine: {error}")
+        finally:
+            await paths.aclose()
+
+    def _note_sent(self, count: int) -> None:
+        """Take note that ``count`` more bytes of a file are under way."""
+
+
+def _beginning(path: Path) -> Path:
+    return path.with_name(f".{path.name}.part")
+
+
+def arrived(path: Path) -> int:
+    """Return how many bytes of a file an interrupted ``fetch`` has left for the next one."""
+    return part.stat().st_size if (part := _beginning(path)).is_file() else 0
 
 
 def _writing(
-    paths: list[Path], advance: Callable[[int], object]
+    paths: list[Path], advance: Callable[[int], object], resumes: bool
 ) -> Generator[None, bytearray, None]:
     """Write what is sent in; nothing marks the end of a file."""
     for path in paths:
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_name(f".part-{os.getpid()}")
+        temporary = _beginning(path) if resumes else path.with_name(f".part-{os.getpid()}")
         try:
-            with temporary.open("wb") as file:
+            with temporary.open("ab" if resumes else "wb") as file:
                 while data := (yield):
                     advance(file.write(data))
             patiently(temporary.replace, path)
         finally:
-            temporary.unlink(missing_ok=True)
+            if not resumes:
+                temporary.unlink(missing_ok=True)
 
 
 def below(folder: Path, name: str) -> Path:

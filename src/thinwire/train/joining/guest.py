@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import enum
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from thinwire.console.words import printable
 from thinwire.train.joining.conversation import Conversation
+from thinwire.train.joining.sending import Sender
 
 
 class State(enum.Enum):
@@ -31,7 +33,8 @@ class Guest(Conversation):
     """A machine, which has a ``host`` and is told the ``offer``, or a ``rank`` of an ``attempt``.
 
     ``door``: the address at which it has reached the hub. ``parts``: rank and step of its
-    checkpoints. ``since``: when it last changed its state.
+    checkpoints. ``since``: when it last changed its state. ``sender``: of its stages, if they are
+    sent. ``last_seat``: the seat whose stages it has fetched most recently, or 0.
     """
 
     def __init__(self, name: bytes, offer: Mapping[str, Any], door: str) -> None:
@@ -45,12 +48,22 @@ class Guest(Conversation):
         self.card: list[Any] = []
         self.relayed: set[str] = set()
         self.is_named = False  # as silent
+        self.sender: Sender | None = None
+        self.last_seat = 0
+
+    def _served(self, names: list[str]) -> AsyncGenerator[Path, None]:
+        return self.sender.packed(names) if self.sender else super()._served(names)
+
+    def _note_sent(self, count: int) -> None:
+        if self.sender:
+            self.sender.advance(count)
 
     def on_machine(self, host: str) -> dict[str, Any]:
         self.host = printable(host)[:64] or "a machine"
         return {**self._offer, "time": time.time()}
 
-    def on_ready(self, parts: list[list[int]]) -> None:
+    def on_ready(self, parts: list[list[int]], seat: int = 0) -> None:
+        self.last_seat, self.sender = int(seat), None
         self.parts = {(int(rank), int(step)) for rank, step in parts}
         self.state, self.since, self.failure = State.READY, time.monotonic(), None
 

@@ -25,6 +25,7 @@ from thinwire.train.joining.conversation import SILENT_S, TICK_S
 from thinwire.train.joining.copies import Copies
 from thinwire.train.joining.guest import Guest, State
 from thinwire.train.joining.member import Member
+from thinwire.train.joining.sending import Sender
 from thinwire.train.run import run_folder
 from thinwire.train.settings.config import Config, ConfigError
 
@@ -44,7 +45,8 @@ class Hub:
     def __init__(
         self, config: Config, offer: Mapping[str, Any], folder: Path, nodes: int, own: Member
     ) -> None:
-        self._config, self._offer, self._folder = config, offer, folder
+        self._config, self._folder, self._stages = config, folder, offer["stages"]
+        self._offer = {name: value for name, value in offer.items() if name != "stages"}
         self._nodes, self._own, self._nproc = nodes, own, config.nproc or 1
         self._files = inputs.offered([inputs.Source(*source) for source in offer["sources"]])
         self._guests: dict[bytes, Guest] = {}
@@ -237,7 +239,7 @@ class Hub:
             if not is_patient:
                 self._dismiss(guest, 2, f"the run has its {counted(count, 'machine')}")
             return
-        seat = min(free, key=lambda k: (k not in had[:1], k in seats))
+        seat = min(free, key=lambda k: (k not in had[:1], k != guest.last_seat, k in seats))
         is_only = self._attempt and self._config.parallel.data == 1 and not self._copies.step
         if is_only and self._saved() and seat not in had:
             self._dismiss(
@@ -253,6 +255,12 @@ class Hub:
         lacking = 0 if self._attempt else self._nodes - len(seats)
         more = f"; waiting for {counted(lacking, 'more machine')}" if lacking > 0 else ""
         self._say(f"{self._name(seat)} has joined{more}")
+        if self._stages:
+            guest.state = State.BUSY
+            guest.sender = Sender(self._stages, seat, self._offer["settings"], guest.host)
+            guest.tell(
+                "stages", seat=seat, sizes=guest.sender.sizes, partial=self._stages["partial"]
+            )
 
     def _begin(self) -> None:
         ready = {

@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 import xxhash
 from rich.console import Console
 
-from thinwire.console.bar import Bar, tracked
+from thinwire.console.bar import tracked
 from thinwire.console.screen import say
 from thinwire.data import cards, hub
 from thinwire.data.files import Entry, data_files, entries, matching
 from thinwire.data.places import slashed
 from thinwire.train.joining.conversation import Conversation, below
+from thinwire.train.joining.receiving import Expected, receive
 from thinwire.train.settings.config import Config, ConfigError
 
 _OF_MODELS = (".json", ".safetensors", ".txt", ".model", ".jinja")
@@ -31,7 +32,8 @@ class Source(NamedTuple):
     ``patterns``: its parts between commas, with ``~`` spelled out. All paths have slashes, also
     those of Windows. A data path with splits or ids in it is a source for each of its entries:
     ``entry`` is the number of this one, and ``split`` is its ``/CONFIG#SPLIT``. ``sent_split``
-    takes the place of that behind a fetched copy.
+    takes the place of that behind a fetched copy. ``by_stage``: it is a model whose weights are
+    sent stage by stage, instead of its safetensors files.
     """
 
     setting: str
@@ -45,6 +47,11 @@ class Source(NamedTuple):
     entry: int | None = None
     split: str = ""
     sent_split: str = ""
+    by_stage: bool = False
+
+    def sends(self, name: str) -> bool:
+        """Return whether others may fetch one of its files as it is."""
+        return self.is_sent and not (self.by_stage and ".safetensors" in name)
 
 
 def sources(
@@ -130,8 +137,12 @@ def fingerprint(path: Path) -> list[Any] | None:
 
 def offered(all_sources: list[Source]) -> dict[str, Path]:
     """Return the files that others may fetch."""
-    roots = (item for source in all_sources if source.is_sent for item in source.roots.items())
-    return {f"{root}/{name}": Path(root, name) for root, files in roots for name in files}
+    return {
+        f"{root}/{name}": Path(root, name)
+        for source in all_sources
+        for root, files in source.roots.items()
+        for name in filter(source.sends, files)
+    }
 
 
 async def localized(
@@ -191,25 +202,30 @@ def _difference(source: Source, text: str) -> str | None:
     return None
 
 
-async def _fetched(source: Source, starter: Conversation, screen: Console) -> str:
-    """Fetch what an earlier call has not; returns the text that names it."""
+def _folder(source: Source) -> Path:
     # not by the whole paths, which a resumed run spells otherwise
     content = [(Path(root).name, files) for root, files in source.roots.items()]
-    folder = RECEIVED / xxhash.xxh3_64_hexdigest(repr(content).encode())
-    places, lacking, total = [], {}, 0
+    if source.by_stage:  # nor by the tokenizer's files, of which the hub's cache gains more
+        ((_, files),) = content
+        content = [("", {n: files[n] for n in files if n == "config.json" or not source.sends(n)})]
+    return RECEIVED / xxhash.xxh3_64_hexdigest(repr(content).encode())
+
+
+def stage_folder(all_sources: list[Source], model: str | None) -> Path | None:
+    """Return the folder of the localized ``model`` if this machine's stages are to be fetched."""
+    folders = (_folder(source) for source in all_sources if source.by_stage)
+    return Path(model) if model and Path(model).parent in folders else None
+
+
+async def _fetched(source: Source, starter: Conversation, screen: Console) -> str:
+    """Fetch what an earlier call has not; returns the text that names it."""
+    folder, places, wanted = _folder(source), [], {}
     for root, files in source.roots.items():
         parts = _downwards(root)
         places.append(below(folder, "/".join(parts[-1:] if len(source.roots) == 1 else parts)))
-        for name, expected in files.items():
-            if fingerprint(path := below(places[-1], name)) != expected:
-                lacking[f"{root}/{name}"], total = path, total + expected[0]
-    try:
-        with Bar(f"fetching {Path(source.text).name}", total, screen) as bar:
-            await starter.fetch(lacking, bar.advance)
-    except OSError as error:
-        raise ConfigError(
-            f"can't fetch {source.text} into {RECEIVED.absolute()}: {error}"
-        ) from None
+        for name in filter(source.sends, files):
+            wanted[f"{root}/{name}"] = Expected(below(places[-1], name), *files[name])
+    await receive(Path(source.text).name, wanted, folder, starter, screen)
     say(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}", whole=True)
     if len(places) > 1 and not source.is_id:  # a list of the names would break at their commas
         places = [below(folder, "/".join(_downwards(pattern))) for pattern in source.patterns]

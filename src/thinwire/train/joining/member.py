@@ -24,7 +24,7 @@ from thinwire.network.sealed.key import Key
 from thinwire.train import launch
 from thinwire.train.feasibility import device
 from thinwire.train.folder.metrics import METRICS
-from thinwire.train.joining import inputs
+from thinwire.train.joining import inputs, receiving
 from thinwire.train.joining.conversation import SILENT_S, TICK_S, Conversation, below
 from thinwire.train.machines import lines, processes
 from thinwire.train.machines.stop import held, phase_in, say, stopped_by
@@ -62,6 +62,7 @@ class Member(Conversation):
         self._workers: list[Worker] = []
         self._work: asyncio.Task[None] | None = None
         self._scratch: Path | None = None
+        self._stages: Path | None = None  # the folder that receives this machine's stages
         self._is_stopping, self._said = False, ""
         self._code: int | None = None
 
@@ -148,6 +149,7 @@ class Member(Conversation):
             values = {name: v for name, v in values.items() if name not in left_out} | {**self._own}
             sources = [inputs.Source(*source) for source in offer["sources"]]
             values |= await inputs.localized(sources, self._own, self, console(True))
+            self._stages = inputs.stage_folder(sources, values.get("model.path"))
             offer["script"][:1] = [values.pop("script")] if offer["script"] else []
             config = dataclasses.replace(by_name.build(values), out=None)
             self._config = load_and_check(config, not offer["script"], "device" in self._own)
@@ -162,7 +164,19 @@ class Member(Conversation):
                     f"ready on {device.chosen(self._config.device)}, with the folder "
                     f"{self._folder}; progress shows on {offer['host']}"
                 )
-        self.tell("ready", parts=[[*part] for part in self._parts()])
+        self._tell_ready()
+
+    def _tell_ready(self) -> None:
+        seat = self._stages and receiving.last_seat(self._stages)
+        self.tell("ready", parts=[[*part] for part in self._parts()], seat=seat or 0)
+
+    def on_stages(self, seat: int, sizes: dict[str, int], partial: list[Any]) -> None:
+        self._work = spawn(self._fetch_stages(seat, sizes, partial))
+
+    async def _fetch_stages(self, seat: int, sizes: dict[str, int], partial: list[Any]) -> None:
+        if self._stages:  # Otherwise this machine has the whole model.
+            await receiving.receive_stages(seat, sizes, partial, self._stages, self, console(True))
+        self._tell_ready()
 
     def _compare(self, offer: Mapping[str, Any]) -> None:
         host, ahead = offer["host"], time.time() - offer["time"]
@@ -258,7 +272,7 @@ class Member(Conversation):
         if work is not None:
             work.cancel()
             await asyncio.wait([work])
-        self.tell("ready", parts=[[*part] for part in self._parts()])
+        self._tell_ready()
 
     async def _run(self, copies: list[str], job: dict[str, Any]) -> None:
         """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
@@ -275,7 +289,8 @@ class Member(Conversation):
                 launch.show_cursor()
 
     def _start(self, job: dict[str, Any], scratch: Path) -> None:
-        job |= {name: self._offer[name] for name in ("script", "elastic", "examines", "revision")}
+        shared = ("script", "elastic", "examines", "revision", "has_own_head")
+        job |= {name: self._offer[name] for name in shared}
         job |= {
             "settings": by_name.values_of(self._config),
             "folder": str(self._folder),

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from thinwire.console import plugins
 from thinwire.console.streams import lasting
 from thinwire.models.files import Files
+from thinwire.models.stored_weights import HAS_OWN_HEAD
 from thinwire.network.sealed import group
 from thinwire.network.sealed.dialling import Caller, spawn
 from thinwire.network.sealed.key import Key
@@ -83,6 +84,8 @@ def run_rank(job: dict[str, Any], scratch: Path, rank: int) -> int:
             else:
                 plugins.load(config.plugin, quiet=True)
                 _check_revision(config, job["revision"])
+                if job["has_own_head"] is not None:
+                    HAS_OWN_HEAD[Files(config.model.source).source] = job["has_own_head"]
                 request = DoctorRequest() if job["examines"] else None
                 worker.work(config, Path(job["folder"]), True, own, request, scratch)
         except Stopped:

@@ -172,6 +172,12 @@ def check_weights(config: Config) -> None:
             Files(source).weights()
 
 
+def quantization(config: Config) -> tuple[str | None, bool, bool]:
+    """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
+    form = config.model.dtype if config.model.dtype in QUANTIZED else None
+    return form, config.data.rules > 2, config.narrows  # Earlier runs keep experts in float32.
+
+
 @contextlib.contextmanager
 def _told(source: str) -> Iterator[None]:
     """Say of which model it is that something is wrong."""
@@ -342,14 +348,13 @@ class Pretrained(Model):
         """Load the stages tensor by tensor, so that the host never holds a whole one."""
         own = [self._stages[index] for index in indices]
         source = self.config.model.source
-        if is_kept(source):  # the run's own weights are about to follow
-            return [stage.to(device) for stage in self.allocated(indices)]
         with _told(source):
             files = Files(source)
-            form = self.config.model.dtype if self.config.model.dtype in QUANTIZED else None
-            with_experts = self.config.data.rules > 2  # Earlier runs keep them in float32.
+            if is_kept(source) or (files.partial and not files.partial.names):
+                # The run's own weights are about to follow.
+                return [stage.to(device) for stage in self.allocated(indices)]
             model, seed = base_of(self.whole), self.config.train.seed
-            materialise(own, model, files, device, seed, form, with_experts, self.config.narrows)
+            materialise(own, model, files, device, seed, *quantization(self.config))
         for stage in own:
             stage.train()
         return own

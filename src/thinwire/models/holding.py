@@ -1,0 +1,92 @@
+"""The forms in which stages hold their weights: quantized, in bfloat16, or in the model's type."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.models.experts import are_transposed, quantizable_experts, quantize_experts
+from thinwire.models.files import Files, opened, tensor_file
+from thinwire.models.narrow import vocabulary_matrices
+from thinwire.models.quantized import check_parts, quantizable, quantize
+from thinwire.models.shrinking.layers import is_transposed
+from thinwire.models.stage import ModelStage
+from thinwire.models.stored_weights import plain_name
+
+
+class Holding:
+    """Decides the form of each tensor of some stages. The arguments are those of ``materialise``.
+
+    Attributes:
+        tensors: The stages' tensors by name, in the type that they have unless they are quantized.
+        quantized: For each tensor that is quantized, whether its inputs come before its outputs.
+        vocabulary: The embedding and head that are held in bfloat16 beside quantized blocks.
+        narrow: All tensors that are held in bfloat16.
+    """
+
+    def __init__(
+        self,
+        stages: Sequence[ModelStage],
+        model: Any,
+        form: str | None,
+        with_experts: bool,
+        narrows: bool,
+    ) -> None:
+        self.vocabulary = vocabulary_matrices(model) if narrows else set()
+        self.tensors = {
+            name: tensor.bfloat16() if name in self.vocabulary else tensor
+            for stage in stages
+            for name, tensor in stage.named_tensors().items()
+        }
+        self.narrow = {name for name, x in self.tensors.items() if x.dtype == torch.bfloat16}
+        self._form = form or ""
+        self._owners = {n: s for s in stages for n in s.named_tensors() if n not in s._shared}
+        self._experts = quantizable_experts(model) if form and with_experts else set()
+        linear = quantizable(model) if form else set()
+        self.quantized = {
+            name: (is_transposed if name in linear else are_transposed)(self._layer(name))
+            for name in self._owners
+            if name in linear or name in self._experts
+        }
+
+    def _layer(self, name: str) -> Any:
+        return self._owners[name].get_submodule(name.rpartition(".")[0])
+
+    def shape(self, name: str) -> torch.Size:
+        """Return the shape of a quantized tensor as [..., outputs, inputs]."""
+        return (self.tensors[name].mT if self.quantized[name] else self.tensors[name]).shape
+
+    def quantize(
+        self,
+        name: str,
+        weight: Tensor,
+        device: torch.device | str,
+        parts: Mapping[str, Tensor] | None = None,
+    ) -> None:
+        """Put ``weight`` into its stage in the quantized form, which ``parts`` may have already."""
+        if name in self._experts:
+            quantize_experts(self._owners[name], name, weight, self._form, device, parts)
+        else:
+            quantize(self._layer(name), weight, self._form, device, parts)
+
+
+def received_parts(
+    files: Files, name: str, shape: Sequence[int], form: str
+) -> dict[str, Tensor] | None:
+    """Return the buffers of a tensor that this machine has received in quantized form, or None.
+
+    Raises:
+        ValueError: They are not valid for a tensor of ``shape``, [..., outputs, inputs].
+    """
+    if not files.partial or (path := files.find(tensor_file(plain_name(name), form))) is None:
+        return None
+    with opened(path) as file:
+        parts = {part: file.get_tensor(part) for part in [*file.keys()]}
+    try:
+        check_parts(parts, shape, form)
+    except ValueError as error:
+        raise ValueError(f"{path} does not hold {plain_name(name)} in {form}: {error}") from None
+    return parts

@@ -1,0 +1,119 @@
+"""Measures the bytes of ``--send model``, and compares its runs with those that send nothing.
+
+python -m tests.sending [CHECK …]
+
+The machines are processes on loopback. Every byte of the joining one passes a counting proxy.
+"""
+
+import argparse
+import dataclasses
+import os
+import shutil
+import signal
+import tempfile
+from pathlib import Path
+
+from tests.chaos import Cluster
+from tests.models import saved
+from thinwire.train.arguments import read_arguments
+from thinwire.train.feasibility import consistency
+from thinwire.train.tasks.registry import task_of
+
+SIZES = {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 4, "vocab_size": 8192}
+NF4 = ("--lora.rank=2", "--model.dtype=nf4")
+RUN = ("--forward=raw", "--backward=raw", "--train.batch=4", "--pipeline.microbatches=2")
+
+
+class Machines(Cluster):
+    """A cluster whose first machine has the model, and which counts the bytes before training."""
+
+    def __init__(self, folder, model, *words):
+        super().__init__(folder)
+        shutil.copytree(model, folder / "first" / "base")
+        data = saved.chats(folder / "data.jsonl")
+        self.words = ["--model.path=base", f"--data.path={data}", *RUN, *words]
+        self.passed, self.kill_after = 0, None
+
+    def begin(self, *words):
+        first = self.start(*words)
+        self.proxy.change, self.passed = self._count, 0
+        return first
+
+    def _count(self, data):
+        if self.kill_after is not None and self.passed > self.kill_after:
+            self.kill_after = None
+            os.killpg(self.started[-1].pid, signal.SIGKILL)
+        self.passed += 0 if "parameters" in self.started[0].out.read_text() else len(data)
+        return data
+
+
+def held_bytes(model, words):
+    """Return the bytes of the second stage's frozen or pretrained tensors, once it is loaded."""
+    config = read_arguments([*words, f"--model.path={model}"])
+    config = consistency.resolved(dataclasses.replace(config, machines=2, address="any"))
+    task = task_of(config)
+    (stage,) = task.model(config, task.load(config)).stages([1])
+    tensors = (*stage.named_parameters(), *stage.named_buffers())
+    return sum(x.nbytes for name, x in tensors if "lora_" not in name)
+
+
+def undisturbed(folder, model, *words):
+    """Return the losses of a run in which both machines have the model."""
+    with Machines(folder / "plain", model, *words) as cluster:
+        shutil.copytree(model, cluster.folder / "second" / "base")
+        cluster.completes(cluster.begin(*cluster.words, "--out=run"), cluster.join())
+        return cluster.losses()
+
+
+def ratio(folder, model):
+    """Send a stage in NF4, and resume the run."""
+    with Machines(folder, model, *NF4, "--checkpoint.every=2") as cluster:
+        first = cluster.begin(*cluster.words, "--steps=2", "--out=run", "--send=model")
+        cluster.completes(first, cluster.join())
+        passed, held = cluster.passed, held_bytes(model, cluster.words)
+        print(f"{passed:,} bytes on the socket, {held:,} held: {passed / held:.3f}")
+        first = cluster.begin("--resume=run", "--steps=4", "--send=model")
+        cluster.completes(first, cluster.join())
+        assert cluster.shown().count("of its stages") == 1, cluster.shown()
+
+
+def killed(folder, model):
+    """Kill the joining machine in a transfer, and damage a file before it starts again."""
+    with Machines(folder, model, *NF4, "--steps=3") as cluster:
+        first = cluster.begin(*cluster.words, "--out=run", "--send=model")
+        cluster.kill_after, second = 10**7, cluster.join()
+        cluster.until(lambda: second.poll() is not None)
+        received = folder.glob("second/thinwire-received/*/base/*.safetensors")
+        damaged = min(received, key=lambda path: path.stat().st_size)
+        damaged.write_bytes(damaged.read_bytes()[:-1] + b"?")
+        cluster.completes(first, cluster.join())
+        assert "fetching 1 damaged file again" in cluster.shown(), cluster.shown()
+        print(f"{cluster.passed:,} bytes on the socket in both transfers")
+        assert cluster.losses() == undisturbed(folder, model, *NF4, "--steps=3")
+
+
+def replaced(folder, model):
+    """Let a new machine stand in for a lost one, in full fine-tuning."""
+    words = "--steps=12", "--checkpoint.every=2"
+    with Machines(folder, model, *words) as cluster:
+        first, second = cluster.begin(*cluster.words, "--out=run", "--send=model"), cluster.join()
+        cluster.until((cluster.run / "copy").exists)
+        os.killpg(second.pid, signal.SIGKILL)
+        cluster.completes(first, cluster.join("third"))
+        assert cluster.shown().count("of its stages") == 2, cluster.shown()
+        assert cluster.losses() == undisturbed(folder, model, *words)
+
+
+def main():
+    checks = {check.__name__: check for check in (ratio, killed, replaced)}
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("checks", nargs="*", default=[*checks], help=", ".join(checks))
+    with tempfile.TemporaryDirectory() as name:
+        saved.save(model := Path(name, "model"), **SIZES)
+        for check in parser.parse_args().checks:
+            checks[check](Path(name, check), model)
+            print(f"{check}: passed", flush=True)
+
+
+if __name__ == "__main__":
+    main()
