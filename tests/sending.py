@@ -32,18 +32,19 @@ class Machines(Cluster):
         shutil.copytree(model, folder / "first" / "base")
         data = saved.chats(folder / "data.jsonl")
         self.words = ["--model.path=base", f"--data.path={data}", *RUN, *words]
-        self.passed, self.kill_after = 0, None
+        self.passed, self.kill_after = [], None
 
     def begin(self, *words):
         first = self.start(*words)
-        self.proxy.change, self.passed = self._count, 0
+        self.proxy.change, self.passed = self._count, []
         return first
 
     def _count(self, data):
-        if self.kill_after is not None and self.passed > self.kill_after:
+        if self.kill_after is not None and sum(self.passed) > self.kill_after:
             self.kill_after = None
             os.killpg(self.started[-1].pid, signal.SIGKILL)
-        self.passed += 0 if "parameters" in self.started[0].out.read_text() else len(data)
+        if "parameters" not in self.started[0].out.read_text():
+            self.passed.append(len(data))
         return data
 
 
@@ -70,11 +71,13 @@ def ratio(folder, model):
     with Machines(folder, model, *NF4, "--checkpoint.every=2") as cluster:
         first = cluster.begin(*cluster.words, "--steps=2", "--out=run", "--send=model")
         cluster.completes(first, cluster.join())
-        passed, held = cluster.passed, held_bytes(model, cluster.words)
+        passed, held = sum(cluster.passed), held_bytes(model, cluster.words)
         print(f"{passed:,} bytes on the socket, {held:,} held: {passed / held:.3f}")
-        first = cluster.begin("--resume=run", "--steps=4", "--send=model")
+        # The run has noted the model's absolute path, which the second machine would find.
+        first = cluster.begin("--resume=run", "--model.path=base", "--steps=4", "--send=model")
         cluster.completes(first, cluster.join())
-        assert cluster.shown().count("of its stages") == 1, cluster.shown()
+        shown = cluster.shown()
+        assert (shown.count("base is in"), shown.count("of its stages")) == (2, 1), shown
 
 
 def killed(folder, model):
@@ -85,10 +88,10 @@ def killed(folder, model):
         cluster.until(lambda: second.poll() is not None)
         received = folder.glob("second/thinwire-received/*/base/*.safetensors")
         damaged = min(received, key=lambda path: path.stat().st_size)
-        damaged.write_bytes(damaged.read_bytes()[:-1] + b"?")
+        damaged.write_bytes(damaged.read_bytes()[:-4] + b"junk")
         cluster.completes(first, cluster.join())
         assert "fetching 1 damaged file again" in cluster.shown(), cluster.shown()
-        print(f"{cluster.passed:,} bytes on the socket in both transfers")
+        print(f"{sum(cluster.passed):,} bytes on the socket in both transfers")
         assert cluster.losses() == undisturbed(folder, model, *NF4, "--steps=3")
 
 

@@ -157,6 +157,10 @@ CONTENT = random.Random(0).randbytes(4 * RECORD_BYTES)
 
 
 def receive(records=None):
+    return asyncio.run(_receive(records))
+
+
+async def _receive(records):
     """Fetch ``CONTENT`` over a link that ends after so many ``records``; return its bytes sent."""
     starter, joiner, passed = Conversation(), Conversation(), []
 
@@ -173,7 +177,7 @@ def receive(records=None):
         Path("offered").write_bytes(CONTENT)
     digest = xxhash.xxh3_128_hexdigest(CONTENT)
     files = {"file": receiving.Expected(Path("here/file"), len(CONTENT), digest)}
-    asyncio.run(receiving.receive("a file", files, Path("here"), joiner, console(True)))
+    await receiving.receive("a file", files, Path("here"), joiner, console(True))
     assert Path("here/file").read_bytes() == CONTENT
     return sum(passed)
 

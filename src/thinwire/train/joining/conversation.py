@@ -8,7 +8,7 @@ import itertools
 import json
 import os
 import secrets
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -96,12 +96,12 @@ class Conversation:
         self._answers[number] = value
 
     def on_fetch(self, number: int, names: list[str], offsets: dict[str, int]) -> None:
-        starts = [max(0, int(offsets.get(name, 0))) for name in names]
-        self._uploads[number] = spawn(self._upload(number, self._served(names), starts))
+        offsets = {name: max(0, int(offsets.get(name, 0))) for name in names}
+        self._uploads[number] = spawn(self._upload(number, self._served(offsets), offsets.values()))
 
-    def _served(self, names: list[str]) -> AsyncGenerator[Path, None]:
+    def _served(self, offsets: Mapping[str, int]) -> AsyncGenerator[Path, None]:
         """Return the named files, each of which is sent before the next is asked for."""
-        paths = [self.offered[name] for name in names]
+        paths = [self.offered[name] for name in offsets]
 
         async def each() -> AsyncGenerator[Path, None]:
             for path in paths:
@@ -113,7 +113,7 @@ class Conversation:
         self._uploads.pop(number).cancel()
 
     async def _upload(
-        self, number: int, paths: AsyncGenerator[Path, None], offsets: list[int]
+        self, number: int, paths: AsyncGenerator[Path, None], offsets: Iterable[int]
     ) -> None:
         try:
             for offset in offsets:

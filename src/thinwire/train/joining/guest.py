@@ -51,8 +51,8 @@ class Guest(Conversation):
         self.sender: Sender | None = None
         self.last_seat = 0
 
-    def _served(self, names: list[str]) -> AsyncGenerator[Path, None]:
-        return self.sender.packed(names) if self.sender else super()._served(names)
+    def _served(self, offsets: Mapping[str, int]) -> AsyncGenerator[Path, None]:
+        return self.sender.packed(offsets) if self.sender else super()._served(offsets)
 
     def _note_sent(self, count: int) -> None:
         if self.sender:

@@ -154,7 +154,9 @@ def run(spool: Path) -> int:
                 time.sleep(0.01)
                 waiting = {path: size for path, size in waiting.items() if path.exists()}
             save_file(tensors, temporary := spool / "part")
-            waiting[spool / file], digest = fingerprint(temporary) or ()
+            mark = fingerprint(temporary)
+            assert mark is not None
+            waiting[spool / file], digest = mark
             (spool / (file + DIGEST)).write_text(digest, encoding="ascii")
             patiently(temporary.replace, spool / file)
     except Exception as error:  # noqa: BLE001  A damaged checkpoint fails in any way.

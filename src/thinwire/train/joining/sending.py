@@ -43,18 +43,20 @@ class Sender:
         """Show that ``count`` more bytes have been sent."""
         self._bar.advance(count)
 
-    async def packed(self, names: list[str]) -> AsyncGenerator[Path, None]:
+    async def packed(self, offsets: Mapping[str, int]) -> AsyncGenerator[Path, None]:
         """Yield the named files and digests; each is deleted when the next is asked for.
+
+        ``offsets`` has the number of bytes of each that the machine has already.
 
         Raises:
             OSError: One of them does not belong to the seat, or can't be written.
         """
         from thinwire.train.joining.packing import ERROR, JOB
 
-        files = dict.fromkeys(name.removesuffix(DIGEST) for name in names)
+        files = dict.fromkeys(name.removesuffix(DIGEST) for name in offsets)
         if others := files.keys() - self._items.keys():
             raise OSError(f"{min(others)!r} is no file of this machine's stages")
-        total = sum(self.sizes[file] for file in files)
+        total = sum(max(0, self.sizes[file] - offsets.get(file, 0)) for file in files)
         # Plain lines, since several machines may be fetching, and others may be training.
         screen = Console(stderr=True, force_terminal=False)
         say(screen, f"thinwire: sending {self._host} {total / 1e6:,.1f} MB of its stages")
@@ -63,7 +65,7 @@ class Sender:
             spool, items = Path(folder), {file: self._items[file] for file in files}
             (spool / JOB).write_text(json.dumps(self._job | {"items": items}), encoding="utf-8")
             with _packer(spool) as process:
-                for name in names:
+                for name in offsets:
                     is_written = (spool / name.removesuffix(DIGEST)).exists
                     while (code := process.poll()) is None and not is_written():
                         await asyncio.sleep(0.01)
