@@ -136,6 +136,16 @@ def test_invalid_codes_are_refused(change, says):
         held(config, file.parent)
 
 
+@pytest.mark.parametrize(
+    ("x", "says"), [(torch.ones(3), r"has shape \(3,\)"), (torch.ones(3).int(), "not as floats")]
+)
+def test_a_tensor_of_another_shape_or_type_is_refused(x, says):
+    folder = sent(config := configured(saved.save(Path("base"))))
+    save_file({"model.norm.weight": x}, folder / tensor_file("model.norm.weight"))
+    with pytest.raises(ConfigError, match=says):
+        held(config, folder)
+
+
 def test_a_file_that_is_no_tensors_is_refused():
     fetching = receiving.receive_stages(1, {"config.json": 1}, [], Path(), None, console(True))
     with pytest.raises(ConfigError, match="which is no tensor's file"):

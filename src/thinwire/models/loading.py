@@ -198,7 +198,10 @@ def materialise(
     for name in holding.quantized:
         if form and (parts := received_parts(files, name, holding.shape(name), form)):
             holding.quantize(name, tensors.pop(name), device, parts)
+    received = dict(model.named_parameters()) if files.partial else {}
     for name, x in stored.read([*tensors], holding.narrow):
+        if name in received and not x.is_floating_point():
+            raise ValueError(f"{files.source}: {name} was received as {x.dtype}, not as floats")
         if name in holding.quantized and x.shape == tensors[name].shape:
             holding.quantize(name, x, device)
             del tensors[name]
