@@ -19,6 +19,7 @@ from thinwire.console.bar import Bar
 from thinwire.console.screen import say
 from thinwire.train.joining.receiving import DIGEST
 from thinwire.train.machines import processes
+from thinwire.units import bytes_text
 
 
 class Sender:
@@ -59,7 +60,7 @@ class Sender:
         total = sum(max(0, self.sizes[file] - offsets.get(file, 0)) for file in files)
         # Plain lines, since several machines may be fetching, and others may be training.
         screen = Console(stderr=True, force_terminal=False)
-        say(screen, f"thinwire: sending {self._host} {total / 1e6:,.1f} MB of its stages")
+        say(screen, f"thinwire: sending {self._host} {bytes_text(total)} of its stages")
         self._bar = Bar(f"thinwire: sending to {self._host}", total, screen)
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
             spool, items = Path(folder), {file: self._items[file] for file in files}
