@@ -190,10 +190,8 @@ def materialise(
     What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
     anything else.
     """
-    stored, holding = (
-        StoredWeights(model, files),
-        Holding(stages, model, form, with_experts, narrows),
-    )
+    stored = StoredWeights(model, files)
+    holding = Holding(stages, model, form, with_experts, narrows)
     tensors, read_tensors = holding.tensors, {}
     for name in holding.quantized:
         if form and (parts := received_parts(files, name, holding.shape(name), form)):
