@@ -142,3 +142,12 @@ def test_under_torchrun_the_command_to_resume_is_torchruns() -> None:
     assert one == "torchrun --nproc-per-node 2 -m thinwire train --resume 'runs/a b'"
     several = torchrun_command(Path("run"), 4, 2)
     assert several == "torchrun --nnodes 2 --nproc-per-node 2 … -m thinwire train --resume run"
+
+
+def test_a_stop_before_the_export_says_how_to_export(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("config.toml").write_text('export_to = "tuned"\n[lora]\nrank = 8\n')
+    Path(".tuned.part").mkdir()
+    line = at_once_line(signal.SIGINT, ("complete", Path()), str)
+    assert line.endswith("not exported; export it with: thinwire export . --out tuned --to adapter")
+    assert not Path(".tuned.part").exists()

@@ -228,20 +228,6 @@ def materialise(
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
 
 
-def materialise_modules(model: Any, names: Sequence[str], files: Files) -> None:
-    """Read the weights of the named modules of ``model``, which no stage has, to the host.
-
-    Raises:
-        ValueError: The files lack one of them.
-    """
-    prefixes = tuple(f"{name}." for name in names)
-    tensors = {name: x for name, x in model.state_dict().items() if name.startswith(prefixes)}
-    stored = StoredWeights(model, files).read(tensors)
-    values = {name: x.to(tensors[name].dtype, copy=True) for name, x in stored}
-    _check_new(model, tensors.keys() - values.keys(), files)
-    model.load_state_dict(values, strict=False, assign=True)
-
-
 def missing(model: Any, files: Files) -> list[str]:
     """Return the names of the parameters of ``model`` that the files lack, such as a new head."""
     stored = StoredWeights(model, files)

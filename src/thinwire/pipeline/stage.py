@@ -274,14 +274,16 @@ class PipelineStage(pipelining.PipelineStage):
             return
         if self.router_loss is not None:
             self.router_loss.before_backward(self.stage_index, bwd_chunk_id, self.device)
-        if kwargs.get("loss") is not None:
+        if (loss := kwargs.get("loss")) is not None:
             weight = self._plan.weight(bwd_chunk_id) if self.mean_loss else 1.0
             if (factor := weight * (self._plan.loss_scale or 1.0)) != 1.0:
-                kwargs["loss"] = kwargs["loss"] * factor
+                kwargs["loss"] = loss * factor
         with self.stopwatch.running():
             super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
         if self.next is not None:
             release_gradients(self)
+        if whole and loss is not None and loss._base is None:
+            loss.detach_()  # The schedule keeps the losses, whose graphs would keep the inputs.
 
     def _splits(self, outputs: Sequence[Tensor]) -> bool:
         """Return whether torch can split the backward pass.

@@ -59,7 +59,7 @@ def shrink(source: str, given: Mapping[str, Any], budget: float, method: str, ou
 
 def _source(
     source: str, given: Mapping[str, Any], scratch: Path
-) -> tuple[dict[str, Any], dict[str, Tensor]]:
+) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
     """Return the settings of the model, and of a ResNet its weights; the pretrained model of a run
     is written into ``scratch``, its adapters merged."""
     folder = Path(source)

@@ -26,10 +26,19 @@ def unused(out: str | None, default: Path) -> Path:
     return path
 
 
+def discard(out: Path) -> None:
+    """Delete what a process that was killed has written for ``out``."""
+    shutil.rmtree(_temporary(out), ignore_errors=True)
+
+
+def _temporary(out: Path) -> Path:
+    return out.with_name(f".{out.name}.part")
+
+
 @contextlib.contextmanager
 def writing(out: Path) -> Iterator[Path]:
     """Provide a folder that becomes ``out`` when the block ends well. Raises ConfigError."""
-    temporary = out.with_name(f".{out.name}.part")
+    temporary = _temporary(out)
     try:
         shutil.rmtree(temporary, ignore_errors=True)
         temporary.mkdir(parents=True)

@@ -20,6 +20,9 @@ import thinwire as tw
 from thinwire.console.words import shell_line
 from thinwire.disk import patiently
 from thinwire.train.folder.metrics import write_json
+from thinwire.train.folder.new_folder import discard
+from thinwire.train.settings.config import ConfigError
+from thinwire.train.settings.spelling import CONFIG_FILE, read_toml
 
 _SAME_S = 2.0  # torchrun passes on to its workers what the terminal has sent them already
 _PHASE = "phase.json"  # in the starting process's scratch folder
@@ -148,8 +151,30 @@ def at_once_line(
     if phase is not None and phase[0] == "closing":
         hint = f"; the last step is saved, go on with: {command(phase[1])}"
     elif phase is not None and phase[0] == "complete":
-        hint = f"; the run in {phase[1]} is complete"
+        hint = f"; the run in {phase[1]} is complete{_abandon_export(phase[1])}"
     return f"{stopped_by(number)}{hint}"
+
+
+def _abandon_export(folder: Path) -> str:
+    """Delete what ``--export-to`` has half written, and return how to make up for it.
+
+    A run removes ``export_to`` from its settings once the export and the upload are done.
+    """
+    try:
+        settings = read_toml(folder / CONFIG_FILE)
+    except ConfigError:
+        return ""
+    out, push = settings.get("export_to"), settings.get("push")
+    if out is None:
+        return ""
+    if Path(out).exists():
+        upload = shell_line("hf", "upload", push, out) if push else None
+        return f", but not uploaded; upload it with: {upload}" if upload else ""
+    discard(Path(out))
+    words = ["thinwire", "export", str(folder), "--out", out]
+    words += ["--to", "adapter"] if settings.get("lora.rank") else []
+    words += ["--push", push] if push else []
+    return f", but not exported; export it with: {shell_line(*words)}"
 
 
 def _by(number: int) -> str:
