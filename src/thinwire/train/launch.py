@@ -140,21 +140,23 @@ def _resolved(config: Config) -> Config:
 def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = None) -> Config:
     """Choose the plan by the data, on machines whose ranks read them, and wait until all machines
     are ready. ``folder``: of a resumed run."""
-    from thinwire.train.feasibility import memory
+    from thinwire.models.files import NO_WEIGHTS
     from thinwire.train.report import overview as report
-    from thinwire.train.run import build
+    from thinwire.train.run import build, memory
     from thinwire.train.run import data_ranks as sharing
 
     lines: list[str] = []
     error_of_data = None
     source = f" and {config.model.path}" if config.model.path else ""
-    if team.index == 0 and folder is None:  # which has the first ranks
-        memory.check_early(config)
+    is_first = team.index == 0 and folder is None  # which has the first ranks
+    estimate = memory.check_early(config) if is_first else None
     try:
         with waiting(console(config.json, quiet=team.index > 0), f"reading the data{source} …"):
             config, data = _loaded(config, scratch, folder is not None, lines.append)
             config = build.planned(config, data, lines.append)
     except ConfigError as error:
+        if estimate and NO_WEIGHTS in str(error):
+            raise ConfigError(f"{error}; by its configuration, {estimate}") from None
         if team.count <= 2:  # each has the first or last stage, and so needs the data
             raise
         error_of_data = error

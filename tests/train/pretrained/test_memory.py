@@ -12,7 +12,8 @@ from tests.models import saved
 from tests.models.test_experts import save
 from thinwire.pipeline.single_process import process_group
 from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, memory
+from thinwire.train.feasibility import consistency
+from thinwire.train.run import memory
 from thinwire.train.settings.config import ConfigError
 from thinwire.train.tasks.pretrained.model import Pretrained
 
@@ -53,9 +54,11 @@ def test_plain_sgd_needs_no_state(tmp_path):
 
 def test_a_model_that_cannot_fit_is_refused_without_weights_or_data(eight_billion, monkeypatch):
     monkeypatch.setattr(memory, "physical_memory", lambda: 16 * 10**9)
-    with pytest.raises(ConfigError, match=r"at least 131 GB \(weights 32.8 GB.*has 16 GB.*--lora"):
-        memory.check_early(settings(eight_billion))  # 16 bytes for each of 8.19e9 parameters
-    memory.check_early(settings(eight_billion, *NF4))
+    with pytest.raises(ConfigError, match=r"weights 32.8 GB, gradients 32.8 GB.*has 16 GB.*--lora"):
+        memory.check_early(settings(eight_billion))  # 4 bytes for each of 8.19e9 parameters
+    with pytest.raises(ConfigError, match=r"weights 6.4\d GB.*--train.recompute"):
+        memory.check_early(settings(eight_billion, *NF4))
+    assert "weights 3.2" in memory.check_early(settings(eight_billion, *NF4, "--train.recompute"))
 
 
 def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, monkeypatch):

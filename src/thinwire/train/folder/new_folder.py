@@ -43,6 +43,9 @@ def writing(out: Path) -> Iterator[Path]:
         shutil.rmtree(temporary, ignore_errors=True)
         temporary.mkdir(parents=True)
         yield temporary
+        for file in temporary.rglob("*.safetensors"):  # The library lets only their owner read.
+            with contextlib.suppress(OSError):
+                file.chmod(temporary.stat().st_mode & 0o666)
         patiently(temporary.rename, out)
     except (OSError, SafetensorError) as error:
         raise ConfigError(f"--out {out}: {getattr(error, 'strerror', None) or error}") from None

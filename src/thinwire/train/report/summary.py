@@ -8,12 +8,11 @@ from typing import Any
 import torch
 
 from thinwire.optimizers import HALP
-from thinwire.train.feasibility import memory
 from thinwire.train.folder.manifest import versions
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.step_costs import bound_sentence, brief, next_flag, step_costs
 from thinwire.train.report.traffic import references, traffic
-from thinwire.train.run import ranks
+from thinwire.train.run import memory, ranks
 from thinwire.train.run.build import Run
 
 

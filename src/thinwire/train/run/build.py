@@ -20,12 +20,12 @@ from thinwire.console.words import counted, listed
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.network.sealed.group import transport_of
 from thinwire.optimizers.registry import OptimizerSpec
-from thinwire.train.feasibility import memory, step_time, storage
+from thinwire.train.feasibility import step_time, storage
 from thinwire.train.feasibility.placement import TILE_ON_A_V, V, placed
 from thinwire.train.feasibility.replication import unused_settings
 from thinwire.train.feasibility.traffic import small_ones_raw
 from thinwire.train.folder import checkpoint_part, weights
-from thinwire.train.run import fast_edges, out_of_memory, precision, ranks
+from thinwire.train.run import fast_edges, memory, out_of_memory, precision, ranks
 from thinwire.train.run.elastic import Seat
 from thinwire.train.run.replicas import Groups, Replicas, groups_of
 from thinwire.train.run.slices import Slices

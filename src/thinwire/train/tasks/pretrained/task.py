@@ -8,6 +8,7 @@ import hashlib
 import importlib.util
 import json
 import os
+import types
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
@@ -173,10 +174,13 @@ class Causal(Task):
         return Pretrained(config, data.context, data.classes)
 
     def early_model(self, config: Config) -> Model | None:
-        from thinwire.train.tasks.pretrained.model import Pretrained
+        from thinwire.train.tasks.pretrained.model import Pretrained, configured
+        from thinwire.train.tasks.pretrained.texts import context_of
 
         with contextlib.suppress(ConfigError):  # which loading the data reports
-            return Pretrained(config, 1, ()) if KINDS[config.model.kind] == CAUSAL else None
+            if KINDS[config.model.kind] == CAUSAL:
+                limit = self._limit(types.SimpleNamespace(config=configured(config)))
+                return Pretrained(config, context_of(config, limit, config.data.pack), ())
         return None
 
     def speech(self, config: Config, folder: Path) -> Speech:

@@ -90,7 +90,7 @@ def load(
     packed = is_causal and data.pack
     whole = packed and data.rules > 1 and not found.train.are_texts
     classes = () if is_causal else _classes(config, found, known)
-    context = _context(config, limit, packed)
+    context = context_of(config, limit, packed)
     maker = Maker(config, Tokenizer.of(config), classes, context, packed, skipped=skipped)
     train, validation = _divided(maker, found, is_by_text=not packed or whole)
     training: Part | LargePart | None = None
@@ -241,7 +241,7 @@ def _ended(part: Part, fraction: float, apart: bool) -> tuple[Part, Part]:
 _PACKED = 1024
 
 
-def _context(config: Config, limit: int, packed: bool) -> int:
+def context_of(config: Config, limit: int, packed: bool) -> int:
     """The tokens of a sample at most."""
     asked = config.model.context
     if asked > limit:

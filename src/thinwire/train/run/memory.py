@@ -149,8 +149,8 @@ def _advice(config: Config, need: Need, capacity: int) -> str:
         options.append("train adapters with --lora.rank 8 --model.dtype nf4")
     elif config.model.dtype != "nf4":
         options.append("set --model.dtype nf4")
+    options += ["set --train.recompute"] * (not train.recompute and not train.offload)
     if need.total - need.activations < capacity:
-        options += ["set --train.recompute"] * (not train.recompute and not train.offload)
         is_deep = pipeline.schedule == AHEAD and pipeline.ahead != 1 and pipeline.microbatches > 2
         options += ["set --pipeline.ahead 1"] * is_deep
         options += ["raise --pipeline.microbatches"] * (config.microbatch_rows > 1)
@@ -158,10 +158,27 @@ def _advice(config: Config, need: Need, capacity: int) -> str:
     return f"{', '.join(options)}{', or ' * bool(options)}spread the model over more machines"
 
 
-def check_early(config: Config) -> None:
-    """Refuse a run whose weights and optimizer cannot fit, before its data and weights are read."""
-    if (model := task_of(config).early_model(config)) is not None:
-        _checked(config, model, range(config.nproc or 1), tokens=0)
+def check_early(config: Config) -> str | None:
+    """Refuse a run that cannot fit before its data and weights are read.
+
+    Returns:
+        The estimate for this machine, if the model is known without the data.
+    """
+    if (model := task_of(config).early_model(config)) is None:
+        return None
+    tokens = model.inputs(1).shape[1] if config.data.pack else 0  # Packed samples are full.
+    needs = _checked(config, model, range(config.nproc or 1), tokens)
+    return "; ".join(_line(config, rank, rank, need) for rank, need in needs.items())
+
+
+def _line(config: Config, rank: int, local_rank: int, need: Need) -> str:
+    device = devices.choose(config.device, local_rank)
+    stages, capacity = _named(_stages(config, _position(config, rank))), _capacity(device)
+    line = f"memory of {stages}: about {need} {_where(device)}"
+    line += f", which has {bytes_text(capacity)}" if capacity else ""
+    if capacity and need.total > capacity:
+        line += f" (it may not fit; {_advice(config, need, capacity)})"
+    return line
 
 
 def announced(
@@ -188,13 +205,8 @@ def announced(
         return None
     some = samples.batch(torch.arange(min(len(samples), _LOOKED_AT))).inputs
     need = _checked(config, model, ranks, 0 if some.is_floating_point() else some.shape[1])[rank]
-    device = devices.choose(config.device, ranks.index(rank))
-    stages, capacity = _named(_stages(config, _position(config, rank))), _capacity(device)
-    line = f"memory of {stages}: about {need} {_where(device)}"
-    line += f", which has {bytes_text(capacity)}" if capacity else ""
+    line = _line(config, rank, ranks.index(rank), need)
     line += f"; {bytes_text(kept)} of references in RAM" if kept else ""
-    if capacity and need.total > capacity:
-        line += f". It may not fit; {_advice(config, need, capacity)}"
     for text in dict.fromkeys(gather_json(line)):
         say(text)
     return need
