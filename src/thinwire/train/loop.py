@@ -19,13 +19,14 @@ from rich.console import Console
 from thinwire.console.screen import say, waiting
 from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
 from thinwire.train.auto.depth import Depth
+from thinwire.train.feasibility import storage
 from thinwire.train.folder import checkpoint_part
 from thinwire.train.folder.metrics import SUMMARY, write_json
 from thinwire.train.machines.stop import Stop, Stopped
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import closing, opening, write_report
 from thinwire.train.report.summary import summarise
-from thinwire.train.run import memory, storage
+from thinwire.train.run import memory
 from thinwire.train.run.build import RankPlace, Run, build
 from thinwire.train.run.evaluation import evaluate, final_numbers
 from thinwire.train.run.run_folder import RunFolder

@@ -73,3 +73,13 @@ def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, mon
         monkeypatch.setattr(memory, "physical_memory", lambda: room)
         refusal = runs.run(0, 1, words, str(tmp_path / "other")).how
     assert re.search(r"does not fit.*--train\.recompute", refusal)
+
+
+def test_frozen_blocks_keep_no_activations(eight_billion):
+    needs = [
+        memory.need_of(
+            config := settings(eight_billion, *NF4, *more), Pretrained(config, 8, ()), 0, CPU, 2048
+        )
+        for more in ([], ["--train.frozen=18"])
+    ]
+    assert needs[1].activations < needs[0].activations / 18

@@ -181,3 +181,14 @@ def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
         for folder in (tmp_path / "out", source)
     )
     assert torch.equal(exported(x, labels=labels).logits, first(x, labels=labels).logits)
+
+
+def test_a_model_with_adapters_answers_as_its_base_does_at_first(tmp_path: Path) -> None:
+    source, answers = model(tmp_path / "model", "T5ForConditionalGeneration"), []
+    for more in ([], ["--lora.rank=2"]):
+        config, task, _ = given(source, questions(tmp_path / "a.jsonl"), "--nproc=1", *more)
+        spoken = task.speech(config, tmp_path)
+        spoken.model.stages([0])[0].eval()
+        tokens = spoken.generator(0, 1, 0).tokens(spoken.encode("red green", False), 3)
+        answers.append([token.id for token in tokens])
+    assert answers[0] == answers[1] != []

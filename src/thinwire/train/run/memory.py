@@ -116,12 +116,14 @@ def _checked(config: Config, model: Model, ranks: Sequence[int], tokens: int) ->
     for device, own in sharing.items():
         first, *others = (needs[rank] for rank in own)
         need, capacity = sum(others, first), _capacity(device)
-        if capacity and need.total - (1 - _SURE) * need.activations > capacity:
+        is_checked = config.train.check_memory
+        if is_checked and capacity and need.total - (1 - _SURE) * need.activations > capacity:
             stages = sorted(s for rank in own for s in _stages(config, _position(config, rank)))
             raise ConfigError(
                 f"the run does not fit: {_named(stages)} of {config.model.path} would take "
                 f"{'about' if tokens else 'at least'} {need} {_where(device)}, which has "
-                f"{bytes_text(capacity)}; {_advice(config, need, capacity)}"
+                f"{bytes_text(capacity)}; {_advice(config, need, capacity)} (to try it anyway: "
+                "--train.check-memory false)"
             )
     return needs
 

@@ -29,6 +29,7 @@ _SINGLE = (
     "train.log_every",
     "train.measure_every",
     "train.offload",
+    "train.check_memory",
     "train.eval_steps",
     "train.early_stopping_patience",
     "data.mix",

@@ -111,6 +111,9 @@ class TrainConfig:
     min_lr_ratio: float = setting(
         0.0, "the fraction of train.lr that the cosine or linear schedule decays to"
     )
+    check_memory: bool = setting(
+        True, "Refuse a run whose estimated memory exceeds that of its device", tasks=PRETRAINED
+    )
     offload: bool = setting(
         False,
         "checkpoint activations as recompute does, and keep the inputs of blocks in RAM instead of "

@@ -36,40 +36,51 @@ def weight_sizes(model: nn.Module, config: Config) -> dict[str, float]:
 
 
 def activations_of(
-    stage: Any, rows: int, positions: int, config: Config, is_mixed: bool
+    stage: Any, rows: int, positions: tuple[int, int], config: Config, is_mixed: bool
 ) -> Activations:
-    """Estimate a micro-batch of ``rows`` x ``positions`` tokens; ``is_mixed``: under autocast."""
-    text, tokens = stage._whole_config.get_text_config(), rows * positions
+    """Estimate a micro-batch in a stage.
+
+    Args:
+        stage: A stage of ``split``.
+        rows: The samples of the micro-batch.
+        positions: The tokens of a sample that enter the model, and those of its decoder.
+        config: The run's settings.
+        is_mixed: Whether the stage runs under autocast.
+    """
+    text = stage._whole_config.get_text_config()
     is_half = is_mixed or config.model.dtype == "bfloat16"
-    features = _features_of_blocks(stage, text) or [0]
-    if text._attn_implementation == "eager":  # which keeps the scores and their softmax
-        scores = 2 * getattr(text, "num_attention_heads", 0) * positions
-        features = [count + scores for count in features]
+    values = {block: rows * count for block, count in _values(stage, text, positions).items()}
+    learning = {_block(name) for name, p in stage.named_parameters() if p.requires_grad}
+    keeping = [values[block] for block in values if block in learning or not config.train.frozen]
     kept = _KEPT[is_half] * (_ALL_LEARN if config.lora.rank is None else 1)
-    held = tokens * sum(features) * kept
-    passing = tokens * max(features) * _BACKWARD[is_half]
-    boundary = 4 * tokens * getattr(text, "hidden_size", 0)
+    held, passing = sum(keeping) * kept, max(values.values(), default=0) * _BACKWARD[is_half]
+    boundary = 4 * rows * positions[0] * getattr(text, "hidden_size", 0)
     if config.train.recompute or config.train.offload:
         is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
-        held = len(features) * boundary / (2 if is_narrow else 1)
-        passing += tokens * max(features) * kept
+        held = len(keeping) * boundary / (2 if is_narrow else 1)
+        passing += max(keeping, default=0) * kept
     passing += _SCRATCH * (config.model.dtype in _BITS)
     if stage.stage_index == stage.num_stages - 1:
-        passing = max(passing, _of_head(stage, tokens * getattr(text, "vocab_size", 0), config))
+        logits = rows * positions[1] * getattr(text, "vocab_size", 0)
+        passing = max(passing, _of_head(stage, logits, config))
     return Activations(held, boundary, passing + boundary)
 
 
-def _features_of_blocks(stage: nn.Module, text: Any) -> list[int]:
-    """Return, for each block, how many values of a token enter and leave its matrices."""
+def _block(name: str) -> str | None:
+    return match[0] if (match := _BLOCK.match(name)) else None
+
+
+def _values(stage: nn.Module, text: Any, positions: tuple[int, int]) -> dict[str, int]:
+    """Return, for each block, how many values of a sample enter and leave its matrices."""
     active = getattr(text, "num_experts_per_tok", None) or 1
     features = collections.Counter[str]()
     for name, weight in stage.named_parameters():
-        if (block := _BLOCK.match(name)) and weight.dim() > 1 and "lora_" not in name:
+        if (block := _block(name)) and weight.dim() > 1 and "lora_" not in name:
             is_experts = weight.dim() == 3 and "experts" in name
-            features[block[0]] += (
-                active * sum(weight.shape[1:]) if is_experts else sum(weight.shape)
-            )
-    return [*features.values()]
+            features[block] += active * sum(weight.shape[1:]) if is_experts else sum(weight.shape)
+    is_eager = text._attn_implementation == "eager"  # which keeps the scores and their softmax
+    scores = 2 * getattr(text, "num_attention_heads", 0) * positions[0] * is_eager
+    return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
 
 
 def _of_head(stage: Any, logits: int, config: Config) -> int:

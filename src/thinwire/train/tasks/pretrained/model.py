@@ -373,7 +373,9 @@ class Pretrained(Model):
         return round(sum(sizes[name] for name in tensors)), trained
 
     def activations(self, index: int, rows: int, positions: int, is_mixed: bool) -> Activations:
-        return footprint.activations_of(self._stages[index], rows, positions, self.config, is_mixed)
+        written = self.entering(1)[1:]  # by a decoder
+        both = positions, written[0].shape[1] if written else positions
+        return footprint.activations_of(self._stages[index], rows, both, self.config, is_mixed)
 
     def economize(self, stages: Sequence[Any]) -> None:
         """Compute the head in chunks, unless the run began with other arithmetic."""

@@ -59,7 +59,7 @@ class _Generator:
         settings = {"max_new_tokens": most, "max_length": None, **self._sampling}
         settings |= {"eos_token_id": sorted(end)} if end else {}
         prompt = prompt.to(next(self._whole.parameters()).device)
-        found = self._whole.generate(prompt[None], streamer=times, **settings)
+        found = self._whole.generate(input_ids=prompt[None], streamer=times, **settings)
         for token, seconds in zip(found[0][1:].tolist(), times.seconds, strict=True):
             yield Token(token, seconds, seconds)
 
