@@ -144,6 +144,6 @@ def test_a_compressed_file_counts_with_what_it_unpacks_to(tmp_path: Path) -> Non
     packed.write_bytes(gzip.compress(plain.read_bytes()))
     wanted = Wanted(labelled=False)
     assert Request(str(plain), wanted).size == plain.stat().st_size
-    assert Request(str(packed), wanted).size == 4 * packed.stat().st_size
-    both = plain.stat().st_size + 4 * packed.stat().st_size
+    assert Request(str(packed), wanted).size == plain.stat().st_size
+    both = 2 * plain.stat().st_size
     assert Request(str(tmp_path), wanted).size == Request(f"{plain},{packed}", wanted).size == both

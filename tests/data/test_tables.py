@@ -4,13 +4,14 @@ import codecs
 import gzip
 import io
 import json
+import re
 import sys
 import zipfile
 from pathlib import Path
 
 import pytest
 
-from thinwire.data import tables
+from thinwire.data import records, tables
 from thinwire.errors import DataError
 
 REVIEWS = [
@@ -54,7 +55,7 @@ FORMS = {
     "utf16.csv": CSV.encode("utf-16"),
     "utf16-without-mark.csv": CSV.encode("utf-16-le"),
     "header-blanks.csv": CSV.replace("text,label", " text, label "),
-    "blank-after-separator.csv": CSV.replace(",good", ", good").replace(",bad", ", bad"),
+    "blank-after-separator.csv": re.sub(",(label|good|bad)", r", \1", CSV),
     "comma-at-line-ends.csv": CSV.replace("\n", ",\n"),
     "comma-below-header.csv": CSV.replace("good\n", "good,\n").replace("bad\n", "bad,\n"),
     "empty-rows.csv": CSV.replace("good\n", "good\n\n   \n") + ",\n,\n\n",
@@ -185,11 +186,13 @@ def test_a_column_without_a_name_is_left_out_with_a_note(tmp_path):
     assert tables.read(str(path)).tables[0].notes == ("column 3 has no name, and is left out",)
 
 
-def test_quotes_in_a_table_with_tabs_may_be_a_part_of_the_text(tmp_path):
-    path = saved(
-        tmp_path, "a.tsv", 'text\tlabel\n"Never again\tbad\nWe liked it"\tgood\nOk\tgood\n'
-    )
-    assert [row["text"] for row in rows(path)] == ['"Never again', 'We liked it"', "Ok"]
+def test_quotes_in_a_table_with_tabs_are_text_unless_csv_can_read_them(tmp_path):
+    valid = 'text\tlabel\n"Never again\tbad\nWe liked it"\tgood\n'
+    path = saved(tmp_path, "a.tsv", valid + '"Ok" I say\tgood\n')
+    assert [row["text"] for row in rows(path)] == ['"Never again', 'We liked it"', '"Ok" I say']
+    [table] = tables.read(str(path := saved(tmp_path, "b.tsv", valid))).tables
+    assert [row["text"] for row in rows(path)] == ["Never again\tbad\nWe liked it"]
+    assert "line breaks" in table.notes[0]
 
 
 def test_commas_in_every_text_separate_no_fields(tmp_path):
@@ -254,7 +257,7 @@ def test_a_letter_in_another_encoding_is_named_with_its_line(tmp_path, name, cou
     line = '{"text": "Größe"}\n' if name == "a.jsonl" else "Größe\n"
     content = line.encode() * count + line.encode("cp1252")
     with pytest.raises(DataError, match=f"line {count + 1} is not UTF-8"):
-        rows(saved(tmp_path, name, content))
+        records.load(str(saved(tmp_path, name, content)))
 
 
 @pytest.mark.parametrize("name", ["a.parquet", "a.feather", "a.arrow"])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 TEXTS = {
     *("text", "texts", "txt", "review", "reviews", "review text", "review body", "sentence"),
     *("content", "contents", "body", "comment", "comments", "comment text", "tweet", "tweet text"),
@@ -23,6 +25,7 @@ ANSWERS = {
     *("assistant message", "model response", "bot", "answers", "chosen", "preferred output"),
     *("antwort", "réponse", "respuesta", "resposta", "risposta", "ответ", "答案", "回答", "답변"),
 }
+CONTENTS = TEXTS | CHATS | PROMPTS
 #: Names that only mean question and answer beside each other.
 PAIRS = (
     *(("q", "a"), ("human", "ai"), ("input", "target"), ("inputs", "targets")),
@@ -51,4 +54,23 @@ LABELS = {
         "ラベル",
     ),
 }
+#: The two texts that a classifier is given together.
+TEXT_PAIRS = (
+    *(("premise", "hypothesis"), ("question", "sentence"), ("question", "passage")),
+    *(("query", "passage"), ("query", "document"), ("claim", "evidence"), ("text", "text pair")),
+    *(
+        (f"{name}{one}", f"{name}{other}")
+        for name in ("sentence", "question", "text")
+        for one, other in (("1", "2"), (" 1", " 2"), (" a", " b"))
+    ),
+)
+GOOD = {"label", "kto tag", "desirable"}  # whether an answer is to be learned
+MEDIA = {"image", "images", "image url", "image path", "audio", "audios", "video", "videos"}
+TURNS = ("turn", "turn id", "turn index", "turn number", "message index", "order", "position")
 PARTS = {"split", "set", "subset", "partition", "part", "usage", "data split"}
+
+
+def is_chat_id(name: str) -> bool:
+    """Return whether a column says to which conversation a message belongs."""
+    chats = "conversation|conv|chat|dialog|dialogue|session|thread"
+    return re.fullmatch(rf"({chats})( ?(id|no|number|index))?", name) is not None

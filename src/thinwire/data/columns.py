@@ -6,18 +6,22 @@ columns. Where two could be meant, the DataError names them and the option that 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 from thinwire.data import column_names, conversations, splits
+from thinwire.data.message_parts import truth
 from thinwire.errors import DataError
 from thinwire.spec import nearest
 
 Rows = Sequence[Mapping[str, Any]]
 
 _MOST_PARTS = 10  # spellings of them in a column
+_MOST_GRADES, _FEW = 21, 4  # Stars in halves are classes, and so are a few numbers.
 _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 
 
@@ -27,12 +31,21 @@ class NoColumnError(DataError):
     reason = "no column with texts"
 
 
+class NestedError(NoColumnError):
+    """A table whose texts are in lists and objects of an unknown form."""
+
+    reason = "texts that are nested in an unknown form"
+
+
 @dataclasses.dataclass(frozen=True)
 class Columns:
     """``text``: a text or, of the kind ``messages``, a conversation; ``exchange``: the columns of a
-    question, whose answer is in ``answer``; ``tags``: texts or words, whose tags are the label."""
+    question, whose answer is in ``answer``; ``tags``: texts or words, whose tags are the label;
+    ``pair``: two texts that are classified together. Conversations may have their last ``answer``
+    in a column too. ``good`` says which answers are learned; ``scores`` would be the label if it
+    had classes."""
 
-    kind: Literal["text", "messages", "exchange", "tags"]
+    kind: Literal["text", "messages", "exchange", "tags", "pair"]
     text: tuple[str, ...]
     answer: str | None = None
     system: str | None = None
@@ -40,7 +53,20 @@ class Columns:
     tools: str | None = None
     label: str | None = None
     part: str | None = None
-    notes: tuple[str, ...] = ()
+    good: str | None = None
+    scores: str | None = None
+
+    @functools.cached_property
+    def used(self) -> frozenset[str | None]:
+        """The columns that are read."""
+        others = self.answer, self.system, self.history, self.tools, self.label, self.part
+        return frozenset({*self.text, *others, self.good})
+
+    def why_unused(self, name: str) -> str:
+        """Return the reason why a column is left out."""
+        if plain(name) in column_names.REJECTED:
+            return "only the chosen answers are learned"
+        return "it has numbers, which are no classes" if name == self.scores else "not used"
 
     @property
     def described(self) -> str:
@@ -51,8 +77,11 @@ class Columns:
             "messages": f"conversations in {text}",
             "exchange": f"questions in {text}, answers in '{self.answer}'",
             "tags": f"words in {text}",
+            "pair": f"pairs of texts in {text}",
         }[self.kind]
-        others = {"system": self.system, "history": self.history, "tools": self.tools}
+        others = {"last answers": self.answer} if self.kind == "messages" else {}
+        others |= {"system": self.system, "history": self.history, "tools": self.tools}
+        found += f", only those that '{self.good}' calls good" if self.good else ""
         for what, name in {**others, "label": self.label, "split": self.part}.items():
             found += "" if name is None else f", {what} in '{name}'"
         return found
@@ -66,7 +95,7 @@ class Wanted:
     first names that were known, and texts as they are. ``plain``: conversations as texts, too.
     ``tagged``: words with tags; ``pairs``: two texts, one made of the other. ``rules``: those of
     ``data.rules``, by which files belong to splits. ``completions``: whether the beginning of an
-    answer is marked, since it alone is learned."""
+    answer is marked, since it alone is learned. ``has_classes``: they are known beforehand."""
 
     text: str | None = None
     label: str | None = None
@@ -79,6 +108,7 @@ class Wanted:
     pairs: bool = False
     rules: int = splits.RULES
     completions: bool = False
+    has_classes: bool = False
 
 
 def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
@@ -87,17 +117,44 @@ def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> 
     if wanted.exact:
         return finder.exact()
     label = finder.label()
-    found = finder.content(label)
+    found = finder.text_pair(label) or finder.content(label)
     used = {*found.text, found.answer, label}
     part = finder.part(used)
     if wanted.labelled and label is None:
         label = finder.label_by_content(used | {part})
     elif wanted.labelled is None and wanted.label is None:
-        if found.kind != "text":
+        if found.kind not in ("text", "pair"):
             label = None  # of a conversation it is rarely what is to be learned
         elif label is None and not wanted.by_name:
             label = finder.surely_label(used | {part})
-    return dataclasses.replace(found, label=label, part=part)
+    found = dataclasses.replace(found, label=label, part=part)
+    return finder.completed(found) if wanted.rules > 3 else found
+
+
+def extended(
+    earlier: Columns, names: Sequence[str], rows: Rows, wanted: Wanted, where: str
+) -> Columns:
+    """Return the columns of a table that has the same ones as an ``earlier`` table. They are read
+    alike, unless these rows have values for more of them."""
+    with contextlib.suppress(DataError):
+        own = recognised(names, rows, wanted, where)
+        if own.kind == earlier.kind and own.label == earlier.label and own.used > earlier.used:
+            return own
+    return earlier
+
+
+def is_usual(name: str) -> bool:
+    """Return whether a column has one of the usual names of texts."""
+    return _numbered(name) in column_names.TEXTS
+
+
+def of_shape(names: Sequence[str], row: Mapping[str, Any], wanted: Wanted) -> Columns | None:
+    """Return the columns of a single row, if they have the usual names of a text or a chat."""
+    with contextlib.suppress(DataError):
+        found = recognised(names, [row], dataclasses.replace(wanted, labelled=False), "")
+        if found.kind != "text" or found.text == ("text",):
+            return found
+    return None
 
 
 def of_classes(names: Sequence[str], rows: Rows, label: str | None, where: str) -> str | None:
@@ -112,6 +169,7 @@ def of_parts(names: Sequence[str], rows: Rows) -> str | None:
     return _Finder(names, rows, Wanted(), "").part(())
 
 
+@functools.lru_cache(maxsize=1 << 16)
 def plain(name: str) -> str:
     """A column's name without case, blanks and signs: ``reviewText`` is ``Review_text``."""
     parted = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", str(name))
@@ -124,6 +182,18 @@ def _is_sentence(text: str) -> bool:
     return len(text.split()) > 2 and 2 * letters > len("".join(text.split()))
 
 
+def _letters(value: Any) -> int:
+    """Return how many characters the texts of several words have, however deep they are nested."""
+    count, rest = 0, [value]
+    while rest:
+        if isinstance(value := rest.pop(), list | dict):
+            rest += value.values() if isinstance(value, dict) else value
+        elif isinstance(value, str) and " " in value.strip() and any(map(str.isalpha, value)):
+            count += len(value)
+    return count
+
+
+@functools.lru_cache(maxsize=1 << 16)
 def _numbered(name: str) -> str:
     """The plain name of a column that is one of several, as ``sentence1``."""
     return re.sub(r" ?([0-9]+| [ab])$", "", plain(name))
@@ -145,6 +215,67 @@ class _Finder:
         if self.wanted.labelled is not False:
             label = self.named(self.wanted.label or "label", "label")
         return self._column(text, label)
+
+    def text_pair(self, label: str | None) -> Columns | None:
+        """The two texts that a classifier reads together, if there are two."""
+        given, labelled = self.wanted.text, self.wanted.labelled
+        if self.wanted.rules < 4 or not (labelled or (labelled is None and label)):
+            return None
+        if given is None:
+            for first, second in column_names.TEXT_PAIRS:
+                if (ones := self._called({first})) and (others := self._called({second})):
+                    return Columns("pair", (ones[0], others[0]))
+            return None
+        if given in self.names or given.count(",") != 1:
+            return None
+        two = tuple(self.named(name.strip(), "text") for name in given.split(","))
+        return None if plain(two[1]) in column_names.ANSWERS else Columns("pair", two)
+
+    def completed(self, found: Columns) -> Columns:
+        """Add the columns that say more about answers, and refuse what can't be learned."""
+        if found.label is not None and self._are_scores(found.label):
+            if self.wanted.labelled:
+                raise DataError(
+                    f"{self.where}: '{found.label}' has numbers with fractions, which are no "
+                    "classes; round them, or name another column with --data.label"
+                )
+            return dataclasses.replace(found, label=None, scores=found.label)
+        if found.kind in ("text", "pair") or self.wanted.labelled:
+            return found
+        others = {n: plain(n) for n in self.names if n not in found.used and self._values(n)}
+        for name, called in others.items():
+            if called in column_names.MEDIA and any(self._values(name)) and not self.wanted.text:
+                columns = ",".join([*found.text, *filter(None, [found.answer])])
+                raise DataError(
+                    f"{self.where}: the conversations come with '{name}', but only texts can be "
+                    f"trained on; to leave them out, set --data.text {columns}"
+                )
+        answers = [name for name, called in others.items() if called in column_names.ANSWERS]
+        if found.kind == "messages" and len(answers) == 1:
+            chats = filter(conversations.is_conversation, self._values(found.text[0]))
+            if any(conversations.read(chat)[-1]["role"] == conversations.USER for chat in chats):
+                found = dataclasses.replace(found, answer=answers[0])
+        good = [
+            n
+            for n, called in others.items()
+            if called in column_names.GOOD and self._is_flag(n, found)
+        ]
+        return dataclasses.replace(found, good=good[0]) if good else found
+
+    def _is_flag(self, name: str, found: Columns) -> bool:
+        """Whether a column is true or false; 0 and 1 count in the columns of TRL's KTO."""
+        values = self._values(name)
+        is_kto = found.answer == "completion" or plain(name) != "label"
+        return all(truth(x) is not None and (is_kto or str(x).strip().isalpha()) for x in values)
+
+    def _are_scores(self, name: str) -> bool:
+        try:
+            numbers = [float(value) for value in self._values(name)]
+        except (TypeError, ValueError, OverflowError):
+            return False
+        distinct = {number for number in numbers if number == number}
+        has_many = len(distinct) > _MOST_GRADES or len(distinct) == len(numbers) > _FEW
+        return has_many and not self.wanted.has_classes and not all(map(float.is_integer, distinct))
 
     def named(self, name: str, option: str) -> str:
         """The column that a setting names: exactly, else in another spelling."""
@@ -209,6 +340,8 @@ class _Finder:
             if name in used or not values or len(values) > _MOST_PARTS:
                 continue
             parts = set(map(splits.part_of, values))
+            if self.wanted.rules > 3 and "split" in plain(name) and "train" in parts:
+                return name  # rows of other splits are left out
             if None not in parts and (name in usual or (len(parts) > 1 and "train" in parts)):
                 return name
         return None
@@ -218,9 +351,7 @@ class _Finder:
         given = self.wanted.text
         if given is not None:
             return self._given(given, label)
-        texts = [
-            name for name in self.names if _numbered(name) in column_names.TEXTS and name != label
-        ]
+        texts = [name for name in self.names if is_usual(name) and name != label]
         is_paired = {"prompt", "completion"} <= {
             *self.names
         } or "text" not in self.names  # as in TRL
@@ -298,9 +429,16 @@ class _Finder:
         further = [
             name
             for name in self._called(column_names.FURTHER)
-            if name not in (*prompts, label) and self._has_texts(name)
+            if name not in (*prompts, label) and self._is_further(name, prompts[0])
         ]
         return self._with_system(Columns("exchange", (*prompts, *further), answers[0]))
+
+    def _is_further(self, name: str, prompt: str) -> bool:
+        """Whether a column is written into the question."""
+        if self.wanted.rules < 4:
+            return self._has_texts(name)
+        is_chat = any(map(conversations.are_messages, self._values(prompt)))
+        return bool(self._values(name)) and not is_chat
 
     def _pair(self) -> tuple[str, str] | None:
         """Columns for question and answer whose names mean that only together."""
@@ -334,6 +472,8 @@ class _Finder:
         others = [name for name in self.names if name != label and self._has_texts(name)]
         found = [name for name in others if self._has_sentences(name)]
         chats = [name for name in self.names if self._holds_conversations(name)]
+        if self.wanted.rules > 3 and not chats:
+            self._check_nested(found or others)
         for some in (chats, found, others):
             if len(some) == 1:
                 return some[0]
@@ -341,8 +481,22 @@ class _Finder:
                 raise self._ambiguous(some, "the text", "text")
         raise self._no_text()
 
+    def _check_nested(self, candidates: Sequence[str]) -> None:
+        """Refuse a table that has more text in lists and objects than in its plain columns."""
+        nested = [n for n in self.names if any(isinstance(x, list | dict) for x in self._values(n))]
+        sizes = {name: _letters(self._values(name)) for name in (*candidates, *nested)}
+        if nested and sizes[most := max(sizes, key=sizes.__getitem__)] and most in nested:
+            raise NestedError(
+                f"{self.where}: the texts are nested in '{most}', in an unknown form; save "
+                "one record on each line, or choose a column with --data.text"
+            )
+
     def _called(self, names: Collection[str]) -> list[str]:
-        return [name for name in self.names if plain(name) in names]
+        return [name for name, called in self._plain.items() if called in names]
+
+    @functools.cached_property
+    def _plain(self) -> dict[str, str]:
+        return {name: plain(name) for name in self.names}
 
     def _values(self, name: str) -> list[Any]:
         """What is in a column, gaps left out."""

@@ -15,6 +15,9 @@ import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from thinwire.data import message_parts
+from thinwire.data.splits import RULES
+
 Message = dict[str, Any]
 
 SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
@@ -42,17 +45,24 @@ _ROLES = {
     **dict.fromkeys(("function_call", "tool_call"), ASSISTANT),
     **dict.fromkeys((TOOL, "function", "observation", "tool_response", "ipython"), TOOL),
 }
-_SPEAKERS = ("role", "from", "speaker", "author", "sender")
-_SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
+SPEAKERS = ("role", "from", "speaker", "author", "sender")
+SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
 _INSIDE = ("messages", "conversations", "conversation")
-_COMPLETION = "completion"
+COMPLETION = "completion"
+#: What a message may have beside its role and its content.
+FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *message_parts.MARKS)
+_OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
 
 
 class EmptyError(ValueError):
-    """A conversation with a message in which nothing is said."""
+    """A row that is left out rather than refused, and the ``reason`` under which it is counted."""
+
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
 
 
-def read(value: Any) -> list[Message]:
+def read(value: Any, rules: int = RULES) -> list[Message]:
     """The messages of a conversation in any of its usual forms; JSON of one, too.
 
     ``role`` or ``from`` says who speaks, in any usual spelling; other roles stay as they are.
@@ -70,8 +80,56 @@ def read(value: Any) -> list[Message]:
         ]
     messages: list[Message] = []
     for entry in value:
-        messages += _messages(entry, len(messages) + 1)
+        for one in _rewritten(entry) if rules > 3 else [entry]:
+            messages += _messages(one, len(messages) + 1, rules)
+    if not messages:
+        raise EmptyError("has no messages", "no text")
     return messages
+
+
+def _rewritten(entry: Any) -> list[Any]:
+    """Return the usual form of a message, which may be none or several."""
+    if not isinstance(entry, Mapping):
+        return [entry]
+    if len(entry) == 2 and all(isinstance(value, str) for value in entry.values()):
+        return [entry]
+    author = entry.get("author")
+    if isinstance(author, Mapping) and "role" in author:
+        entry = {**entry, "author": author["role"]}
+    elif "role" not in entry and (isinstance(author, Mapping) or {"actor", "from_id"} & {*entry}):
+        raise ValueError(
+            "is the export of a group chat, as from Discord or Telegram, which has no assistant; "
+            "save conversations with the roles user and assistant"
+        )
+    speaker = next((key for key in SPEAKERS if isinstance(entry.get(key), str)), None)
+    if speaker is None:
+        return [entry]
+    said = next((key for key in SAID if entry.get(key) is not None), None)
+    if said is None and role_of(entry[speaker]) == SYSTEM and any(key in entry for key in SAID):
+        return []
+    return message_parts.rewritten(entry, speaker, said)
+
+
+def role_of(speaker: Any) -> str | None:
+    """Return the usual role that ``speaker`` spells; None if it spells none."""
+    return _ROLES.get(_plain(speaker)) if isinstance(speaker, str) else None
+
+
+def pair(first: str, second: str) -> list[Message]:
+    """Return the content of a record with two texts that are classified together."""
+    return [{"role": _OF_A_PAIR, "content": text} for text in (first, second)]
+
+
+def is_pair(content: Any) -> bool:
+    """Return whether ``pair`` has made the content of a record."""
+    return not isinstance(content, str) and content[0]["role"] == _OF_A_PAIR
+
+
+def are_messages(value: Any) -> bool:
+    """Return whether a list or an object is meant as messages, not as JSON to be written."""
+    if isinstance(value, Mapping):
+        value = next((value[name] for name in _INSIDE if name in value), None) or _transposed(value)
+    return isinstance(value, list) and any(map(is_message, value))
 
 
 def is_conversation(value: Any) -> bool:
@@ -90,29 +148,29 @@ def is_message(value: Any) -> bool:
     """Whether it is one message of a conversation, with a usual role."""
     if not isinstance(value, Mapping):
         return False
-    speaker = next((value[key] for key in _SPEAKERS if isinstance(value.get(key), str)), "")
-    return _plain(speaker) in _ROLES and any(key in value for key in (*_SAID, "tool_calls"))
+    speaker = next((value[key] for key in SPEAKERS if isinstance(value.get(key), str)), "")
+    return _plain(speaker) in _ROLES and any(key in value for key in (*SAID, "tool_calls"))
 
 
-def exchange(prompt: Any, answer: Any, marked: bool = False) -> list[Message]:
+def exchange(prompt: Any, answer: Any, marked: bool = False, rules: int = RULES) -> list[Message]:
     """A question and its answer, each a text or a list of messages; the answer's may have both.
 
     With ``marked``, the answer's first message notes what ``completion`` tells of it.
     """
-    said = _side(answer, ASSISTANT)
+    said = _side(answer, ASSISTANT, rules)
     if said[0]["role"] != ASSISTANT:
         return said
     if marked:
         are_texts = isinstance(prompt, str) and isinstance(answer, str | int | float)
-        said[0] = said[0] | {_COMPLETION: "text" if are_texts else "messages"}
-    return [*_side(prompt, USER), *said]
+        said[0] = said[0] | {COMPLETION: "text" if are_texts else "messages"}
+    return [*_side(prompt, USER, rules), *said]
 
 
 def completion(messages: Sequence[Message]) -> tuple[int, bool]:
     """Return the place at which the answer of an ``exchange`` begins, and whether the exchange is
     nothing but two plain texts. Unless it is marked, the answer is its last message."""
-    place = next((i for i, m in enumerate(messages) if _COMPLETION in m), len(messages) - 1)
-    are_texts = messages[place].get(_COMPLETION) == "text"
+    place = next((i for i, m in enumerate(messages) if COMPLETION in m), len(messages) - 1)
+    are_texts = messages[place].get(COMPLETION) == "text"
     return place, are_texts and len(messages) == 2 and "tools" not in messages[0]
 
 
@@ -124,7 +182,7 @@ def opened(messages: list[Message], system: Any) -> list[Message]:
     return [{"role": SYSTEM, "content": said}, *messages] if said.strip() else messages
 
 
-def equipped(messages: list[Message], tools: Any) -> list[Message]:
+def equipped(messages: list[Message], tools: Any, rules: int = RULES) -> list[Message]:
     """A conversation whose first message has the ``tools`` that the assistant may call, each with a
     name and what it takes."""
     if not tools:
@@ -132,12 +190,14 @@ def equipped(messages: list[Message], tools: Any) -> list[Message]:
     tools = _parsed(tools) if isinstance(tools, str) else tools
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
         raise ValueError("has tools that are no list of objects")
-    functions = [tool if "function" in tool else _function(tool) for tool in tools]
+    functions = [tool if "function" in tool else _function(tool, rules) for tool in tools]
     return [{**messages[0], "tools": functions}, *messages[1:]] if functions else messages
 
 
-def _function(tool: Mapping[str, Any]) -> dict[str, Any]:
-    return {"type": "function", "function": {k: v for k, v in tool.items() if k != "type"}}
+def _function(tool: Mapping[str, Any], rules: int) -> dict[str, Any]:
+    names = {"input_schema": "parameters"} if rules > 3 else {}  # Anthropic's word
+    function = {names.get(key, key): value for key, value in tool.items() if key != "type"}
+    return {"type": "function", "function": function}
 
 
 def is_learned(message: Message) -> bool:
@@ -145,18 +205,18 @@ def is_learned(message: Message) -> bool:
     return message["role"] == ASSISTANT and message.get("weight") is not False
 
 
-def _side(value: Any, role: str) -> list[Message]:
+def _side(value: Any, role: str, rules: int) -> list[Message]:
     if isinstance(value, Mapping) and isinstance(value.get("text"), list):  # several right answers
         value = value["text"]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):
         if not value:
-            raise EmptyError("has no answer")
+            raise EmptyError("has no answer", "no answer")
         value = value[0]
     if isinstance(value, str):
         return [{"role": role, "content": value}]
     if isinstance(value, int | float) and not isinstance(value, bool):
         return [{"role": role, "content": str(value)}]
-    return read(value)
+    return read(value, rules)
 
 
 def _parsed(text: str) -> Any:
@@ -193,21 +253,21 @@ def _transposed(value: Mapping[str, Any]) -> Any:
     return [dict(zip(value, row, strict=True)) for row in zip(*columns, strict=True)]
 
 
-def _messages(entry: Any, number: int) -> list[Message]:
+def _messages(entry: Any, number: int, rules: int) -> list[Message]:
     """One message, or those of a turn that names who speaks by its keys or by its order."""
     if isinstance(entry, Sequence) and not isinstance(entry, str | bytes) and len(entry) == 2:
-        return exchange(*entry)
+        return exchange(entry[0], entry[1], rules=rules)
     if not isinstance(entry, Mapping):
         raise ValueError(f"has {type(entry).__name__} as message {number}, not role and content")
-    speaker = next((key for key in _SPEAKERS if isinstance(entry.get(key), str)), None)
-    if not (entry[speaker].strip() if speaker else _SPEAKERS[0] not in entry):
+    speaker = next((key for key in SPEAKERS if isinstance(entry.get(key), str)), None)
+    if not (entry[speaker].strip() if speaker else SPEAKERS[0] not in entry):
         raise ValueError(f"has an empty role in message {number}")
     if speaker is None:
         roles = {key: _ROLES.get(_plain(key)) for key, said in entry.items() if said is not None}
         if not roles or None in roles.values():
             raise ValueError(f"has no role in message {number}, only {', '.join(map(str, entry))}")
         return [{"role": role, "content": _content(entry[key])} for key, role in roles.items()]
-    said = next((key for key in _SAID if key in entry), None)
+    said = next((key for key in SAID if key in entry), None)
     others = {k: v for k, v in entry.items() if k not in (speaker, said) and v not in (None, [])}
     called = _plain(entry[speaker])
     message = {"role": _ROLES.get(called, entry[speaker]), **others}
@@ -223,7 +283,10 @@ def _messages(entry: Any, number: int) -> list[Message]:
     elif said is None and others:
         raise ValueError(f"has no text in message {number}, only {', '.join(map(str, entry))}")
     elif content is None and not others:
-        raise EmptyError(f"has nothing that the {message['role']} says in message {number}")
+        fault = f"has nothing that the {message['role']} says in message {number}"
+        raise EmptyError(fault, "no text in a message")
+    if "tools" in message and rules > 3:  # of a part, in which they are JSON
+        message = equipped([message], message.pop("tools"), rules)[0]
     return [{"role": message.pop("role"), "content": _content(content), **message}]
 
 
@@ -256,7 +319,8 @@ def _calls(calls: Any) -> list[Any]:
     """Calls of tools with their arguments as an object, which templates write out."""
     calls = _parsed(calls) if isinstance(calls, str) else calls
     found = []
-    for call in calls if isinstance(calls, list) else [calls]:
+    for given in calls if isinstance(calls, list) else [calls]:
+        call = _parsed(given) if isinstance(given, str) else given
         if not isinstance(call, Mapping):
             raise ValueError(f"has {type(call).__name__} where the call of a tool belongs")
         function = dict(call.get("function") or {k: call[k] for k in call if k != "type"})

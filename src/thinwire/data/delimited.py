@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import csv
 import dataclasses
+import functools
 import io
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 
-from thinwire.data import encodings, grid
+from thinwire.data import column_names, encodings, grid, limits
 from thinwire.data.files import File
+from thinwire.data.splits import RULES
 from thinwire.data.table import PlainCsv, Row, Table
 from thinwire.errors import DataError
 
@@ -24,7 +26,9 @@ _LONGEST_NAME = 40  # characters, of a column
 _LONGEST_RECORD = 10_000  # lines; a quote that is open for longer was never closed
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _QUOTED = re.compile(r'"[^"]*"( "[^"]*")+\s*')  # a header as R writes it, with blanks between names
-csv.field_size_limit(1 << 30)
+csv.field_size_limit(limits.LONGEST_ROW)
+_SPANS_LINES = "cells in quotes have tabs and line breaks; write quotes that are text twice"
+_REPEATED = "the header once more"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,7 +36,8 @@ class Form:
     """How a table is written: what stands between fields, and whether a blank follows it.
 
     ``escaped``: whether quotes within texts have a backslash, where others write them twice;
-    ``above``: how many lines stand above the first row with values.
+    ``above``: how many lines stand above the first row with values; ``is_valid``: Python's
+    ``csv`` reads rows of one length, which are then taken as they are.
     """
 
     separator: str
@@ -40,9 +45,10 @@ class Form:
     escaped: bool
     above: int
     header: grid.Header
+    is_valid: bool = False
 
 
-def read(file: File, encoding: str, is_named_so: bool) -> Table | None:
+def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Table | None:
     """The table in a text; None where it has none.
 
     ``is_named_so``: whether its name says that it is a table, which may have one column then.
@@ -51,27 +57,101 @@ def read(file: File, encoding: str, is_named_so: bool) -> Table | None:
         sample = io.TextIOWrapper(stream, encoding, "replace", "").read(_SAMPLE)
     lines = list(io.StringIO(sample, newline=""))
     is_cut = len(sample) == _SAMPLE and len(lines) > 1
-    form = _form(lines[:-1] if is_cut else lines, file.ending, is_named_so)
+    lines = lines[:-1] if is_cut else lines
+    if is_named_so and lines:
+        limits.check_columns(file.name, max(map(lines[0].count, _SEPARATORS)))
+    form = _form(lines, file.ending, is_named_so)
     if form is None:
         return None
+    if rules > 3:
+        others = _SEPARATORS if is_named_so else ""
+        form = _valid(lines, form, others, len(sample) == _SAMPLE) or form
+    omitted: dict[str, str] = {}
     usual = {",": "csv", "\t": "tsv"}
     notes = list(form.header.notes)
     if form.separator not in (*usual, _NONE):
         notes.insert(0, f"separator {form.separator}")
 
     def rows() -> Iterator[Row]:
-        with encodings.opened(file, encoding) as text:
-            yield from _rows(text, form, file.name)
+        above: int | None = form.above
+        if form.is_valid:
+            with encodings.opened(file, encoding) as text:
+                above = yield from _valid_rows(text, form, file.name, omitted)
+        if above is not None:
+            with encodings.opened(file, encoding) as text:
+                yield from _rows(text, dataclasses.replace(form, above=above), file.name, omitted)
 
     names, plain = form.header.names, None
     is_plain = form.header.is_plain and not form.spaced and not form.escaped
     if is_plain and file.path is not None and encoding.startswith("utf-8"):
         plain = PlainCsv(file.path, form.separator, form.above, names)
     form_name = usual.get(form.separator, "csv")
-    return Table(file.name, form_name, names, rows, notes=tuple(notes), plain=plain)
+    return Table(
+        file.name, form_name, names, rows, notes=tuple(notes), plain=plain, omitted=omitted
+    )
 
 
-def _rows(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[Row]:
+def _valid(lines: list[str], guess: Form, separators: str, is_cut: bool) -> Form | None:
+    """Return the form in which Python's ``csv`` reads the lines consistently, if there is one."""
+    single = None
+    for separator in dict.fromkeys(guess.separator.replace(_NONE, "") + separators):
+        reader = csv.reader(lines, delimiter=separator, strict=True)
+        rows, ends = [], [0]
+        try:
+            for row in reader:
+                rows.append(row)
+                ends.append(reader.line_num)
+        except csv.Error:
+            if not is_cut or reader.line_num < len(lines):
+                continue
+        if len({*map(len, rows)} - {0}) != 1 or not (header := grid.find_header(rows)):
+            continue
+        rows = [*filter(None, rows)]
+        if separator == "\t" and any({*"\t\n"} <= {*cell} for row in rows for cell in row):
+            header = dataclasses.replace(header, notes=(*header.notes, _SPANS_LINES))
+        spaced = _is_spaced(rows) and (len(rows) > 1 or guess.spaced)
+        form = Form(separator, spaced, False, ends[header.first], header, is_valid=True)
+        if len(rows[0]) > 1:
+            return form
+        if guess.header.width == 1 or rows[0][0].casefold() in column_names.TEXTS:
+            single = single or (form if separator in ",\t" else None)  # else it is a title
+    return single
+
+
+def _valid_rows(
+    text: io.TextIOWrapper, form: Form, name: str, omitted: dict[str, str]
+) -> Generator[Row, None, int | None]:
+    """Yield rows as Python's ``csv`` reads them; return the lines above the first faulty one."""
+    header, done = form.header, form.above
+    lines = itertools.islice(_lines(text, name), done, None)
+    reader = csv.reader(lines, delimiter=form.separator, skipinitialspace=form.spaced, strict=True)
+    names, length = [*header.names], max(header.width, header.shape.length)
+    try:
+        for fields in reader:
+            where = f"line {done + 1}"
+            if fields and len(fields) != length:
+                return done
+            cells = (
+                fields if length == len(names) or not fields else [fields[p] for p in header.places]
+            )
+            if cells == names:
+                omitted[where] = _REPEATED
+            elif cells:
+                yield where, dict(zip(names, cells, strict=True))
+            done = form.above + reader.line_num
+    except csv.Error:
+        return done
+    return None
+
+
+def _lines(text: io.TextIOWrapper, name: str) -> Iterator[str]:
+    for number, line in enumerate(iter(functools.partial(text.readline, limits.LONGEST_ROW), "")):
+        if len(line) == limits.LONGEST_ROW:
+            raise limits.too_long(f"{name} line {number + 1}")
+        yield line
+
+
+def _rows(text: io.TextIOWrapper, form: Form, name: str, omitted: dict[str, str]) -> Iterator[Row]:
     header, names, width = form.header, form.header.names, form.header.width
     is_plain = header.is_plain
     for number, fields in _records(text, form, name):
@@ -80,6 +160,8 @@ def _rows(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[Row]:
             yield where, dict(zip(names, fields, strict=True))
         elif (values := header.values(fields, f"{name} {where}")) is not None:
             yield where, values
+        elif header.repeats(fields):
+            omitted[where] = _REPEATED
 
 
 def _records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[int, list[str]]]:
@@ -88,10 +170,14 @@ def _records(text: io.TextIOWrapper, form: Form, name: str) -> Iterator[tuple[in
     Quotes go around fields, which may have line breaks then. Where that can't be, as in a table
     with tabs whose texts begin with a quote, they are a part of the text.
     """
-    number = sum(1 for _ in itertools.islice(text, form.above)) + 1
+    every = _lines(text, name)
+    number = sum(1 for _ in itertools.islice(every, form.above)) + 1
 
     def read_on() -> list[str]:
-        lines = text.readlines(_BLOCK)
+        lines, size = [], 0
+        while size < _BLOCK and (line := next(every, "")):
+            lines.append(line)
+            size += len(line)
         return _unescaped(lines) if form.escaped else lines
 
     lines = read_on()

@@ -33,8 +33,11 @@ _OTHERS = (
 )
 
 
-def encoding_of(file: File) -> str | None:
-    """The name that Python has for a file's encoding; None where the file is no text."""
+def encoding_of(file: File, is_table: bool = False) -> str | None:
+    """The name that Python has for a file's encoding; None where the file is no text.
+
+    ``is_table``: its name says so; then its cells may have any control characters.
+    """
     with file.open() as stream:
         chunk = stream.read(_CHUNK)
         for mark, name in _MARKS.items():
@@ -42,7 +45,8 @@ def encoding_of(file: File) -> str | None:
                 return name
         if wide := _wide(chunk):
             return wide
-        if _is_binary(chunk):
+        is_text = is_table and chunk[:1] >= b" " and _is_utf8(chunk, len(chunk) == _CHUNK)
+        if _is_binary(chunk) and not is_text:
             return None
         size = 0
         while chunk.isascii() and size < _SEARCHED:

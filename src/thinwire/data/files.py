@@ -39,6 +39,7 @@ _HEAD = 1 << 16  # bytes; a smaller file is read once
 _BUFFER = 1 << 16
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 _COMPRESSED = (*_PACKED, ".zip", ".tgz")
+_PROBED = 1 << 18  # bytes of a compressed file by which its ratio is told
 _UNPACKED = 4  # times the size of a compressed file
 _CACHE = re.compile(r"cache-[0-9a-f]{16}(_\d+_of_\d+)?\.arrow")
 _DAMAGE = (
@@ -175,11 +176,29 @@ def find(
 def size(path: str, rules: int = RULES, validating: bool = False) -> int:
     """About how many bytes the files that ``path`` stands for have when they are unpacked."""
     found = (f for e in entries(path, rules) for f in _matches(e, LeftOver(), rules, validating))
+    paths = [one.path for one in found if one.path is not None]
+    if rules > 3:
+        return sum(map(_unpacked_size, paths))
     return sum(
         file.stat().st_size * (_UNPACKED if file.name.lower().endswith(_COMPRESSED) else 1)
-        for file in (one.path for one in found)
-        if file is not None
+        for file in paths
     )
+
+
+def _unpacked_size(path: Path) -> int:
+    """Return what an archive says of its files, or extrapolate from a compressed file's start."""
+    with contextlib.suppress(OSError, *_DAMAGE), path.open("rb") as packed:  # Reading names it.
+        head = packed.peek(8)
+        if head.startswith(b"PK\x03\x04"):
+            return sum(member.file_size for member in zipfile.ZipFile(packed).infolist())
+        for magic, decompressor in _DECOMPRESSORS.items():
+            if head.startswith(magic):
+                start = decompressor(packed)
+                size = 0
+                while packed.tell() < _PROBED and size < 1 << 29 and (part := start.read(_HEAD)):
+                    size += len(part)
+                return size * path.stat().st_size // max(packed.tell(), 1)
+    return path.stat().st_size
 
 
 def entries(path: str, rules: int = RULES) -> list[Entry]:

@@ -44,6 +44,11 @@ def register_format(
     return add
 
 
+def has_plugins() -> bool:
+    """Return whether any format is registered."""
+    return bool(_FORMATS)
+
+
 def table(file: File, head: bytes) -> Table | None:
     """The table in a file with these first bytes; None where no plugin knows its format."""
     for name, form in _FORMATS.items():

@@ -8,10 +8,9 @@ it may be a part of a text with a separator or a line break that lacks its quote
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from thinwire.errors import DataError
@@ -240,9 +239,13 @@ def _is_data(cells: list[str], below: Sequence[Sequence[Any]]) -> bool:
         for c in cells
     ]
     questions = [cell.endswith(("?", ":")) for cell in cells]  # may be names, as in surveys
-    return not all(repeats) and any(
-        (repeats[place] and (texts[other] or cells[other].isdecimal()))
-        or (numbers[place] and texts[other] and not questions[other])
-        for place, other in itertools.permutations(range(len(cells)), 2)
-        if cells[place]
-    )
+
+    def are_apart(these: Iterable[bool], others: Iterable[bool]) -> bool:
+        """Whether a named cell is one of ``these``, and another cell one of the ``others``."""
+        one = {place for place, is_so in enumerate(these) if is_so and cells[place]}
+        other = {place for place, is_so in enumerate(others) if is_so}
+        return bool(one and other) and len(one | other) > 1
+
+    no_names = (text or cell.isdecimal() for text, cell in zip(texts, cells, strict=True))
+    statements = (text and not asks for text, asks in zip(texts, questions, strict=True))
+    return not all(repeats) and (are_apart(repeats, no_names) or are_apart(numbers, statements))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import io
 import itertools
 import json
@@ -9,12 +11,14 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from thinwire.data import conversations, encodings, grid, splits
+from thinwire.data import column_names, conversations, encodings, grid, limits, splits
+from thinwire.data.columns import plain
 from thinwire.data.files import File
 from thinwire.data.table import Row, Table
 from thinwire.errors import DataError
 
 _CHUNK = 1 << 20  # characters
+_BLOCK = 1 << 23  # bytes
 _SAMPLE = 1000  # rows that are searched for columns
 _BETWEEN = re.compile(r"[\s,]*")
 _SPEAKERS = frozenset({"role", "from", "speaker", "author"})
@@ -22,6 +26,10 @@ _LINES = (".jsonl", ".ndjson")
 _FIRST = 4  # values
 _SHOWN = 20  # characters
 _MARGIN = 16  # characters at the end of a chunk in which a word or an escape may be cut off
+
+
+class EmptyError(DataError):
+    """A file with an empty list."""
 
 
 def begins(file: File, encoding: str) -> bool:
@@ -33,19 +41,22 @@ def begins(file: File, encoding: str) -> bool:
     return bool(first) and all(isinstance(value, dict) for value in first)
 
 
-def read(file: File, encoding: str) -> list[Table]:
+def read(file: File, encoding: str, rules: int = splits.RULES) -> list[Table]:
     """The tables in a file; several where it has a list of rows for each split."""
     values = _values(file, encoding)
     with_list = next(values)[1]
     first = next(values, None)
     if first is None:
-        raise DataError(f"{file.name} has no records")
+        raise EmptyError(f"{file.name} has no records")
     form = "json" if with_list else "jsonl"
-    if with_list and conversations.is_message(first[1]):  # a list for each conversation
+    keys = [*map(plain, first[1])] if isinstance(first[1], dict) and rules > 3 else []
+    has_ids = any(map(column_names.is_chat_id, keys))
+    if with_list and conversations.is_message(first[1]) and not has_ids:  # one list a conversation
         return [_of_lists(file.name, form, lambda: _values(file, encoding, enter=False))]
     if with_list and isinstance(first[1], list):
         return [_of_lists(file.name, form, lambda: _values(file, encoding))]
-    if not with_list and isinstance(first[1], dict) and next(values, None) is None:
+    is_row = file.ending in _LINES and any(key in column_names.CONTENTS for key in keys)
+    if not with_list and isinstance(first[1], dict) and not is_row and next(values, None) is None:
         return _of_object(file, first[1])
 
     def rows() -> Iterator[Row]:
@@ -56,7 +67,15 @@ def read(file: File, encoding: str) -> list[Table]:
                 raise DataError(f'{file.name} {where} is no JSON object, as {{"text": "…"}}')
             yield where, value
 
-    return [_table(file.name, form, rows)]
+    has_lines = not with_list and encoding.startswith("utf-8") and rules > 3
+    blocks = functools.partial(_blocks, file) if has_lines else None
+    return [dataclasses.replace(_table(file.name, form, rows), blocks=blocks)]
+
+
+def _blocks(file: File) -> Iterator[bytes]:
+    with file.open() as stream:
+        while block := stream.read(_BLOCK):
+            yield block + stream.readline(limits.LONGEST_ROW)
 
 
 def _of_lists(
@@ -90,14 +109,14 @@ def _table(
     name: str, form: str, rows: Any, part: str | None = None, notes: tuple[str, ...] = ()
 ) -> Table:
     """A table whose columns are the keys of its first rows; gaps are None."""
-    columns = dict.fromkeys(key for _, row in itertools.islice(rows(), _SAMPLE) for key in row)
-    empty = dict.fromkeys(columns)
+    empty = dict.fromkeys(key for _, row in itertools.islice(rows(), _SAMPLE) for key in row)
+    limits.check_columns(name, len(empty))
 
     def filled() -> Iterator[Row]:
         for where, row in rows():
             yield where, row if len(row) == len(empty) else {**empty, **row}
 
-    return Table(name, form, tuple(columns), filled, part, notes=notes)
+    return Table(name, form, tuple(empty), filled, part, notes=notes)
 
 
 def _values(file: File, encoding: str, enter: bool = True) -> Iterator[tuple[str, Any]]:
@@ -179,6 +198,8 @@ class _Text:
     def _read_on(self) -> bool:
         """Add as much as is left, so that a long value is not begun too often."""
         left = len(self._buffer) - self.at
+        if left > limits.LONGEST_ROW:
+            raise limits.too_long(f"the JSON value in {self._name} line {self.line}")
         more = self._stream.read(max(_CHUNK, left))
         if more:
             self._buffer, self.at = self._buffer[self.at :] + more, 0
@@ -212,8 +233,12 @@ def _of_object(file: File, value: dict[str, Any], part: str | None = None) -> li
     place = "line" if form == "jsonl" else "row"
     rows = [(f"{place} {number}", record) for number, record in enumerate(records, 1)]
     if isinstance(records[0], list):
-        return [_of_lists(file.name, form, lambda: iter([("", None), *rows]), part)]
-    return [_table(file.name, form, lambda: iter(rows), part, notes)]
+        table = _of_lists(file.name, form, lambda: iter([("", None), *rows]), part)
+    else:
+        table = _table(file.name, form, lambda: iter(rows), part, notes)
+    beside = [name for name in value if name not in lists] if lists else []
+    table.omitted.update({name: f"the key '{name}' beside the records" for name in beside})
+    return [table]
 
 
 def _are_rows(value: Any) -> bool:

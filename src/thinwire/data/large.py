@@ -24,15 +24,18 @@ from typing import Any
 import psutil
 
 from thinwire import disk
-from thinwire.data import files, records
+from thinwire.data import files, formats, limits, records
 from thinwire.data.columns import Wanted
 from thinwire.data.records import Records
+from thinwire.data.rows import Field
 from thinwire.data.splits import PARTS
 from thinwire.data.stored import StoredRecords
 from thinwire.data.table import LeftOut
 from thinwire.errors import DataError
 
 LARGE = 100_000_000  # bytes
+#: Characters from which pretrained models tokenize as they go: more would delay the first step.
+TOKENIZED = 8_000_000
 _ABOUT = "records.json"
 _TOLD_S = 10  # seconds between two lines of progress
 
@@ -50,18 +53,17 @@ class Request:
     fraction: float = 0.0
     seed: int = 0
 
-    @property
+    @functools.cached_property
     def size(self) -> int:
         """About how many bytes its files have when they are unpacked."""
         rules = self.wanted.rules
         others = 0 if self.validation is None else files.size(self.validation, rules, True)
         return files.size(self.path, rules) + others
 
-    def read(self, folder: Path | None = None) -> Records:
-        """Its records; in memory, or stored in ``folder``."""
-        return records.load(
-            self.path, self.wanted, self.format, self.validation, self.known, folder=folder
-        )
+    def read(self, folder: Path | None = None, **options: Any) -> Records:
+        """Its records; in memory, or stored in ``folder``. ``options``: of ``records.load``."""
+        given = self.path, self.wanted, self.format, self.validation, self.known
+        return records.load(*given, folder=folder, **options)
 
 
 def load(request: Request, shared: Path | None = None) -> Records:
@@ -69,7 +71,13 @@ def load(request: Request, shared: Path | None = None) -> Records:
 
     ``shared``: as ``stored`` has it.
     """
-    return stored(request, shared) or request.read()
+    if found := stored(request, shared):
+        return found
+    if request.wanted.rules < 4:
+        return request.read()
+    with contextlib.suppress(records.TooLargeError):
+        return request.read(most=LARGE if request.wanted.plain else min(LARGE, TOKENIZED))
+    return _on_disk(request, shared)
 
 
 def stored(request: Request, shared: Path | None = None) -> Records | None:
@@ -77,31 +85,48 @@ def stored(request: Request, shared: Path | None = None) -> Records | None:
 
     ``shared``: a folder in which other processes find what this one has read. Raises DataError.
     """
-    if request.wanted.exact or request.size <= LARGE:
+    is_there = shared is not None and _folder(request, shared).exists()
+    if request.wanted.exact or not (is_there or request.size > LARGE):
         return None
+    return _on_disk(request, shared)
+
+
+def _folder(request: Request, shared: Path) -> Path:
     asked = json.dumps(dataclasses.asdict(request))
+    return shared / f"texts-{hashlib.sha256(asked.encode()).hexdigest()[:16]}"
+
+
+def _on_disk(request: Request, shared: Path | None) -> Records:
     with contextlib.ExitStack() as stack:
         if shared is None:  # what is open is there until it is closed
             shared = Path(tempfile.mkdtemp(prefix="thinwire-"))
             remove = stack.callback(functools.partial(shutil.rmtree, shared, ignore_errors=True))
             # Windows deletes no open file: once more at the exit, after the records are closed
             weakref.finalize(stored, remove)
-        folder = shared / f"texts-{hashlib.sha256(asked.encode()).hexdigest()[:16]}"
-        if not folder.exists():
-            _store(asked, folder)
+        if not (folder := _folder(request, shared)).exists():
+            _store(request, folder)
         return _opened(folder)
 
 
-def _store(asked: str, folder: Path) -> None:
+def _store(request: Request, folder: Path) -> None:
     """Have a process of its own read what is asked, so that this one stays small and single."""
+    if request.wanted.rules > 3 and (size := request.size) > limits.MOST_STORED:
+        raise DataError(
+            f"{request.path} unpacks to about {size / 1e9:,.0f} GB, more than the limit of "
+            f"{limits.MOST_STORED / 1e9:,.0f} GB; take a part of it"
+        )
     own = folder.with_name(f"{folder.name}-{os.getpid()}")
     own.mkdir()
-    command = [sys.executable, "-m", "thinwire.data.large", str(own)]
-    done = subprocess.run(
-        command, input=asked, stdout=subprocess.PIPE, encoding="utf-8", check=False
-    )
-    if done.returncode:
-        raise DataError(done.stdout or "reading the data was ended")
+    if formats.has_plugins():  # which another process would not know
+        _fill(own, request)
+    else:
+        command = [sys.executable, "-m", "thinwire.data.large", str(own)]
+        asked = json.dumps(dataclasses.asdict(request))
+        done = subprocess.run(
+            command, input=asked, stdout=subprocess.PIPE, encoding="utf-8", check=False
+        )
+        if done.returncode:
+            raise DataError(done.stdout or "reading the data was ended")
     with contextlib.suppress(OSError):  # another process was faster
         disk.patiently(own.rename, folder)
 
@@ -117,6 +142,8 @@ def _opened(folder: Path) -> Records:
         tuple(about["formats"]),
         tuple(LeftOut(**thing) for thing in about["left_out"]),
         tuple(about["notes"]),
+        unused=tuple(LeftOut(**thing) for thing in about["unused"]),
+        fields=tuple(Field(**field) for field in about["fields"]),
     )
 
 
@@ -170,8 +197,10 @@ def _fill(folder: Path, request: Request) -> None:
         "formats": found.formats,
         "left_out": [dataclasses.asdict(thing) for thing in found.left_out],
         "notes": found.notes,
+        "unused": [dataclasses.asdict(thing) for thing in found.unused],
+        "fields": [dataclasses.asdict(field) for field in found.fields],
     }
-    (folder / _ABOUT).write_text(json.dumps(about), encoding="utf-8")
+    (folder / _ABOUT).write_text(json.dumps(about, default=str), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -44,6 +44,8 @@ def find(
         kept = [label for label in read if label is not None]
         if len(kept) < len(read):
             left_out.append(LeftOut(f"the {part} part", "no label", len(read) - len(kept)))
+        unused = {n: None for r in every for n in r.table.columns if n not in (r.image, r.label)}
+        left_out += [LeftOut(f"the column '{n}' of {part}", "not used", len(read)) for n in unused]
         if kept:
             parts[part] = PicturePart(kept, functools.partial(_pictures, every))
     check_train(path, parts)

@@ -5,13 +5,14 @@ Only what is written in the plainest way, of which both ways of reading have the
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from thinwire.data import labels
+from thinwire.data.rows import RowReader
 from thinwire.data.stored import Writer
-from thinwire.data.table import PlainCsv
 
 if TYPE_CHECKING:
     import pyarrow
@@ -19,18 +20,20 @@ if TYPE_CHECKING:
 _BLOCK = 1 << 22  # bytes; a row is not longer
 
 
-def copy(
-    table: PlainCsv, name: str, text: str, label: str | None, writer: Writer
-) -> dict[str, int] | None:
-    """Write the texts and labels of these columns; returns how many rows lack something, by what.
+def copy(reader: RowReader, writer: Writer) -> bool:
+    """Write the texts and labels of a table, and return whether that was possible.
 
-    None, with nothing written, where pyarrow is not there or does not understand the table.
+    It is not, and nothing is written, if pyarrow is missing or does not understand the table.
     """
+    found, table, name = reader.columns, reader.table.plain, reader.table.path
+    if table is None or found.kind != "text" or found.part is not None:
+        return False
+    text, label, unused = found.text[0], found.label, Counter[tuple[str, str]]()
     try:
         import pyarrow
         from pyarrow import csv
     except ImportError:
-        return None
+        return False
     wanted = [text] if label is None else [text, label]
     begin = writer.position()
     lacking = {"no text": 0, "no label": 0}
@@ -42,38 +45,48 @@ def copy(
                 block_size=_BLOCK, skip_rows=table.above, column_names=[*table.columns]
             ),
             csv.ParseOptions(delimiter=table.separator, newlines_in_values=True),
-            csv.ConvertOptions(
-                include_columns=wanted, column_types=dict.fromkeys(wanted, pyarrow.string())
-            ),
+            csv.ConvertOptions(column_types=dict.fromkeys(table.columns, pyarrow.string())),
         ) as batches:
             for batch in batches:
                 numbers = np.arange(first, first + len(batch))
                 first += len(batch)
                 for column, what in zip(wanted, lacking, strict=False):
-                    has_value = _has_value(batch[column])
-                    lacking[what] += len(batch) - int(has_value.sum())
-                    if not has_value.all():
-                        batch, numbers = batch.filter(pyarrow.array(has_value)), numbers[has_value]
-                classes = writer.label(None) if label is None else _labels(batch[label], writer)
-                sizes, texts = _contents(batch[text])
+                    filled = has_value(batch[column])
+                    lacking[what] += len(batch) - int(filled.sum())
+                    if not filled.all():
+                        batch, numbers = batch.filter(pyarrow.array(filled)), numbers[filled]
+                for column in {*table.columns} - found.used:
+                    unused[column, found.why_unused(column)] += filled_cells(batch[column])
+                classes = (
+                    writer.label(None) if label is None else label_numbers(batch[label], writer)
+                )
+                sizes, texts = contents(batch[text])
                 writer.extend(texts, sizes, classes, source, numbers)
     except pyarrow.ArrowInvalid:
         writer.go_back(begin)
-        return None
-    return lacking
+        return False
+    reader.account.lacking += Counter(lacking)
+    reader.account.unused += unused
+    return True
 
 
-def _has_value(texts: pyarrow.StringArray) -> np.ndarray:
+def filled_cells(column: pyarrow.Array) -> int:
+    """Return how many cells have something in them."""
+    present = column.drop_null()
+    return int(has_value(present).sum()) if present.type == "string" else len(present)
+
+
+def has_value(texts: pyarrow.StringArray) -> np.ndarray:
     """Which texts have more than blanks."""
     from pyarrow import compute
 
-    sizes, _ = _contents(texts)
+    sizes, _ = contents(texts)
     are_blank: np.ndarray = compute.utf8_is_space(texts).to_numpy(zero_copy_only=False)
-    has_value: np.ndarray = (sizes > 0) & ~are_blank
-    return has_value
+    filled: np.ndarray = (sizes > 0) & ~are_blank
+    return filled
 
 
-def _contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
+def contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
     """The bytes of each text, and all of them."""
     _, offsets, content = texts.buffers()
     places = np.frombuffer(offsets, np.int32)[texts.offset : texts.offset + len(texts) + 1]
@@ -81,7 +94,7 @@ def _contents(texts: pyarrow.StringArray) -> tuple[np.ndarray, memoryview]:
     return np.diff(places).astype(np.int64), whole[places[0] : places[-1]]
 
 
-def _labels(column: pyarrow.StringArray, writer: Writer) -> np.ndarray:
+def label_numbers(column: pyarrow.StringArray, writer: Writer) -> np.ndarray:
     """The number that the writer has for the label of each row."""
     encoded = column.dictionary_encode()
     numbers = [writer.label(labels.spelled(name)) for name in encoded.dictionary.to_pylist()]

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
+
+import numpy as np
 
 #: Where a word begins and ends in its text, and its tag.
 Tag = tuple[int, int, str]
@@ -33,6 +36,13 @@ class Record:
         """Such as ``reviews.csv line 7``."""
         return f"{self.path} {self.place}".rstrip()
 
+    @property
+    def size(self) -> int:
+        """How many characters its texts have."""
+        if isinstance(self.content, str):
+            return len(self.content)
+        return sum(len(message["content"]) for message in self.content)
+
 
 class RecordList(list[Record]):
     """Records in memory, with what stored ones can do too."""
@@ -54,6 +64,24 @@ class RecordList(list[Record]):
         """Give each label its name of ``names``."""
         for record in self:
             record.label = None if record.label is None else names[record.label]
+
+    def files(self) -> tuple[list[str], np.ndarray]:
+        """Return the names of the files, and the number of each record's file."""
+        numbers: dict[str, int] = {}
+        files = [numbers.setdefault(record.path, len(numbers)) for record in self]
+        return [*numbers], np.array(files)
+
+    def keep(self, which: np.ndarray) -> None:
+        """Keep the records that are true in ``which``."""
+        self[:] = itertools.compress(self, which)
+
+    def position(self) -> int:
+        """Return where the next record will be."""
+        return len(self)
+
+    def go_back(self, position: int) -> None:
+        """Forget the records from ``position`` on."""
+        del self[position:]
 
     def close(self) -> RecordList:
         """The records, once there are all."""

@@ -2,35 +2,49 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
+import math
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from thinwire.data import (
     columns,
-    conversations,
     files,
     hub,
     labels,
+    leaks,
+    limits,
     pairs,
     places,
     plain_csv,
+    plain_json,
+    row_chats,
     tables,
     tagged,
 )
-from thinwire.data.columns import Columns, NoColumnError, Wanted
+from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.data.record import Record, RecordList
+from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.splits import PARTS, Part, part_of
 from thinwire.data.stored import StoredRecords, Writer
-from thinwire.data.table import Contents, Document, LeftOut, Row, Span, Table, by_reason
+from thinwire.data.table import Contents, Document, LeftOut, Span, Table, by_reason
 from thinwire.errors import DataError
 
 _HEAD = 200  # rows by which columns are recognised
-_BETWEEN = "\n\n"  # an instruction and what it is about
+_SEARCHED_S = 3  # for rows that would explain a fault in the first ones
+_MOST_PREVIEWED = 1 << 25  # characters
+_OF_A_RECORD = 50  # characters that each record counts for beyond its own
+_MOST_NAMED = 200  # unused columns
+_Item = TypeVar("_Item")
+
+
+class TooLargeError(DataError):
+    """More records than are to be held in memory."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,7 +52,8 @@ class Records:
     """All records that are kept; ``validation`` and ``test`` are None where there is no such part.
 
     ``columns``: of all tables, as in the files; ``formats``: of the files; ``complete``: whether
-    all rows were read.
+    all rows were read; ``left_out``: files and rows; ``unused``: columns; ``fields``: what messages
+    have that a chat template may leave out.
     """
 
     train: RecordList | StoredRecords
@@ -49,6 +64,8 @@ class Records:
     left_out: tuple[LeftOut, ...] = ()
     notes: tuple[str, ...] = ()
     complete: bool = True
+    unused: tuple[LeftOut, ...] = ()
+    fields: tuple[Field, ...] = ()
 
     @property
     def parts(self) -> dict[str, RecordList | StoredRecords]:
@@ -64,6 +81,14 @@ class Records:
             counts |= self.train.tag_counts()
         return labels.counted(counts)
 
+    def account(self, is_lost: Callable[[Field], str | None]) -> tuple[LeftOut, ...]:
+        """Return all that is left out; ``is_lost`` gives the reason if a field of messages is."""
+        lost = Counter[tuple[str, str]]()
+        for field in self.fields:
+            if why := is_lost(field):
+                lost[field.what, why] += field.count
+        return *self.left_out, *self.unused, *(LeftOut(*key, n) for key, n in lost.items())
+
     @property
     def skipped(self) -> dict[str, int]:
         """How many things were left out, by the reason."""
@@ -78,12 +103,14 @@ def load(
     known: Sequence[str] = (),
     seconds: float | None = None,
     folder: Path | None = None,
+    most: int = limits.MOST_IN_MEMORY,
 ) -> Records:
     """The records of ``--data.path``. Raises DataError, one line.
 
     ``form``: the format that the files are in, None to find out; ``validation``: another path, to
     validate on; ``known``: classes whose names stay as they are; ``seconds``: after which reading
-    ends with what there is; ``folder``: where the records are to be, None: in memory.
+    ends with what there is; ``folder``: where the records are to be, None: in memory, where
+    more than ``most`` characters are a TooLargeError.
     """
     contents = tables.read(path, form, wanted.tagged, wanted.rules)
     try:
@@ -92,7 +119,8 @@ def load(
         raise (
             error if str(validation) in str(error) else DataError(f"{validation}: {error}")
         ) from None
-    reader = _Reader(wanted, None if seconds is None else time.monotonic() + seconds, folder)
+    until = math.inf if seconds is None else time.monotonic() + seconds
+    reader = _Reader(wanted, until, folder, most if wanted.rules > 3 else math.inf)
     reader.read(path, contents)
     if validation and others:
         reader.read(validation, reader.held_out(validation, others), "validation")
@@ -101,7 +129,7 @@ def load(
 
 def made_of(contents: Contents, path: str, wanted: Wanted) -> Records:
     """The records of what was found under ``path`` already, as ``load`` gives them."""
-    reader = _Reader(wanted, None)
+    reader = _Reader(wanted)
     reader.read(path, contents)
     return reader.records(path, ())
 
@@ -109,12 +137,22 @@ def made_of(contents: Contents, path: str, wanted: Wanted) -> Records:
 class _Reader:
     """Collects the records of all files by their parts."""
 
-    def __init__(self, wanted: Wanted, until: float | None, folder: Path | None = None) -> None:
-        self._wanted, self._until = wanted, until
+    def __init__(
+        self,
+        wanted: Wanted,
+        until: float = math.inf,
+        folder: Path | None = None,
+        most: float = math.inf,
+    ) -> None:
+        self._wanted, self._until, self._most, self._size = wanted, until, most, 0
         self._parts: dict[Part, RecordList | Writer] = {
-            name: RecordList() if folder is None else Writer(folder / name) for name in PARTS
+            name: RecordList() if folder is None else Writer(folder / name, wanted.rules > 3)
+            for name in PARTS
         }
         self._lacking = Counter[tuple[str, str]]()  # records of a path that lack something
+        self._unused = Counter[tuple[str, str]]()  # rows by their column and the reason
+        self._fields: dict[tuple[str, str, bool], Field] = {}
+        self._described: list[Columns] = []
         self._left_out: list[LeftOut] = []
         self._columns: dict[str, None] = {}
         self._formats: dict[str, None] = {}
@@ -174,6 +212,10 @@ class _Reader:
             why = f"{path} takes its place"
             self._left_out.append(LeftOut(f"the {into} part", why, len(before)))
             before.clear()
+        contents, wanted = self._chosen(contents), self._wanted
+        if wanted.rules > 3 and not (wanted.labelled or wanted.text or wanted.tagged):
+            chats = (*map(row_chats.gathered, contents.tables),)
+            contents = dataclasses.replace(contents, tables=chats)
         if self._wanted.pairs:
             opened = tuple(pairs.spread(table, self._wanted.text) for table in contents.tables)
             contents = dataclasses.replace(contents, tables=opened)
@@ -207,62 +249,144 @@ class _Reader:
         self._notes |= dict.fromkeys(f"{table.path}: {note}" for note in table.notes)
 
     def _read_table(self, table: Table, part: Part, into: Part | None) -> None:
-        rows = iter(table.rows())
-        head = list(itertools.islice(rows, _HEAD))
+        """Read a table; once more if its later rows show that it has other columns."""
+        head = list(itertools.islice(table.rows(), _HEAD))
         if not head:
             self._left_out.append(LeftOut(table.path, "no records"))
             return
-        found = self._columns_of(table, head, part)
-        if self._copied(table, found, part):
-            return
-        make = _Maker(table, found, self._wanted)
-        for number, (place, row) in enumerate(itertools.chain(head, rows), 1):
-            if self._until is not None and number % 100 == 0 and time.monotonic() > self._until:
-                self._complete = False
+        sample, size = Sample(table, head), self._size
+        begin: dict[Part, Any] = {name: one.position() for name, one in self._parts.items()}
+
+        def recognised() -> Columns:
+            if self._wanted.rules > 3:
+                return self._columns_of(table, sample.columns, sample.rows, head[0][0], part)
+            return self._columns_of(table, table.columns, sample.rows[:_HEAD], head[0][0], part)
+
+        reader: RowReader | None = None
+        try:
+            reader = RowReader(table, recognised(), self._wanted)
+            self._read_rows(reader, sample, part, into)
+        except TooLargeError:
+            raise
+        except DataError:
+            with contextlib.suppress(DataError):  # The first fault is the one to report.
+                for _, row in self._in_time(table.rows(), time.monotonic() + _SEARCHED_S):
+                    sample.add(row)
+            if reader is not None and reader.columns == recognised():
+                raise
+            reader = None
+        if reader is None or (len(sample.rows) > len(head) and reader.columns != recognised()):
+            for name, one in self._parts.items():
+                one.go_back(begin[name])
+            reader, self._size = RowReader(table, recognised(), self._wanted), size
+            self._read_rows(reader, sample, part, into)
+        self._recognised.setdefault(table.columns, reader.columns)
+        self._add_account(reader, sample)
+
+    def _read_rows(self, reader: RowReader, sample: Sample, part: Part, into: Part | None) -> None:
+        table, split, writer, copied = reader.table, reader.columns.part, self._parts[part], 0
+        if isinstance(writer, Writer):
+            is_known = self._wanted.rules < 4 or all(map(sample.has_values, table.columns))
+            if is_known and plain_csv.copy(reader, writer):
                 return
-            own = part_of(str(row.get(found.part))) if found.part and not into else None
-            record = make.record(place, row)
-            if isinstance(record, Record):
-                self._parts[own or part].append(record)
-            else:
-                self._lacking[table.path, record] += 1
+            if (count := plain_json.copy(reader, sample, writer)) is None:
+                return
+            copied = count
+        for place, row in self._in_time(itertools.islice(table.rows(), copied, None)):
+            sample.add(row)
+            own = part_of(str(row.get(split))) if split and not into else part
+            if own is None and self._wanted.rules > 3 and split and is_filled(row.get(split)):
+                reader.account.lacking[f"the split '{row[split]}'"] += 1
+            elif (record := reader.record(place, row)) is not None:
+                self._append(own or part, record)
 
-    def _copied(self, table: Table, found: Columns, part: Part) -> bool:
-        """Whether the table was one that can be copied onto the disk as a whole, and is there."""
-        writer = self._parts[part]
-        if not isinstance(writer, Writer) or table.plain is None:
-            return False
-        if found.kind != "text" or found.part is not None:
-            return False
-        lacking = plain_csv.copy(table.plain, table.path, found.text[0], found.label, writer)
-        for what, count in (lacking or {}).items():
-            self._lacking[table.path, what] += count
-        return lacking is not None
+    def _in_time(self, items: Iterable[_Item], end: float = math.inf) -> Iterator[_Item]:
+        """Yield items until the time ``end``, or until a preview has read enough."""
+        for number, item in enumerate(items, 1):
+            is_full = self._until < math.inf and self._size > _MOST_PREVIEWED
+            if is_full or (number % 100 == 0 and time.monotonic() > min(self._until, end)):
+                self._complete &= end < math.inf
+                return
+            yield item
 
-    def _columns_of(self, table: Table, head: Sequence[Row], part: Part) -> Columns:
+    def _append(self, part: Part, record: Record, more: Iterable[str] = ()) -> None:
+        """Add a record, whose text goes on with ``more``."""
+        if isinstance(writer := self._parts[part], Writer):
+            writer.append(record, more)
+            return
+        self._count(record.size + _OF_A_RECORD, record)
+        texts = []
+        for text in self._in_time(more):
+            self._count(len(text), record)
+            texts.append(text)
+        if texts:
+            record.content += "".join(texts)
+        writer.append(record)
+
+    def _count(self, size: int, record: Record) -> None:
+        self._size += size
+        if self._size > self._most:
+            raise TooLargeError(
+                f"{record.path}: the data have more than {self._most:,} characters, which this run "
+                "would have to hold in memory; take a part of them, as with FILE#train[:100000]"
+            )
+
+    def _add_account(self, reader: RowReader, sample: Sample) -> None:
+        table, account = reader.table, reader.account
+        self._columns |= dict.fromkeys(sample.columns)
+        if not self._wanted.exact and reader.columns not in self._described:
+            self._described.append(reader.columns)
+            self._notes[f"{table.path}: {reader.columns.described}"] = None
+        for why, count in (account.lacking + Counter(table.omitted.values())).items():
+            self._lacking[table.path, why] += count
+        self._unused += account.unused
+        for key, field in account.fields.items():
+            if self._fields.setdefault(key, field) is not field:
+                self._fields[key].count += field.count
+
+    def _columns_of(
+        self, table: Table, names: tuple[str, ...], rows: Rows, place: str, part: Part
+    ) -> Columns:
         """The columns of a table; tables with the same ones are read alike."""
-        if table.columns in self._recognised:
-            return self._recognised[table.columns]
+        if (earlier := self._recognised.get(names)) and self._wanted.rules < 4:
+            return earlier
         where, wanted = table.path, self._wanted
         if table.format.startswith("json"):
-            where += f" {head[0][0]}"
+            where += f" {place}"
         if wanted.tagged:
-            found = tagged.recognised(table.columns, [row for _, row in head], wanted, where)
-            self._recognised[table.columns] = found
-            self._notes[f"{table.path}: {found.described}"] = None
-            return found
+            return earlier or tagged.recognised(names, rows, wanted, where)
+        if earlier:
+            return columns.extended(earlier, names, rows, wanted, where)
         if wanted.pairs and wanted.text is None:
-            wanted = dataclasses.replace(wanted, text=pairs.usual(table.columns))
+            wanted = dataclasses.replace(wanted, text=pairs.usual(names))
         if part != "train" and wanted.labelled is not False and self._recognised:
             label = next(iter(self._recognised.values())).label
-            if label not in table.columns and not wanted.exact:
+            if label not in names and not wanted.exact:
                 # it may be for others to judge a model by
                 wanted = dataclasses.replace(wanted, label=None, labelled=None, by_name=True)
-        found = columns.recognised(table.columns, [row for _, row in head], wanted, where)
-        self._recognised[table.columns] = found
-        if not wanted.exact:
-            self._notes[f"{table.path}: {found.described}"] = None
-        return found
+        return columns.recognised(names, rows, wanted, where)
+
+    def _chosen(self, contents: Contents) -> Contents:
+        """Of a folder with both, return the texts if they are more than the tables' texts."""
+        wanted, texts = self._wanted, contents.documents
+        needs_tables = wanted.labelled or wanted.text or wanted.tagged or wanted.pairs
+        if wanted.rules < 4 or needs_tables or not (contents.tables and texts):
+            return contents
+        rest = sum(len(next(text.parts(), "")) for text in texts)
+        for table in contents.tables:
+            with contextlib.suppress(DataError):
+                head = [row for _, row in itertools.islice(table.rows(), _HEAD)]
+                found = columns.recognised(table.columns, head, wanted, "")
+                is_chat = found.kind != "text" and wanted.labelled is False and not wanted.plain
+                is_usual = found.kind != "text" or columns.is_usual(found.text[0]) or found.label
+                reader = RowReader(table, found, wanted)
+                for place, row in table.rows() if is_usual else ():
+                    rest -= record.size if (record := reader.record(place, row)) else 0
+                    if is_chat or rest < 0:
+                        return contents
+        what = contents.tables[0].path + (" and others" if len(contents.tables) > 1 else "")
+        beside = LeftOut(what, "tables beside texts", len(contents.tables))
+        return Contents((), texts, (*contents.left_out, beside))
 
     def _read_texts(self, path: str, documents: Sequence[Document], parts: Sequence[Part]) -> None:
         """Texts that are files of their own, whose folders may be classes."""
@@ -277,7 +401,8 @@ class _Reader:
         classes = places.classes_of_texts(below, exact, rules)
         if all(document.split for document in documents):  # whatever their splits' folders are
             classes = places.classes_of_texts([("train", *place[-2:]) for place in below])
-        if labelled is False or (not labelled and len({*classes} - {None}) < 2):
+        is_loose = rules > 3 and any(len(place) == 1 for place in below)  # beside the folders
+        if labelled is False or (not labelled and (is_loose or len({*classes} - {None}) < 2)):
             classes = [None] * len(below)
         elif not any(classes):
             raise DataError(
@@ -286,13 +411,14 @@ class _Reader:
             )
         has_classes = any(classes)
         self._formats |= dict.fromkeys(["text"] if documents else [])
-        for document, part, label in zip(documents, parts, classes, strict=True):
+        every = sorted(zip(documents, parts, classes, strict=True), key=lambda x: x[1] != "train")
+        for document, part, label in self._in_time(every):
             self._notes |= dict.fromkeys(f"{document.path}: {note}" for note in document.notes)
             if has_classes and label is None:
                 self._lacking[path, "in no folder of a class"] += 1
             else:
-                record = Record(document.text, label, document.path)
-                self._parts[part].append(record)
+                text = document.parts()
+                self._append(part, Record(next(text, ""), label, document.path), text)
 
     def records(self, path: str, known: Sequence[str]) -> Records:
         """All that was read, equal labels as one class."""
@@ -304,6 +430,9 @@ class _Reader:
             for name in _unlabelled(parts):
                 unlabelled = len(parts.pop(name))
                 self._left_out.append(LeftOut(f"the {name} part", "no labels", unlabelled))
+        if self._wanted.rules > 3:
+            held = [part for name, part in parts.items() if name != "train"]
+            self._left_out += leaks.removed(parts["train"], held)
         self._left_out += [
             LeftOut(where, why, count) for (where, why), count in self._lacking.items() if count
         ]
@@ -315,6 +444,8 @@ class _Reader:
             tuple(self._formats),
             tuple(self._left_out),
             complete=self._complete,
+            unused=_unused(self._unused),
+            fields=(*self._fields.values(),),
         )
         doubts = [] if self._wanted.exact or self._wanted.tagged else labels.doubts(found.classes)
         return dataclasses.replace(found, notes=(*self._notes, *doubts))
@@ -324,6 +455,16 @@ class _Reader:
             return f"{path} has nothing to train on, only parts to validate or test on"
         lacking = [f"{count:,} with {why}" for (_, why), count in self._lacking.items()]
         return f"{path} has no records" + (f" but {', '.join(lacking)}" if lacking else "")
+
+
+def _unused(counts: Counter[tuple[str, str]]) -> tuple[LeftOut, ...]:
+    """Return an entry for each column; those of a very wide table share one."""
+    found = [LeftOut(f"the column '{name}'", why, n) for (name, why), n in counts.items() if n]
+    if len(found) <= _MOST_NAMED:
+        return (*found,)
+    rest = found[_MOST_NAMED:]
+    what = f"{len(rest):,} more columns, up to {rest[-1].what}"
+    return *found[:_MOST_NAMED], LeftOut(what, "not used", max(one.count for one in rest))
 
 
 def _name_classes(parts: Collection[RecordList | StoredRecords], known: Sequence[str]) -> None:
@@ -343,93 +484,3 @@ def _unlabelled(parts: Mapping[Part, RecordList | StoredRecords]) -> list[Part]:
         return []
     others = (name for name in parts if name != "train")
     return [name for name in others if parts[name].label_counts().keys() <= none]
-
-
-@dataclasses.dataclass(frozen=True)
-class _Maker:
-    """Makes records of the rows of a table."""
-
-    table: Table
-    columns: Columns
-    wanted: Wanted
-
-    def record(self, place: str, row: Mapping[str, Any]) -> Record | str:
-        """The record of a row, or what it lacks."""
-        found = self.columns
-        if found.kind == "tags":
-            try:
-                return tagged.record(self.table, place, row, found)
-            except ValueError as error:
-                raise self._wrong(place, str(found.label), error) from None
-        content = self._content(place, row)
-        if content is None:
-            return "no text"
-        label = None
-        if found.label is not None:
-            names = None if self.wanted.exact else self.table.classes.get(found.label)
-            try:
-                label = labels.spelled(row.get(found.label), names)
-            except ValueError as error:
-                raise self._wrong(place, found.label, error) from None
-            if label is None:
-                return "no label"
-        return Record(content, label, self.table.path, place, found.kind == "exchange")
-
-    def _content(self, place: str, row: Mapping[str, Any]) -> Any:
-        """The text or the conversation of a row; None where there is none."""
-        found = self.columns
-        name, value = found.text[0], row.get(found.text[0])
-        if _is_empty(value) and not (self.wanted.exact and isinstance(value, str)):
-            return None
-        try:
-            if found.kind == "text" and not isinstance(value, list | dict):
-                if not isinstance(value, str):
-                    kind = type(value).__name__
-                    raise ValueError(
-                        f"is {kind}, neither a text nor messages with role and content"
-                    )
-                content: Any = value
-            elif found.kind == "exchange":
-                assert found.answer is not None
-                name, answer = found.answer, row.get(found.answer)
-                if _is_empty(answer):
-                    return None
-                parts = [row.get(column) for column in found.text]
-                texts = [part for part in parts if isinstance(part, str) and part.strip()]
-                prompt = _BETWEEN.join(texts) if len(texts) > 1 else value
-                content = conversations.exchange(prompt, answer, self.wanted.completions)
-            else:
-                content = conversations.read(value)
-            if found.history is not None and row.get(found.history):
-                content = [*conversations.read(row[found.history]), *content]
-            if found.system is not None:
-                content = conversations.opened(content, row.get(found.system))
-            if found.tools is not None:
-                name = found.tools
-                content = conversations.equipped(content, row.get(name))
-            _check_characters(content)
-        except conversations.EmptyError:
-            return None
-        except ValueError as error:
-            raise self._wrong(place, name, error) from None
-        if self.wanted.plain and not isinstance(content, str):
-            content = _BETWEEN.join(str(message["content"]) for message in content)
-        return value if self.wanted.exact else content
-
-    def _wrong(self, place: str, column: str, error: ValueError) -> DataError:
-        return DataError(f"{self.table.path} {place}: '{column}' {error}")
-
-
-def _is_empty(value: Any) -> bool:
-    return value is None or value == [] or (isinstance(value, str) and not value.strip())
-
-
-def _check_characters(content: Any) -> None:
-    """JSON allows for texts that can't be written."""
-    for text in [content] if isinstance(content, str) else [m["content"] for m in content]:
-        if text.isascii():
-            continue
-        try:
-            text.encode()
-        except UnicodeEncodeError:
-            raise ValueError("has half a character, a lone surrogate") from None

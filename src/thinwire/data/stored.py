@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import itertools
 import json
 import os
 import weakref
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, overload
@@ -21,10 +22,10 @@ import numpy as np
 import xxhash
 
 from thinwire import disk
-from thinwire.data.record import Record
+from thinwire.data.record import Record, RecordList
 
-_FLUSHED = 1 << 12  # records
-_LONG = 1 << 16  # characters
+_FLUSHED, _FLUSHED_SIZE = 1 << 12, 1 << 23  # records, and their characters
+LONG = 1 << 16  # characters
 #: ``key``: a hash of the content; ``source``: the file, whose row or line has the ``number``.
 _ROW = np.dtype(
     [
@@ -32,7 +33,10 @@ _ROW = np.dtype(
         *(("size", "<i4"), ("label", "<i4"), ("source", "<i4"), ("kind", "u1")),
     ]
 )
-_TEXT, _UNFINISHED, _MESSAGES, _EXCHANGE = range(4)
+#: Messages are stored as JSON. Plain ones, which have only a role and a content, have ``APART``
+#: between these, a byte that UTF-8 lacks.
+TEXT, _UNFINISHED, _MESSAGES, _EXCHANGE, PLAIN_MESSAGES, PLAIN_EXCHANGE = range(6)
+APART = b"\xff"
 _NO_LABEL = -1
 _MOST_HELD, _MOST_HELD_BYTES = 1000, 1 << 18  # the latter of texts without labels
 _SPREAD = 0x9E3779B97F4A7C15  # an odd number: multiplying by it mixes the order of hashes
@@ -134,22 +138,31 @@ class StoredRecords(Sequence[Record]):
         os.link(self.folder / "content", folder / "content")
         _describe(folder, self._labels, self._sources)
         self.rows[are_held].tofile(folder / "rows")
-        self.rows = self.rows[~are_held]
-        self.rows.tofile(self.folder / "rows")
+        self.keep(~are_held)
         return StoredRecords(folder)
+
+    def files(self) -> tuple[list[str], np.ndarray]:
+        """Return the names of the files, and the number of each record's file."""
+        return [path for path, _ in self._sources], self.rows["source"]
+
+    def keep(self, which: np.ndarray) -> None:
+        """Keep the records that are true in ``which``, in the folder too."""
+        self.rows = self.rows[which]
+        self.rows.tofile(self.folder / "rows")
 
     def _read(self, row: Any) -> bytes:
         return disk.read_at(self._content, int(row["size"]), int(row["start"]))
 
     def _record(self, row: Any) -> Record:
-        content: Any = self._read(row).decode()
-        kind = int(row["kind"])
-        if kind >= _MESSAGES:
+        kind, stored = int(row["kind"]), self._read(row)
+        content: Any = unpacked(stored) if kind >= PLAIN_MESSAGES else stored.decode()
+        if kind in (_MESSAGES, _EXCHANGE):
             content = json.loads(content)
         label = None if row["label"] == _NO_LABEL else self._labels[row["label"]]
         path, word = self._sources[row["source"]]
         place = f"{word} {row['number']}" if word else ""
-        return Record(content, label, path, place, kind == _EXCHANGE, kind == _UNFINISHED)
+        is_exchange = kind in (_EXCHANGE, PLAIN_EXCHANGE)
+        return Record(content, label, path, place, is_exchange, kind == _UNFINISHED)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -161,15 +174,18 @@ class Position:
 
 
 class Writer:
-    """Writes records into a new ``folder``; ``close`` ends it."""
+    """Writes records into a new ``folder``; ``close`` ends it. ``packs``: whether plain messages
+    are stored as such, which changes the digest."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, packs: bool = True) -> None:
         folder.mkdir(parents=True)
+        self._packs = packs
         self._folder = folder
         self._content, self._rows = (folder / "content").open("wb"), (folder / "rows").open("wb")
         self._labels: dict[str, int] = {}
         self._sources: dict[tuple[str, str], int] = {}
         self._pending: list[Record] = []
+        self._waiting = 0
         self._at = Position(0, 0)
         self._aside = ThreadPoolExecutor(1)  # writes while the next texts are read
         self._written: Future[int] | None = None
@@ -177,16 +193,24 @@ class Writer:
     def __len__(self) -> int:
         return self._at.count + len(self._pending)
 
-    def append(self, record: Record) -> None:
-        """Write a record; a long text without a label as several, so that parts can be read."""
-        text, first = record.content, 0
-        if isinstance(text, str) and record.label is None:
-            while len(text) - first > _LONG:
-                last = text.find("\n", first + _LONG // 2, first + _LONG) + 1 or first + _LONG
+    def append(self, record: Record, more: Iterable[str] = ()) -> None:
+        """Write a record whose text goes on with ``more``; a long text without a label as several,
+        so that parts can be read."""
+        if not isinstance(record.content, str) or record.label is not None:
+            rest = "".join(more)
+            self._add(
+                dataclasses.replace(record, content=record.content + rest) if rest else record
+            )
+            return
+        text, first = "", 0
+        for part in itertools.chain([record.content], more):
+            text, first = text[first:] + part, 0
+            while len(text) - first > LONG:
+                last = text.find("\n", first + LONG // 2, first + LONG) + 1 or first + LONG
                 self._add(dataclasses.replace(record, content=text[first:last], unfinished=True))
                 first = last
-            record = dataclasses.replace(record, content=text[first:])
-        self._add(record)
+        is_whole = not first and text is record.content
+        self._add(record if is_whole else dataclasses.replace(record, content=text[first:]))
 
     def extend(
         self,
@@ -195,7 +219,7 @@ class Writer:
         labels: np.ndarray | int,
         source: np.ndarray | int,
         numbers: np.ndarray,
-        kinds: np.ndarray | int = _TEXT,
+        kinds: np.ndarray | int = TEXT,
     ) -> None:
         """Write many records at once, whose ``texts`` follow each other."""
         ends = sizes.cumsum(dtype=np.int64)
@@ -218,14 +242,14 @@ class Writer:
         """The number that stands for a file, whose ``word`` is counted: its lines, or its rows."""
         return self._sources.setdefault((path, word), len(self._sources))
 
+    def clear(self) -> None:
+        """Forget all records."""
+        self.go_back(Position(0, 0))
+
     def position(self) -> Position:
         """Where the next record will be."""
         self._flush()
         return self._at
-
-    def clear(self) -> None:
-        """Forget all records."""
-        self.go_back(Position(0, 0))
 
     def go_back(self, position: Position) -> None:
         """Forget what was written since."""
@@ -251,7 +275,8 @@ class Writer:
 
     def _add(self, record: Record) -> None:
         self._pending.append(record)
-        if len(self._pending) == _FLUSHED:
+        self._waiting += record.size
+        if len(self._pending) == _FLUSHED or self._waiting > _FLUSHED_SIZE:
             self._flush()
 
     def _wait(self) -> None:
@@ -262,10 +287,10 @@ class Writer:
 
     def _flush(self) -> None:
         """Write what is pending, one file after the other."""
-        records, self._pending = self._pending, []
+        records, self._pending, self._waiting = self._pending, [], 0
         if not records:
             return
-        contents = [_content(record) for record in records]
+        contents, kinds = zip(*(_stored(record, self._packs) for record in records), strict=True)
         places = [record.place.partition(" ") for record in records]
         sources = [
             self.source(record.path, word)
@@ -277,7 +302,7 @@ class Writer:
             np.array([self.label(record.label) for record in records]),
             np.array(sources),
             np.array([int(number or 0) for _, _, number in places]),
-            np.array([_kind(record) for record in records]),
+            np.array(kinds),
         )
 
 
@@ -286,13 +311,27 @@ def _describe(folder: Path, labels: Sequence[str], sources: Sequence[tuple[str, 
     (folder / "about.json").write_text(json.dumps(about), encoding="utf-8")
 
 
-def _content(record: Record) -> bytes:
-    if isinstance(record.content, str):
-        return record.content.encode()
-    return json.dumps(record.content, ensure_ascii=False).encode()
+def _stored(record: Record, packs: bool) -> tuple[bytes, int]:
+    """Return the bytes and the kind of a record."""
+    if isinstance(content := record.content, str):
+        return content.encode(), _UNFINISHED if record.unfinished else TEXT
+    if packs and all(len(message) == 2 for message in content):
+        texts = (message[key].encode() for message in content for key in ("role", "content"))
+        return APART.join(texts), PLAIN_EXCHANGE if record.exchange else PLAIN_MESSAGES
+    written = json.dumps(content, ensure_ascii=False, default=str)
+    return written.encode(errors="backslashreplace"), _EXCHANGE if record.exchange else _MESSAGES
 
 
-def _kind(record: Record) -> int:
-    if isinstance(record.content, str):
-        return _UNFINISHED if record.unfinished else _TEXT
-    return _EXCHANGE if record.exchange else _MESSAGES
+def unpacked(content: bytes) -> list[dict[str, str]]:
+    """Return plain messages from their stored form."""
+    texts = [text.decode() for text in content.split(APART)]
+    return [{"role": r, "content": c} for r, c in zip(texts[::2], texts[1::2], strict=True)]
+
+
+def keys_of(records: RecordList | StoredRecords) -> np.ndarray:
+    """Return a hash of each record's content."""
+    if isinstance(records, StoredRecords):
+        keys: np.ndarray = records.rows["key"]
+        return keys
+    contents = (_stored(record, True)[0] for record in records)
+    return np.fromiter(map(xxhash.xxh3_64_intdigest, contents), np.uint64, len(records))

@@ -52,7 +52,9 @@ class Table:
     ``classes``: the names of numbered labels, by column; ``notes``: how it was read where that was
     not plain, as ``encoding cp1252``; ``plain``: set where large tables can be read faster;
     ``item_classes``: the names of numbered labels in lists, by column; ``split``: the split that a
-    card or ``#SPLIT`` puts all its rows in, whatever names and columns say.
+    card or ``#SPLIT`` puts all its rows in, whatever names and columns say; ``omitted``: why
+    parts of the file are in no row, by their places, which ``rows`` adds to; ``blocks``: yields a
+    file of JSON lines in blocks of whole lines.
     """
 
     path: str
@@ -66,17 +68,27 @@ class Table:
     item_classes: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     split: Part | None = None
     span: Span = WHOLE
+    omitted: dict[str, str] = dataclasses.field(default_factory=dict)
+    blocks: Callable[[], Iterator[bytes]] | None = None
 
 
 @dataclasses.dataclass(frozen=True)
 class Document:
-    """A file that is one text; ``split`` and ``span`` are as in ``Table``, with lines as rows."""
+    """A file that is one text; ``split`` and ``span`` are as in ``Table``, with lines as rows.
+
+    ``parts`` yields the text, a part at a time.
+    """
 
     path: str
-    text: str
+    parts: Callable[[], Iterator[str]]
     notes: tuple[str, ...] = ()
     split: Part | None = None
     span: Span = WHOLE
+
+    @property
+    def text(self) -> str:
+        """The whole text."""
+        return "".join(self.parts())
 
 
 @dataclasses.dataclass(frozen=True)
@@ -86,6 +98,9 @@ class LeftOut:
     what: str
     why: str
     count: int = 1
+
+    def __str__(self) -> str:
+        return f"{self.what}{f' ({self.count:,})' if self.count > 1 else ''}: {self.why}"
 
 
 def by_reason(left_out: Iterable[LeftOut]) -> dict[str, int]:

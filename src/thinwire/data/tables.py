@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import io
 import itertools
 import re
 from collections.abc import Iterator, Sequence
@@ -34,6 +33,7 @@ _FORMAT = re.compile(
 _JSON = (".json", ".jsonl", ".ndjson")
 _DESCRIBES = "describes other files"
 _COMPARED = 3  # rows
+_PART = 1 << 20  # characters of a text that are read at a time
 _START = 1 << 10  # bytes
 #: Texts that are never a table, however many commas they have.
 _PROSE = re.compile(
@@ -87,20 +87,33 @@ def read(
         raise DataError(f"'{format}' is no format of files; there are {', '.join(FORMATS)}")
     left_out = LeftOver()
     found: list[tuple[File, Table | Document]] = []
+    faults: dict[str, DataError] = {}
     for file in files.find(path, left_out, True, rules, validating):
         if not file.named and _DESCRIPTION.fullmatch(_base(file)):
             left_out.add(file.name, _DESCRIBES)
             continue
         try:
-            content = _content(file, None if _is_companion(file) else format, left_out, tagged)
+            form = None if _is_companion(file) else format
+            content = _content(file, form, left_out, tagged, rules)
         except _Unreadable as error:
             if file.named:
                 raise DataError(f"{file.name} is {error}") from None
             left_out.add(file.name, str(error))
             continue
+        except DataError as error:
+            if file.named or file.ending != ".json":
+                raise
+            faults[file.name] = error
+            continue
         every: Sequence[Table | Document] = [content] if isinstance(content, Document) else content
         for number, one in enumerate(every):
             found.append((file, dataclasses.replace(one, span=Span(f"{file.origin} {number}"))))
+    has_code = any(_PROSE.fullmatch(f.ending) and not _is_companion(f) for f, _ in found)
+    for name, fault in faults.items():  # Beside code and pages, JSON files are settings.
+        is_empty = isinstance(fault, json_rows.EmptyError)
+        if not (found if is_empty else has_code):
+            raise fault
+        left_out.add(name, "empty" if is_empty else "not valid JSON")
     has_tables = any(isinstance(content, Table) for _, content in found)
     kept: list[Table | Document] = []
     for entry, group in itertools.groupby(found, lambda pair: pair[0].entry.spec and pair[0].entry):
@@ -156,19 +169,28 @@ def _selected(entry: Entry, found: Sequence[_Found]) -> list[Table | Document]:
 
 
 def _rows(content: Table | Document) -> Iterator[Row | str]:
-    return content.rows() if isinstance(content, Table) else io.StringIO(content.text)
+    return content.rows() if isinstance(content, Table) else _lines(content)
+
+
+def _lines(document: Document) -> Iterator[str]:
+    rest = ""
+    for part in document.parts():
+        *lines, rest = (rest + part).split("\n")
+        yield from (f"{line}\n" for line in lines)
+    yield from filter(None, [rest])
 
 
 def _sliced(content: Table | Document, first: int, end: int) -> Table | Document:
     span = Span(content.span.file, first, end)
     if isinstance(content, Document):
-        text = "".join(itertools.islice(io.StringIO(content.text), first, end))
-        return dataclasses.replace(content, text=text, split="train", span=span)
+        text = "".join(itertools.islice(_lines(content), first, end))
+        return dataclasses.replace(content, parts=lambda: iter([text]), split="train", span=span)
     rows = content.rows
     return dataclasses.replace(
         content,
         rows=lambda: itertools.islice(rows(), first, end),
         plain=None,
+        blocks=None,
         split="train",
         span=span,
     )
@@ -217,7 +239,7 @@ def _start(table: Table) -> list[list[str]]:
 
 
 def _content(
-    file: File, form: str | None, left_out: LeftOver, tagged: bool = False
+    file: File, form: str | None, left_out: LeftOver, tagged: bool = False, rules: int = 3
 ) -> list[Table] | Document:
     """The tables or the text in a file."""
     head = file.head()
@@ -235,7 +257,8 @@ def _content(
     for start, kind in _OTHERS.items():
         if re.match(start, head, re.DOTALL):
             raise _Unreadable(kind)
-    encoding = encodings.encoding_of(file)
+    is_table = form is not None or _NAMED_TABLE.search(_base(file)) is not None
+    encoding = encodings.encoding_of(file, rules > 3 and is_table and form != "text")
     if encoding is None:
         raise _Unreadable("neither a table nor a text")
     if tagged and form in (None, "text") and (table := conll.read(file, encoding)):
@@ -243,11 +266,10 @@ def _content(
     if form == "text" or (form is None and _PROSE.fullmatch(file.ending)):
         return _document(file, encoding)
     if form in ("json", "jsonl") or (form is None and _is_json(file, encoding, head)):
-        return [_noted(table, encoding) for table in json_rows.read(file, encoding)]
-    is_table = form is not None or _NAMED_TABLE.search(_base(file)) is not None
+        return [_noted(table, encoding) for table in json_rows.read(file, encoding, rules)]
     if is_table and _WEB_PAGE.match(head):
         raise DataError(f"{file.name} is a web page; open it in a spreadsheet, save it as .xlsx")
-    if table := delimited.read(file, encoding, is_table):
+    if table := delimited.read(file, encoding, is_table, rules):
         return [_noted(table, encoding)]
     if is_table:
         raise _Unreadable("a table without a row")
@@ -270,5 +292,9 @@ def _noted(content: _Content, encoding: str) -> _Content:
 
 
 def _document(file: File, encoding: str) -> Document:
-    with encodings.opened(file, encoding) as stream:
-        return _noted(Document(file.name, stream.read()), encoding)
+    def parts() -> Iterator[str]:
+        with encodings.opened(file, encoding) as stream:
+            while part := stream.read(_PART):
+                yield part
+
+    return _noted(Document(file.name, parts), encoding)

@@ -32,7 +32,8 @@ def format_of(file: File, head: bytes) -> str | None:
         with zipfile.ZipFile(file.unpacked().start()) as archive:
             if "xl/workbook.xml" in archive.namelist():
                 return "xlsx"
-    form = "ods" if _ODS in head else "xls" if head.startswith(_OLE) else None
+    is_ods = head.startswith(_ZIP) and _ODS in head
+    form = "ods" if is_ods else "xls" if head.startswith(_OLE) else None
     is_called_so = form == "ods" or file.ending == ".xls"  # old texts begin as old workbooks do
     return form if is_called_so and importlib.util.find_spec(_CALAMINE) else None
 

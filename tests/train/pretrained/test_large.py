@@ -22,8 +22,8 @@ from thinwire.train.tasks.registry import task_of
 WORDS = ["the", "red", "house", "is", "warm", "and", "a", "small", "dog", "sees", "blue", "cars"]
 
 
-def texts(path: Path, count: int) -> list[str]:
-    choose = random.Random(5)
+def texts(path: Path, count: int, seed: int = 5) -> list[str]:
+    choose = random.Random(seed)
     lines = [" ".join(choose.choices(WORDS, k=choose.randrange(3, 30))) for _ in range(count)]
     rows = ({"text": line, "label": ["a", "b"][n % 2]} for n, line in enumerate(lines))
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -67,7 +67,7 @@ def test_texts_that_are_not_joined_are_the_samples_that_they_are_in_memory(
 ) -> None:
     path, held = tmp_path / "a.jsonl", tmp_path / "held.jsonl"
     texts(path, 100)
-    texts(held, 10)
+    texts(held, 10, seed=6)
     words = ["--data.validation", str(held), "--model.context=16"]
     if kind == "classifier":
         model = saved.encoder(tmp_path / "model")

@@ -289,7 +289,7 @@ def test_a_text_that_is_cut_keeps_the_mark_at_its_end(tmp_path: Path) -> None:
 def test_another_file_may_be_validated_on(causal: str, tmp_path: Path) -> None:
     data, other = saved.chats(tmp_path / "a.jsonl", 5), saved.chats(tmp_path / "b.jsonl", 3)
     _, found = given(causal, data, f"--data.validation={other}")
-    assert (len(found.train.tokens), len(found.validation.tokens)) == (5, 3)
+    assert (len(found.train.tokens), len(found.validation.tokens)) == (2, 3)  # which both have
     with pytest.raises(ConfigError, match=r"--data.validation: there is no .*c\.jsonl"):
         given(causal, data, f"--data.validation={tmp_path / 'c.jsonl'}")
     with pytest.raises(ConfigError, match=r"--data.validation is empty"):

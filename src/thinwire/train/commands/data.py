@@ -9,7 +9,6 @@ import dataclasses
 import itertools
 import json
 from collections import Counter
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -18,27 +17,29 @@ from rich.text import Text
 
 from thinwire.console import plugins as extend
 from thinwire.console.screen import console, say
-from thinwire.console.words import counted
-from thinwire.data import pictures, records
-from thinwire.data.columns import Wanted
+from thinwire.console.words import counted, listed
+from thinwire.data import pictures
+from thinwire.data.conversations import FIELDS, is_pair
 from thinwire.data.record import Record
-from thinwire.data.records import Records
+from thinwire.data.rows import Field
 from thinwire.data.splits import Part
+from thinwire.data.table import LeftOut
 from thinwire.errors import DataError
 from thinwire.train.settings.config import (
-    CAUSAL,
     KINDS,
     PRETRAINED,
-    TOKEN_CLASSIFIER,
     VISION,
     Config,
     ConfigError,
 )
+from thinwire.train.tasks import reading
 
 _SECONDS = 1.2  # of reading; starting and the table at the end take the rest of two
 _SAMPLES = 3
 _PARTS: tuple[Part, ...] = ("train", "validation", "test")
 _SHOWN = 300  # characters of a sample on the screen
+_USUAL = ("content", "tools", *FIELDS)  # of messages
+_LONGEST = 100_000  # characters of a sample in JSON
 _LISTED = 8  # classes, and things that were left out
 
 
@@ -50,7 +51,7 @@ def preview(config: Config) -> int:
         extend.load(config.plugin)
     document, screen = describe(config), console(to_stderr=False)
     if config.json:
-        print(json.dumps(document, indent=2))
+        print(json.dumps(document, indent=2, default=str))
         return 0
     for number, data_set in enumerate(document.get("mix", [document])):
         if number:
@@ -108,75 +109,62 @@ def _describe_pictures(path: str, label: str | None, rules: int) -> dict[str, An
 
 
 def _describe_texts(config: Config, path: str) -> dict[str, Any]:
-    text_records = _records(config)
+    model = None
+    if config.model.path is not None and KINDS[config.model.kind] in PRETRAINED:
+        from thinwire.train.tasks.pretrained.preview import Preview
+
+        model = Preview(config)
+    request = reading.of_pretrained(config, model.known if model else config.data.classes)
+    if model is None and KINDS[config.model.kind] not in PRETRAINED:
+        # As the small GPT reads, but with messages, and with the classes that the data may have.
+        labelled = True if config.data.label is not None else None
+        wanted = dataclasses.replace(request.wanted, label=config.data.label, labelled=labelled)
+        request = dataclasses.replace(request, wanted=wanted)
+    found = request.read(seconds=_SECONDS)
+    first, notes = [*map(_shortened, found.train[:_SAMPLES])], [*found.notes]
+    if request.wanted.labelled is None and "no label" in found.skipped:
+        notes.append(
+            "only a classifier leaves out rows without a label; name one with --model.path"
+        )
+    if model is None and (usual := {f.what for f in found.fields if f.key in _USUAL[1:]}):
+        notes.append(
+            f"only some models use {listed(sorted(usual))}; --model.path shows if yours does"
+        )
+    left_out = model.left_out(found) if model else found.account(_without_template)
     return {
         "path": path,
-        "format": ", ".join(text_records.formats),
-        "complete": text_records.complete,
-        "rows": sum(map(len, text_records.parts.values())),
-        "columns": list(text_records.columns),
-        "splits": {name: len(text_records.parts.get(name, ())) for name in _PARTS},
-        "classes": text_records.classes,
-        "samples": _samples(config, text_records.train[:_SAMPLES]),
-        "left_out": [vars(item) for item in text_records.left_out],
-        "notes": list(text_records.notes),
+        "format": ", ".join(found.formats),
+        "complete": found.complete,
+        "rows": sum(map(len, found.parts.values())),
+        "columns": list(found.columns),
+        "splits": {name: len(found.parts.get(name, ())) for name in _PARTS},
+        "classes": found.classes,
+        "samples": [_sample(one) | (model.tokens(found, one) if model else {}) for one in first],
+        "left_out": [vars(item) for item in left_out],
+        "notes": notes,
     }
 
 
-def _records(config: Config) -> Records:
-    """Load the texts of all splits; labels are read for classifiers, and if no model is set."""
-    data = config.data
-    labelled = None if config.model.path is None else KINDS[config.model.kind] != CAUSAL
-    if data.label is not None:
-        labelled = True
-    is_tagged = KINDS[config.model.kind] == TOKEN_CLASSIFIER
-    answers, completions = data.loss == "assistant", data.loss == "completion"
-    wanted = Wanted(
-        data.text,
-        data.label,
-        labelled,
-        answers,
-        tagged=is_tagged,
-        rules=data.rules,
-        completions=completions,
-    )
-    assert data.path is not None
-    return records.load(
-        data.path, wanted, data.format, data.validation_path, data.classes, _SECONDS
-    )
+def _without_template(field: Field) -> str | None:
+    return None if field.key in _USUAL else "chat templates do not usually write that"
 
 
-def _samples(config: Config, first_records: Iterable[Record]) -> list[dict[str, Any]]:
-    """Return samples as they are trained on, with their tokens and which of these the loss counts
-    if a model is set."""
-    samples: list[dict[str, Any]] = []
-    for record in first_records:
-        origin = {"label": record.label, "where": record.where}
-        if isinstance(record.content, str):
-            tags = [(record.content[start:end], tag) for start, end, tag in record.tags]
-            samples.append({"text": record.content, **origin, **({"tags": tags} if tags else {})})
-            continue
-        first, *later_messages = record.content
-        tools = {"tools": first["tools"]} if "tools" in first else {}
-        plain = {key: value for key, value in first.items() if key != "tools"}
-        samples.append({"messages": [plain, *later_messages], **tools, **origin})
-    if config.model.path is None or KINDS[config.model.kind] not in PRETRAINED:
-        return samples
-    from thinwire.train.tasks.pretrained.tokens import Tokenizer
+def _shortened(record: Record) -> Record:
+    is_long = isinstance(record.content, str) and not record.tags and record.size > _LONGEST
+    return dataclasses.replace(record, content=record.content[:_LONGEST]) if is_long else record
 
-    tokenizer = Tokenizer.of(config)
-    for sample, record in zip(samples, first_records, strict=True):
-        if KINDS[config.model.kind] == CAUSAL:
-            tokens = tokenizer.continued([record], config.data.loss)
-        else:
-            tokens, _ = tokenizer.classified([record], config.model.context or 1 << 30)
-        ids = tokens.ids.tolist()
-        sample["tokens"] = tokenizer.own.convert_ids_to_tokens(ids)
-        sample["counts"] = [True] * len(ids) if tokens.counts is None else tokens.counts.tolist()
-        sample["learned"] = tokenizer.own.decode(
-            [token for token, counts in zip(ids, sample["counts"], strict=True) if counts]
-        )
-    return samples
+
+def _sample(record: Record) -> dict[str, Any]:
+    origin = {"label": record.label, "where": record.where}
+    if isinstance(record.content, str):
+        tags = [(record.content[start:end], tag) for start, end, tag in record.tags]
+        return {"text": record.content, **origin, **({"tags": tags} if tags else {})}
+    first, *later = record.content
+    if is_pair(record.content):
+        return {"text": first["content"], "text_pair": later[0]["content"], **origin}
+    tools = {"tools": first["tools"]} if "tools" in first else {}
+    plain = {key: value for key, value in first.items() if key != "tools"}
+    return {"messages": [plain, *later], **tools, **origin}
 
 
 def _show(document: dict[str, Any], screen: Console) -> None:
@@ -195,8 +183,7 @@ def _show(document: dict[str, Any], screen: Console) -> None:
     for note in document["notes"]:
         say(screen, f"note: {note}")
     for item in document["left_out"][:_LISTED]:
-        number = f" ({item['count']:,})" if item["count"] > 1 else ""
-        say(screen, f"left out: {item['what']}{number}: {item['why']}")
+        say(screen, f"left out: {LeftOut(**item)}")
     if (remaining := len(document["left_out"]) - _LISTED) > 0:
         say(screen, f"left out: {remaining:,} more, see --json")
     for sample in document["samples"]:
@@ -218,6 +205,8 @@ def _show_sample(sample: dict[str, Any], screen: Console) -> None:
     else:
         tagged = " ".join(f"{word}/{tag}" for word, tag in sample.get("tags", ()))
         say(screen, f"  {_short(tagged or sample['text'])}")
+        if "text_pair" in sample:
+            say(screen, f"  {_short(sample['text_pair'])}")
     if "learned" in sample:
         line = f"  {counted(len(sample['tokens']), 'token')}"
         if sample["label"] is None:  # else the loss is that of the label

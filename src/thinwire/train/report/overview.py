@@ -34,6 +34,7 @@ from thinwire.train.tasks.registry import task_of
 _TELLING = 1000  # tokens to validate on, below which a difference may be chance
 _RELIES = 0.03  # nats that a model may lose with its codecs off before that is worth a word
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
+_LEFT_OUT = 20
 _NOTES = 5  # on how files were read; thinwire data has all
 
 
@@ -41,6 +42,20 @@ def note(config: Config, quiet: bool = False) -> Callable[[str], None]:
     """Shows a line where a run talks to."""
     screen = console(config.json, quiet)
     return lambda line: say(screen, line)
+
+
+def _on_inputs(model: Model, data: Data) -> list[str]:
+    """Return the lines on how the model and the data are read, and on what is left out."""
+    lines = [f"note: {note}" for note in (*model.notes, *data.notes[:_NOTES])]
+    if others := len(data.notes[_NOTES:]):
+        lines.append(f"note: {others:,} more on how files were read: thinwire data {data.source}")
+    lines += [f"left out: {item}" for item in data.left_out[:_LEFT_OUT]]
+    if others := len(data.left_out[_LEFT_OUT:]):
+        lines.append(f"left out: {others:,} more, which thinwire data --json lists")
+    if data.skipped and not data.left_out:
+        reasons = ", ".join(f"{number:,} {why}" for why, number in data.skipped.items())
+        lines.append(f"note: files skipped in {data.source}: {reasons}")
+    return lines
 
 
 def opening(config: Config, data: Data, samples: Split, model: Model, steps: int) -> str:
@@ -90,13 +105,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
         )
     if config.train.eval_steps and not len(samples.validation):
         shown += "\nnote: --train.eval-steps has no effect, since nothing is held out"
-    for note in (*model.notes, *data.notes[:_NOTES]):
-        shown += f"\nnote: {note}"
-    if others := len(data.notes[_NOTES:]):
-        shown += f"\nnote: {others:,} more on how files were read: thinwire data {data.source}"
-    if data.skipped:
-        reasons = ", ".join(f"{number:,} {why}" for why, number in data.skipped.items())
-        shown += f"\nnote: files skipped in {data.source}: {reasons}"
+    shown += "".join(f"\n{line}" for line in _on_inputs(model, data))
     if left_out:
         shown += (
             f"\nnote: each epoch leaves out {counted(left_out, 'sample')}, too few for "

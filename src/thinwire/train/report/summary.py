@@ -69,6 +69,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "data": {
             "source": data.source,
             "sha256": data.sha256,
+            "left_out": [vars(item) for item in data.left_out],
             **data.facts,
         },
         "parameters": run.model.parameters,

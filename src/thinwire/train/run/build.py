@@ -225,6 +225,8 @@ def planned(config: Config, data: Data, say: Callable[[str], None] = lambda line
     if config.plan.gradients == BY_REPLICAS and config.parallel.data > 1 and averages:
         spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
+    if data.date is not None:  # so that the run has the same samples on another day
+        config = dataclasses.replace(config, data=dataclasses.replace(config.data, date=data.date))
     config = placed(config, data, say)
     if min_bytes(config):
         config = small_ones_raw(config, task_of(config).model(config, data), say)

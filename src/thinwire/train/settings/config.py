@@ -210,6 +210,11 @@ class DataConfig:
         tasks=(VISION,),
     )
 
+    date: str | None = setting(
+        None,
+        "The date that chat templates write, as 2026-01-31. Default: the day on which a run begins",
+        tasks=(CAUSAL, CLASSIFIER),
+    )
     rules: int = setting(
         RULES,
         "the version of the rules by which files become samples; a stored run keeps its own",

@@ -9,7 +9,9 @@ import codecs
 import contextlib
 import json
 import math
+import re
 import tomllib
+import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -60,6 +62,17 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} is no TOML file: it is not UTF-8 text") from None
 
 
+def _unseen(text: str, error: ValueError) -> str:
+    """Name the character at which TOML has failed, if it looks like another or like none."""
+    if not (place := re.search(r"line (\d+), column (\d+)", str(error))):
+        return ""
+    line = text.split("\n")[int(place[1]) - 1]
+    character = line[int(place[2]) - 1 :][:1]
+    if character.isascii() or character.isalnum():
+        return ""
+    return f"; there is a {unicodedata.name(character, 'control character').lower()}, retype it"
+
+
 def from_toml(text: str, path: Path) -> dict[str, Any]:
     """The values of TOML text under their dotted names; errors say that it is in ``path``."""
     try:
@@ -67,7 +80,9 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
     except RecursionError:
         raise ConfigError(f"{path} is no valid TOML: it is nested too deep") from None
     except ValueError as error:  # TOMLDecodeError, and a number of thousands of digits
-        raise ConfigError(f"{path} is no valid TOML: {one_line(error)}") from None
+        raise ConfigError(
+            f"{path} is no valid TOML: {one_line(error)}{_unseen(text, error)}"
+        ) from None
     setting_of = {s.name: s for s in settings()}
     sections = {name.split(".")[0] for name in setting_of if "." in name}
     values: dict[str, Any] = {}

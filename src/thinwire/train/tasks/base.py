@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     import thinwire as tw
+    from thinwire.data.table import LeftOut
     from thinwire.train.settings.config import Config
     from thinwire.train.tasks.batches import Split
     from thinwire.train.tasks.stage import BuiltInStage
@@ -42,12 +43,16 @@ class Data(ABC):
 
     ``sha256``: over all that is trained and evaluated on, in hexadecimal. ``skipped``: why files
     were left out, and how many. ``notes``: how files were read, where that is not plain.
+    ``left_out``: each file, row, column and field of messages that is not used.
     """
 
     sha256: str
     source: str
     skipped: Mapping[str, int]
     notes: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
+    #: The date that a chat template has written into the samples, if it writes one.
+    date: str | None = None
 
     @property
     def described(self) -> str:

@@ -22,17 +22,16 @@ import zstandard
 from torch import Tensor
 
 from thinwire.data import files, large, records, tables
-from thinwire.data.columns import Wanted
-from thinwire.data.large import Request
 from thinwire.data.places import below
 from thinwire.data.record import Record
+from thinwire.data.records import Records
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
-from thinwire.data.table import Contents, by_reason
+from thinwire.data.table import Contents, LeftOut, by_reason
 from thinwire.disk import by_name
 from thinwire.errors import DataError
 from thinwire.train.settings.config import ConfigError, DataConfig
-from thinwire.train.tasks import batches
+from thinwire.train.tasks import batches, reading
 from thinwire.train.tasks.base import Data
 from thinwire.train.tasks.batches import IGNORED, Batch
 
@@ -137,6 +136,7 @@ class Text(Data):
     source: str
     skipped: Mapping[str, int] = field(default_factory=dict)
     notes: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
 
     @property
     def described(self) -> str:
@@ -168,7 +168,7 @@ def load(config: DataConfig, context: int, shared: Path | None = None) -> Text:
             )
     content = train if isinstance(train, bytes) else train.records.sha256.encode()
     digest = hashlib.sha256(content + b"\0" + validation).hexdigest()
-    return Text(train, validation, digest, source, found.skipped, found.notes)
+    return Text(train, validation, digest, source, found.skipped, found.notes, found.left_out)
 
 
 @dataclass(frozen=True)
@@ -181,40 +181,50 @@ class _Found:
     held: dict[str, bytes] = field(default_factory=dict)
     notes: Sequence[str] = ()
     stream: TextStream | None = None
+    left_out: Sequence[LeftOut] = ()
 
 
 def _read(config: DataConfig, shared: Path | None) -> _Found:
-    """The texts of ``--data.path``. Of tables they are in a column; beside texts tables are left
-    out."""
+    """The texts of ``--data.path``; of tables they are in a column."""
     if config.path is None or config.rules == 1:
         return _Found(*documents(config.path))
-    if config.format == "text" and not any(
-        e.suffix for e in files.entries(config.path, config.rules)
-    ):
-        return _Found(*documents(config.path))
     try:
-        contents = tables.read(config.path, config.format, rules=config.rules)
-        if not contents.tables:
-            return _of_documents(contents, files.roots(config.path, config.rules))
-        if contents.documents:
-            found, skipped = documents(config.path)
-            texts = {name: text for name, text in found.items() if not _TABLE.search(name)}
-            if 0 < len(texts) < len(found):
-                return _Found(texts, skipped | {"tables beside texts": len(found) - len(texts)})
-            return _Found(found, skipped)
-        wanted = Wanted(labelled=False, plain=True, rules=config.rules)
-        request = Request(
-            config.path, wanted, config.format, fraction=config.held_out, seed=config.seed
-        )
-        rows = large.stored(request, shared) or records.made_of(contents, config.path, wanted)
+        if config.rules < 4:
+            return _by_earlier_rules(config, config.path, shared)
+        return _of_records(large.load(reading.of_bytes(config), shared), config)
     except DataError as error:
         raise ConfigError(f"--data.path: {error}") from None
-    unused = {} if rows.test is None else {"texts to test on": len(rows.test)}
-    held = {} if rows.validation is None else _written(rows.validation)
-    if isinstance(rows.train, StoredRecords):
-        stream = TextStream(rows.train, _JOINT)
-        return _Found({}, rows.skipped | unused, held, rows.notes, stream)
-    return _Found(_written(rows.train), rows.skipped | unused, held, rows.notes)
+
+
+def _by_earlier_rules(config: DataConfig, path: str, shared: Path | None) -> _Found:
+    if config.format == "text" and not any(e.suffix for e in files.entries(path, config.rules)):
+        return _Found(*documents(path))
+    contents = tables.read(path, config.format, rules=config.rules)
+    if not contents.tables:
+        return _of_documents(contents, files.roots(path, config.rules))
+    if contents.documents:
+        found, skipped = documents(path)
+        texts = {name: text for name, text in found.items() if not _TABLE.search(name)}
+        if 0 < len(texts) < len(found):
+            return _Found(texts, skipped | {"tables beside texts": len(found) - len(texts)})
+        return _Found(found, skipped)
+    request = reading.of_bytes(config)
+    rows = large.stored(request, shared) or records.made_of(contents, path, request.wanted)
+    return _of_records(rows, config)
+
+
+def _of_records(found: Records, config: DataConfig) -> _Found:
+    unused = (
+        []
+        if found.test is None
+        else [LeftOut("the test part", "texts to test on", len(found.test))]
+    )
+    left_out = *found.account(reading.beside_contents), *unused
+    root, skipped = files.roots(str(config.path), config.rules), found.skipped | by_reason(unused)
+    held = {} if found.validation is None else _written(found.validation, root)
+    if isinstance(found.train, StoredRecords):
+        return _Found({}, skipped, held, found.notes, TextStream(found.train, _JOINT), left_out)
+    return _Found(_written(found.train, root), skipped, held, found.notes, None, left_out)
 
 
 def _of_documents(contents: Contents, root: str) -> _Found:
@@ -227,9 +237,13 @@ def _of_documents(contents: Contents, root: str) -> _Found:
     return _Found(splits["train"], by_reason(contents.left_out) | unused, splits["validation"])
 
 
-def _written(found: Iterable[Record]) -> dict[str, bytes]:
-    """Texts by their number, which is the same wherever the data are."""
-    return {str(number): record.content.encode() for number, record in enumerate(found)}
+def _written(found: Iterable[Record], root: str) -> dict[str, bytes]:
+    """Texts by their number or their file below ``root``, the same wherever the data are."""
+    texts: dict[str, bytes] = {}
+    for number, record in enumerate(found):
+        name = str(number) if record.place else "/".join(below(record.path, root))
+        texts[f"{name}#{number}" if name in texts else name] = record.content.encode()
+    return texts
 
 
 def documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:

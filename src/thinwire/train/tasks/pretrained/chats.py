@@ -9,6 +9,7 @@ only between its neighbours, and no message can be mistaken for the template's o
 from __future__ import annotations
 
 import copy
+import datetime
 import functools
 import itertools
 import json
@@ -18,6 +19,7 @@ from typing import Any, NamedTuple
 
 from thinwire.console.words import one_line
 from thinwire.data.conversations import ASSISTANT, TOOL, USER, Message, is_learned
+from thinwire.data.message_parts import REASONING
 
 # The words of probes have nine letters and digits, which Mistral asks of the id of a call.
 _QUESTION, _ANSWER, _NEXT, _NAME, _ID = (f"probe{number}x7q" for number in range(5))
@@ -32,6 +34,7 @@ _PLACEHOLDER = re.compile(r"probe5x7q(\d+)q")
 _TAG = re.compile(r"<[^<>\s]+>|\[[^\[\]\s]+\]")
 _THOUGHT = re.compile(r"<[^<>\s]*think[^<>\s]*>|\[/?THINK\]|<\|channel>")
 _THOUGHT_END, _HIDDEN_END = "</think>", "probe6x7q"
+_CLOCK = re.compile(r"""strftime_now\(\s*(["'])([^"']*)\1\s*\)""")
 _GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 
 
@@ -73,11 +76,21 @@ class ChatTemplate:
         tokenizer: A tokenizer of the transformers library that has a template.
         with_tools: Whether the chats name tools, for which a tokenizer may have another template.
         as_they_are: Whether messages are not converted to the form that the template expects.
+        any_thought: Whether a message's reasoning is given under each of its usual names.
+        day: The date that the template writes instead of today's.
     """
 
-    def __init__(self, tokenizer: Any, with_tools: bool, as_they_are: bool) -> None:
+    def __init__(
+        self,
+        tokenizer: Any,
+        with_tools: bool,
+        as_they_are: bool,
+        any_thought: bool = False,
+        day: datetime.date | None = None,
+    ) -> None:
         self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
-        self._as_they_are = as_they_are
+        self._as_they_are, self._any_thought = as_they_are, any_thought
+        self._day = day
         self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
         self._prompt = functools.cache(self._probe_prompt)
         self._ending = functools.cache(self._probe_ending)
@@ -137,8 +150,14 @@ class ChatTemplate:
 
     def _apply(self, messages: Sequence[Message], **options: Any) -> Any:
         chat, tools = [*map(self._conversion, messages)], messages[0].get("tools", self._tools)
+        for message in chat if self._any_thought else ():
+            if thought := next(filter(None, map(message.get, REASONING)), None):
+                message |= dict.fromkeys(REASONING, thought)
         try:
-            return self._tokenizer.apply_chat_template(chat, tools=tools, **options)
+            template = _dated(self._tokenizer.get_chat_template(tools=tools), self._day)
+            return self._tokenizer.apply_chat_template(
+                chat, tools=tools, chat_template=template, **options
+            )
         except Exception as error:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
 
@@ -369,6 +388,14 @@ class ChatTemplate:
             return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
         tags = _TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
         return prompt.thought + body if is_last and tags[1:] and tags[0] not in body else body
+
+
+@functools.lru_cache(maxsize=4)
+def _dated(template: str, day: datetime.date | None) -> str:
+    """Return a template that writes ``day``; transformers lets nobody replace its clock."""
+    if day is None:
+        return template
+    return _CLOCK.sub(lambda call: f"({json.dumps(day.strftime(call[2]))})", template)
 
 
 def _given(body: str, thought: str) -> int:

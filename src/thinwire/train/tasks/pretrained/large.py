@@ -6,6 +6,7 @@ import dataclasses
 import functools
 from collections.abc import Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,18 +18,20 @@ from thinwire.train.tasks.batches import IGNORED, Batch
 from thinwire.train.tasks.gpt.text import Samples as Packed
 from thinwire.train.tasks.pretrained.parts import Maker
 from thinwire.train.tasks.pretrained.samples import Samples, kept_apart
-from thinwire.train.tasks.pretrained.tokens import Tokens
+from thinwire.train.tasks.pretrained.tokens import Tokens, chained
 
 _PROBED = 64  # places
 _STEP = 0.95  # of the bytes that a sample has on average, so that few tokens fall between two
 _LONGEST_WORD = 64  # bytes; where no blank is so near, as in Chinese, a text may begin anywhere
+_FILLED = 0.9  # of a sample, by the estimated lengths of the conversations in it
+_CACHED = 1024  # samples, which a step asks for more than once
 _ROOM = 1.25  # times these bytes are read at first
 
 
 @dataclasses.dataclass(frozen=True)
 class LargePart:
     """Stored texts to train on; ``windows``: whether they are joined and cut into equal samples,
-    rather than being one each."""
+    rather than being one each or, with ``maker.packed``, sharing samples."""
 
     records: StoredRecords
     maker: Maker
@@ -56,11 +59,29 @@ class LargePart:
         """How much it is."""
         return f"about {len(self.tokens.ids):,} tokens of {len(self.records):,} texts"
 
+    @property
+    def note(self) -> str:
+        """How its samples differ from those of data in memory."""
+        effect = f"texts end after {self.maker.context:,} tokens"
+        if self.windows:
+            effect = "a few tokens come twice or not at all"
+        elif self.maker.packed:
+            effect = f"about {100 * self.packs.share_cut():.1f} % of the tokens are cut off"
+        exact = "" if self.maker.classes else "; --data.long-texts split tokenizes all at the start"
+        return f"these data are tokenized as training needs them, and {effect}{exact}"
+
+    @functools.cached_property
+    def packs(self) -> Packs:
+        """The conversations in groups that share a sample."""
+        return Packs(self.records, self.maker)
+
     def samples(self, pad: int, limit: int | None) -> batches.Samples:
         """Its samples, or the first ``limit``."""
         if self.windows:
             apart = self.maker.config.data.rules > 2
             return Windows(self.stream, limit, self.maker.tokenizer.end if apart else None)
+        if self.maker.packed:
+            return PackedSamples(self.packs, pad, limit)
         return Singles(self.records, self.maker, pad, limit)
 
 
@@ -75,7 +96,8 @@ def large_part(maker: Maker, records: Sequence[Record], windows: bool) -> LargeP
             return None
         model = dataclasses.replace(config.model, context=maker.context)  # longer texts end there
         config = dataclasses.replace(config, model=model)
-        maker = dataclasses.replace(maker, config=config, packed=False)
+        packed = maker.packed and config.data.rules > 3
+        maker = dataclasses.replace(maker, config=config, packed=packed)
     return LargePart(records, maker, windows)
 
 
@@ -87,7 +109,7 @@ class Stream:
 
     def __init__(self, records: StoredRecords, maker: Maker) -> None:
         self._texts, self._tokenizer = TextStream(records), maker.tokenizer
-        self.context = maker.context
+        self.context, self.tokens = maker.context, functools.lru_cache(_CACHED)(self._tokens)
         self.size = len(self._texts)
         length = min(self.size // _PROBED, 1 << 12)
         places = [at * (self.size - length) // _PROBED for at in range(_PROBED)]
@@ -96,7 +118,7 @@ class Stream:
         self.step = max(1, int(_STEP * self.ratio * self.context))
         self.samples = max(1, self.size // self.step - 1)  # behind the last one there is more
 
-    def tokens(self, number: int) -> list[int]:
+    def _tokens(self, number: int) -> list[int]:
         """The tokens of a sample, and the one that follows it."""
         first, length = number * self.step, int(_ROOM * self.step)
         while True:
@@ -175,3 +197,73 @@ class Singles(Samples):
             made = samples.batch(torch.arange(len(numbers)))
             self._latest = asked, dataclasses.replace(made, sample_ids=numbers)
         return self._latest[1]
+
+
+class Packs:
+    """Stored conversations in samples, by their estimated number of tokens.
+
+    Those that follow each other share a sample, and a long one gets several.
+    """
+
+    def __init__(self, records: StoredRecords, maker: Maker) -> None:
+        self.context, self._records, self._maker = maker.context, records, maker
+        self._tokens = functools.lru_cache(_CACHED)(self._tokenized)
+        ends = np.concatenate([[0], self._estimates().cumsum()])
+        budget = int(_FILLED * self.context)
+        following = (np.searchsorted(ends, ends[:-1] + budget, "right") - 1).tolist()
+        firsts = [0]
+        while (first := firsts[-1]) < len(records):
+            firsts.append(max(following[first], first + 1))
+        self._firsts = np.array(firsts)
+        pieces = -(-np.diff(ends[self._firsts]) // budget)
+        self._starts = np.concatenate([[0], pieces.cumsum()])
+
+    def __len__(self) -> int:
+        return int(self._starts[-1])
+
+    def _estimates(self) -> np.ndarray:
+        """Return the tokens of each record, by a line through some shorter and some longer ones."""
+        sizes = self._records.sizes.astype(np.int64)
+        places = np.arange(_PROBED) * len(sizes) // _PROBED
+        (x1, y1), (x2, y2) = (
+            (int(sizes[half].sum()), sum(len(self._tokens(at, at + 1).ids) for at in half.tolist()))
+            for half in np.split(places[sizes[places].argsort(kind="stable")], 2)
+        )
+        slope = (y2 - y1) / (x2 - x1) if x2 > 1.2 * x1 else 0
+        slope = slope if 0 < slope <= y1 / x1 else (y1 + y2) / (x1 + x2)
+        overhead = (y1 + y2 - slope * (x1 + x2)) / _PROBED
+        estimates: np.ndarray = (sizes * slope + overhead).astype(np.int64) + 1
+        return estimates
+
+    def _tokenized(self, first: int, end: int) -> Tokens:
+        return self._maker.tokenizer.continued(
+            self._records[first:end], self._maker.config.data.loss
+        )
+
+    def piece(self, number: int) -> tuple[Tokens, int, int]:
+        """Return the tokens of a sample's group, and where the sample begins and ends in them."""
+        group = int(np.searchsorted(self._starts, number, "right")) - 1
+        tokens = self._tokens(*self._firsts[group : group + 2].tolist())
+        first = min((number - int(self._starts[group])) * self.context, len(tokens.ids) - 1)
+        return tokens, first, min(first + self.context + 1, len(tokens.ids))
+
+    def share_cut(self) -> float:
+        """Estimate the share of the tokens that are beyond the last sample of their group."""
+        groups = np.arange(_PROBED) * (len(self._starts) - 1) // _PROBED
+        lasts = [self.piece(int(end) - 1) for end in self._starts[groups + 1]]
+        return 1 - sum(end for _, _, end in lasts) / sum(len(tokens.ids) for tokens, _, _ in lasts)
+
+
+class PackedSamples(Samples):
+    """The samples of ``packs``, or the first ``limit``."""
+
+    def __init__(self, packs: Packs, pad: int, limit: int | None) -> None:
+        self.context, self.pad, self.labels, self._packs = packs.context, pad, None, packs
+        self._places = torch.arange(min(len(packs), limit or len(packs)))
+
+    def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
+        groups, firsts, ends = zip(*map(self._packs.piece, numbers.tolist()), strict=True)
+        before = torch.tensor([0, *(len(tokens.ids) for tokens in groups[:-1])]).cumsum(0)
+        spans = before + torch.tensor(firsts), before + torch.tensor(ends)
+        samples = Samples(chained(groups), self.context, self.pad, spans=spans, apart=True)
+        return dataclasses.replace(samples.batch(torch.arange(len(numbers))), sample_ids=numbers)

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 
+from thinwire.data import leaks
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
 from thinwire.train.settings.config import ConfigError, DataConfig
@@ -54,6 +55,11 @@ def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False
             validation += held
         elif not (validation and data.validation_path):  # which all have read
             validation += found.validation or ()
+    left_out = [one for found in sets.values() for one in found.left_out]
+    test = RecordList(record for found in sets.values() for record in found.test or ())
+    for path, records in training.items() if data.rules > 3 else ():
+        training[path] = kept = RecordList(records)
+        left_out += leaks.removed(kept, [validation, test])
     unit, placed = sum(map(len, training.values())) / sum(data.weights.values()), []
     for path, records in training.items():
         count = max(1, round(unit * data.weights[path]))
@@ -65,8 +71,10 @@ def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False
     return Records(
         RecordList(record for _, record in sorted(placed, key=lambda pair: pair[0])),
         validation or None,
-        RecordList(record for found in sets.values() for record in found.test or ()) or None,
-        left_out=tuple(one for found in sets.values() for one in found.left_out),
+        test or None,
+        left_out=tuple(left_out),
+        unused=tuple(one for found in sets.values() for one in found.unused),
+        fields=tuple(one for found in sets.values() for one in found.fields),
         notes=tuple(notes),
     )
 

@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor
 
+from thinwire.data.table import LeftOut
 from thinwire.train.folder.weights import noted
 from thinwire.train.tasks.pretrained.parts import Part
 from thinwire.train.tasks.pretrained.texts import Texts
@@ -21,7 +22,7 @@ from thinwire.train.tasks.pretrained.tokens import Tokens
 _PARTS = ("train", "validation", "test")
 _TOLD = (
     *("context", "pad", "classes", "cut"),
-    *("sha256", "source", "skipped", "whole", "notes"),
+    *("sha256", "source", "skipped", "whole", "notes", "left_out", "separator", "date"),
 )
 
 
@@ -36,7 +37,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
             found |= {"labels": part.labels, "ids": part.tokens.ids if with_tokens else None}
             tensors |= {f"{name}.{key}": t for key, t in found.items() if t is not None}
     told = {name: getattr(texts, name) for name in _TOLD}
-    return save(tensors, metadata={"texts": json.dumps(told)})
+    return save(tensors, metadata={"texts": json.dumps(told, default=vars)})
 
 
 def from_bytes(data: bytes) -> Texts:
@@ -57,7 +58,8 @@ def from_bytes(data: bytes) -> Texts:
     train, validation = parts["train"], parts["validation"]
     assert train is not None
     assert validation is not None
-    told |= {"classes": tuple(told["classes"])}
+    told["classes"] = tuple(told["classes"])
+    told["left_out"] = [LeftOut(**one) for one in told["left_out"]]
     return Texts(train, validation, parts["test"], **told)
 
 

@@ -12,18 +12,16 @@ import torch
 from torch import Tensor
 
 from thinwire.console.words import counted
-from thinwire.data import records
-from thinwire.data.columns import Wanted
 from thinwire.data.record import Record
-from thinwire.errors import DataError
+from thinwire.data.table import LeftOut
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.tasks import batches
 from thinwire.train.tasks.base import Data
 from thinwire.train.tasks.batches import Batch
-from thinwire.train.tasks.pretrained.mix import held_out, mixed
+from thinwire.train.tasks.pretrained.mix import held_out
 from thinwire.train.tasks.pretrained.parts import count_cut
 from thinwire.train.tasks.pretrained.samples import Samples, in_buckets
-from thinwire.train.tasks.pretrained.texts import of_setting
+from thinwire.train.tasks.pretrained.texts import left_out, read
 from thinwire.train.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
 
@@ -50,6 +48,7 @@ class Pairs(Data):
     source: str
     skipped: Mapping[str, int]
     notes: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
 
     @property
     def described(self) -> str:
@@ -102,20 +101,12 @@ def load(config: Config, model: Any, limit: int) -> Pairs:
     """The pairs of a run whose ``model`` takes ``limit`` tokens at most. Raises ConfigError."""
     data, limit = config.data, min(limit, config.model.context or limit)
     assert data.path is not None
-    wanted = Wanted(data.text, None, False, answers=True, pairs=True, rules=data.rules)
-
-    def read(path: str) -> records.Records:
-        return records.load(path, wanted, data.format, data.validation_path)
-
-    try:
-        found = mixed(data, read) if data.mix else read(data.path)
-    except DataError as error:
-        raise of_setting(error, data.validation_path) from None
+    found = read(config)
     both: Sequence[Sequence[Record]] = (found.train, found.validation or ())
     if found.validation is None and data.validation != 0:
         both = held_out(found.train, data.held_out, data.seed)
     tokenizer = Tokenizer.of(config)
-    maker = _Maker(config, tokenizer, model, limit)
+    maker = Maker(config, tokenizer, model, limit)
     parts = [maker.part(part) if part else PairPart(joined([]), joined([])) for part in both]
     test = None if found.test is None else maker.part(found.test)
     every = [*parts, *([] if test is None else [test])]
@@ -138,11 +129,12 @@ def load(config: Config, model: Any, limit: int) -> Pairs:
         data.path,
         found.skipped,
         found.notes,
+        left_out(config, found, tokenizer),
     )
 
 
 @dataclasses.dataclass
-class _Maker:
+class Maker:
     """Turns records into tokens; ``cut`` counts the texts that end at ``limit``."""
 
     config: Config
@@ -151,10 +143,14 @@ class _Maker:
     limit: int
     cut: int = 0
 
-    def part(self, found: Sequence[Record]) -> PairPart:
+    def ids(self, found: Sequence[Record]) -> tuple[list[list[int]], list[list[int]]]:
+        """Return the tokens that the model is given, and those that it is to write."""
         pairs = [_pair(record) for record in found]
         given = self._ids(found, text=[question for question, _ in pairs])
-        targets = self._ids(found, text_target=[answer for _, answer in pairs])
+        return given, self._ids(found, text_target=[answer for _, answer in pairs])
+
+    def part(self, found: Sequence[Record]) -> PairPart:
+        given, targets = self.ids(found)
         written = [self._shifted(ids) for ids in targets]
         flat = torch.tensor([token for ids in targets for token in ids], dtype=torch.int32)
         return PairPart(joined(given), joined(written, targets=flat))

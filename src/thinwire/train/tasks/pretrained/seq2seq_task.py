@@ -24,7 +24,7 @@ class Seq2Seq(Causal):
         from thinwire.train.tasks.pretrained.model import check_weights, cuttable
 
         model = cuttable(config)
-        found = pairs.load(config, model, self._limit(model))
+        found = pairs.load(config, model, self.limit(model.config))
         check_weights(config)  # last: it may fetch them
         return found
 
@@ -49,7 +49,7 @@ class Seq2Seq(Causal):
         from thinwire.train.tasks.pretrained.model import bare
         from thinwire.train.tasks.pretrained.seq2seq_model import Answering
 
-        return Answering(config, folder, self._limit(bare(config)))
+        return Answering(config, folder, self.limit(bare(config).config))
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.train.tasks.pretrained.exporting import keep

@@ -8,10 +8,9 @@ import hashlib
 import importlib.util
 import json
 import os
-import types
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.console.words import counted
 from thinwire.train.settings.config import CAUSAL, KINDS, Config, ConfigError
@@ -99,10 +98,10 @@ class Causal(Task):
         if tokens is not None and tokens.exists():
             return outline.from_bytes(tokens.read_bytes())
         model = cuttable(config)
-        own, known = model.config.get_text_config(), self._known(config, model)
+        own, known = model.config.get_text_config(), self.known(config, model.config)
         words = getattr(own, "vocab_size", None)
         skipped = own.pad_token_id if pools_last_token(model) and config.data.rules > 2 else None
-        found = texts.load(config, self._limit(model), known, words, shared, skipped)
+        found = texts.load(config, self.limit(model.config), known, words, shared, skipped)
         check_weights(config)  # last: it may fetch them
         if tokens is not None and not isinstance(found.train, LargePart):
             own = tokens.with_name(f"{tokens.name}-{os.getpid()}")
@@ -110,14 +109,15 @@ class Causal(Task):
             own.rename(tokens)
         return found
 
-    def _limit(self, model: object) -> int:
+    def limit(self, configuration: Any) -> int:
         """The longest sequence that a model takes; some number positions from behind a padding."""
-        config = model.config.get_text_config()  # type: ignore[attr-defined]
+        config = configuration.get_text_config()
         limit = int(getattr(config, "max_position_embeddings", 1 << 30))
         shifted = config.model_type in ("roberta", "xlm-roberta")
         return limit - (config.pad_token_id + 1 if shifted else 0)
 
-    def _known(self, config: Config, model: object) -> list[str] | None:
+    def known(self, config: Config, configuration: Any) -> list[str] | None:
+        """Return the classes that the model has already."""
         return None
 
     def outline(self, data: Data) -> bytes:
@@ -141,7 +141,7 @@ class Causal(Task):
             )
 
     def split(self, config: Config, data: Data) -> Split:
-        from thinwire.train.tasks.batches import Samples as Any
+        from thinwire.train.tasks.batches import Samples as AnySamples
         from thinwire.train.tasks.batches import Split
         from thinwire.train.tasks.gpt.text import Samples as Packed
         from thinwire.train.tasks.pretrained.large import LargePart
@@ -153,7 +153,7 @@ class Causal(Task):
         train, held = limits(config)
         packs, apart = not data.classes and config.data.pack, config.data.rules > 2
 
-        def samples(part: Part | LargePart, limit: int | None) -> Any:
+        def samples(part: Part | LargePart, limit: int | None) -> AnySamples:
             if isinstance(part, LargePart):
                 return part.samples(data.pad, limit)
             if data.whole or (packs and apart):
@@ -167,11 +167,16 @@ class Causal(Task):
         return Split(samples(data.train, train), samples(data.validation, held), test)
 
     def model(self, config: Config, data: Data) -> Model:
+        from thinwire.models.cutting import base_of
         from thinwire.train.tasks.pretrained.model import Pretrained
+        from thinwire.train.tasks.pretrained.segments import mark_segments
         from thinwire.train.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
-        return Pretrained(config, data.context, data.classes)
+        model = Pretrained(config, data.context, data.classes)
+        if data.separator is not None:
+            mark_segments(base_of(model.whole), data.separator)
+        return model
 
     def early_model(self, config: Config) -> Model | None:
         from thinwire.train.tasks.pretrained.model import Pretrained, configured
@@ -179,7 +184,7 @@ class Causal(Task):
 
         with contextlib.suppress(ConfigError):  # which loading the data reports
             if KINDS[config.model.kind] == CAUSAL:
-                limit = self._limit(types.SimpleNamespace(config=configured(config)))
+                limit = self.limit(configured(config))
                 return Pretrained(config, context_of(config, limit, config.data.pack), ())
         return None
 
@@ -187,7 +192,7 @@ class Causal(Task):
         from thinwire.train.tasks.pretrained.model import bare
         from thinwire.train.tasks.pretrained.speech import Spoken
 
-        return Spoken(config, folder, self._limit(bare(config)))
+        return Spoken(config, folder, self.limit(bare(config).config))
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.train.tasks.pretrained.exporting import keep
@@ -224,11 +229,11 @@ class Classifier(Causal):
     #: What the names of classes have in them that come with such a head.
     head: ClassVar[str] = "SequenceClassification"
 
-    def _known(self, config: Config, model: object) -> list[str] | None:
+    def known(self, config: Config, configuration: Any) -> list[str] | None:
         """The classes that were named, or those of a model that has a head for them already."""
         if config.data.classes:
             return list(config.data.classes)
-        own = model.config  # type: ignore[attr-defined]
+        own = configuration
         if not any(self.head in name for name in own.architectures or []):
             return None
         numbers = [str(place) for place in range(own.num_labels)]

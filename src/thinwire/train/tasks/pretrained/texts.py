@@ -13,21 +13,21 @@ import torch
 
 from thinwire.console.words import counted
 from thinwire.data import labels, large
-from thinwire.data.columns import Wanted
-from thinwire.data.conversations import ASSISTANT
-from thinwire.data.large import Request
+from thinwire.data.conversations import ASSISTANT, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
+from thinwire.data.table import LeftOut
 from thinwire.errors import DataError
-from thinwire.train.settings.config import CAUSAL, KINDS, TOKEN_CLASSIFIER, Config, ConfigError
+from thinwire.train.settings.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
+from thinwire.train.tasks import reading
 from thinwire.train.tasks.base import Data
 from thinwire.train.tasks.pretrained.large import LargePart, large_part
 from thinwire.train.tasks.pretrained.mix import held_out, mixed
 from thinwire.train.tasks.pretrained.parts import Maker, Part
+from thinwire.train.tasks.pretrained.segments import separator_of
 from thinwire.train.tasks.pretrained.tags import ordered
 from thinwire.train.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
-_FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # that were known at first
 _MANY = 10  # so many texts are held out whole; of fewer the end of all is
 
 
@@ -35,7 +35,7 @@ _MANY = 10  # so many texts are held out whole; of fewer the end of all is
 class Texts(Data):
     """``context``: the longest sample; ``classes``: what the labels stand for; ``cut``: how many
     texts are longer than a sample, and end there; ``whole``: whether samples are packed with whole
-    texts."""
+    texts; ``separator``: the token after which a pair of texts has its second token type."""
 
     train: Part | LargePart
     validation: Part
@@ -49,6 +49,9 @@ class Texts(Data):
     skipped: Mapping[str, int]
     whole: bool = False
     notes: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
+    separator: int | None = None
+    date: str | None = None
 
     @property
     def described(self) -> str:
@@ -84,14 +87,10 @@ def load(
     ``known``: the classes of a model that has been trained to tell them, in order; ``shared``: as
     ``Task.load`` has it; ``skipped``: as ``Maker`` has it. Raises ConfigError.
     """
-    data, is_causal = config.data, KINDS[config.model.kind] == CAUSAL
-    assert data.path is not None
-    found = _records(config, known, shared)
-    packed = is_causal and data.pack
+    data, found = config.data, read(config, known, shared)
+    maker = maker_of(config, Tokenizer.of(config), found, limit, known)
+    maker.skipped, packed, classes, context = skipped, maker.packed, maker.classes, maker.context
     whole = packed and data.rules > 1 and not found.train.are_texts
-    classes = () if is_causal else _classes(config, found, known)
-    context = context_of(config, limit, packed)
-    maker = Maker(config, Tokenizer.of(config), classes, context, packed, skipped=skipped)
     train, validation = _divided(maker, found, is_by_text=not packed or whole)
     training: Part | LargePart | None = None
     if data.long_texts is None:  # else the tokens of all texts decide which samples there are
@@ -120,13 +119,20 @@ def load(
         test,
         context,
         maker.tokenizer.pad,
-        classes,
+        (*classes,),
         maker.cut,
         _digest([*parts.values()], context, classes),
         ",".join(data.weights),
         found.skipped,
         whole,
-        (*_lengths_note(maker), *found.notes),
+        (
+            *_lengths_note(maker),
+            *([training.note] if isinstance(training, LargePart) else []),
+            *found.notes,
+        ),
+        left_out(config, found, maker.tokenizer),
+        separator_of(maker.tokenizer.own) if is_pair(found.train[0].content) else None,
+        maker.tokenizer.date,
     )
 
 
@@ -155,29 +161,34 @@ def _check_words(
         )
 
 
-def _records(config: Config, known: Sequence[str] | None, shared: Path | None) -> Records:
-    """What ``--data.path`` names, read by the rules that the run began with."""
-    data, first_rules = config.data, config.data.rules == 1
-    kind = KINDS[config.model.kind]
-    assert data.path is not None
-    labelled, is_tagged = kind != CAUSAL, kind == TOKEN_CLASSIFIER
-    form = data.format
-    if first_rules and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
-        form = "text"
-    label, answers = data.label if labelled else None, data.loss == ASSISTANT
-    wanted = Wanted(data.text, label, labelled, answers, first_rules, tagged=is_tagged)
-    wanted = dataclasses.replace(wanted, rules=data.rules, completions=data.loss == "completion")
-    validation = data.validation_path
-    request = Request(
-        data.path, wanted, form, validation, tuple(known or ()), data.held_out, data.seed
-    )
+def read(config: Config, known: Sequence[str] | None = None, shared: Path | None = None) -> Records:
+    """Return the records of a run, read by the rules that it began with. Raises ConfigError."""
+    data, request = config.data, reading.of_pretrained(config, known)
     try:
         if data.mix:
-            packed = kind == CAUSAL and data.pack
+            packed = KINDS[config.model.kind] == CAUSAL and data.pack
             return mixed(data, lambda path: dataclasses.replace(request, path=path).read(), packed)
-        return request.read() if is_tagged else large.load(request, shared)
+        is_in_memory = request.wanted.tagged or request.wanted.pairs
+        return request.read() if is_in_memory else large.load(request, shared)
     except DataError as error:
-        raise of_setting(error, validation) from None
+        raise of_setting(error, data.validation_path) from None
+
+
+def maker_of(
+    config: Config, tokenizer: Tokenizer, found: Records, limit: int, known: Sequence[str] | None
+) -> Maker:
+    """Return what turns these records into tokens; the other arguments are those of ``load``."""
+    is_causal = KINDS[config.model.kind] == CAUSAL
+    packed = is_causal and config.data.pack
+    classes = () if is_causal else _classes(config, found, known)
+    return Maker(config, tokenizer, classes, context_of(config, limit, packed), packed)
+
+
+def left_out(config: Config, found: Records, tokenizer: Tokenizer) -> tuple[LeftOut, ...]:
+    """Return all that is left out of the files, also by the model's chat template."""
+    if KINDS[config.model.kind] == SEQ2SEQ:
+        return found.account(reading.beside_contents)
+    return found.account(lambda field: tokenizer.loses(field, config.data.loss))
 
 
 def of_setting(error: DataError, validation: str | None) -> ConfigError:
@@ -188,7 +199,7 @@ def of_setting(error: DataError, validation: str | None) -> ConfigError:
 
 def _speakers(config: Config, found: Sequence[Record]) -> str:
     """Whose answers were looked for in vain."""
-    roles = {m["role"] for r in found if not isinstance(r.content, str) for m in r.content}
+    roles = {m["role"] for r in found[:1000] if not isinstance(r.content, str) for m in r.content}
     if config.data.loss == "all" or ASSISTANT in roles or not roles:
         return ""
     return f", since none speaks as {ASSISTANT}, only {', '.join(sorted(roles)[:5])}"

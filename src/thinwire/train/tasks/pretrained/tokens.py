@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import datetime
 import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -13,8 +14,9 @@ from torch import Tensor
 
 from thinwire.console.bar import tracked
 from thinwire.console.words import one_line
-from thinwire.data.conversations import ASSISTANT, completion, is_learned
+from thinwire.data.conversations import ASSISTANT, completion, is_learned, is_pair
 from thinwire.data.record import Record
+from thinwire.data.rows import Field
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.train.settings import chat_template
@@ -78,12 +80,15 @@ class Tokenizer:
         source: The model's folder or id.
         template: The value of ``data.chat_template``, which replaces the model's chat template.
         rules: The value of ``data.rules``. Runs that began with 1 or 2 keep their tokens.
+        date: The value of ``data.date``; today by default.
 
     Raises:
         ConfigError: If the model has no tokenizer, or the template can't be used.
     """
 
-    def __init__(self, source: str, template: str | None = None, rules: int = RULES) -> None:
+    def __init__(
+        self, source: str, template: str | None = None, rules: int = RULES, date: str | None = None
+    ) -> None:
         import transformers
 
         origin = Files(source)
@@ -110,8 +115,13 @@ class Tokenizer:
         self._is_legacy = rules < 3
         adds_begin = self.own("")["input_ids"][:1] == [self.own.bos_token_id]
         self._begin_twice = [self.own.bos_token_id] * 2 if adds_begin and rules >= 3 else None
+        try:
+            self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
+        except ValueError:
+            raise ConfigError(f"--data.date {date} is no date; write it as 2026-01-31") from None
         self._templates = {
-            tools: ChatTemplate(self.own, tools, self._is_legacy) for tools in (False, True)
+            tools: ChatTemplate(self.own, tools, self._is_legacy, rules > 3, self._day)
+            for tools in (False, True)
         }
         if template is not None:
             self.own.chat_template = chat_template.read(template)
@@ -127,7 +137,14 @@ class Tokenizer:
     @classmethod
     def of(cls, config: Config) -> Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
-        return cls(config.model.source, config.data.chat_template, config.data.rules)
+        return cls(
+            config.model.source, config.data.chat_template, config.data.rules, config.data.date
+        )
+
+    @property
+    def date(self) -> str | None:
+        """The date that the chat template writes; None if it writes none."""
+        return self._day.isoformat() if "strftime_now" in str(self.own.chat_template) else None
 
     @property
     def template(self) -> ChatTemplate:
@@ -152,6 +169,38 @@ class Tokenizer:
     def continued(self, records: Sequence[Record], loss: str) -> Tokens:
         """Texts to be continued, each with an end mark; of messages ``loss`` says what counts."""
         return chained([self._continued(some, loss) for some in chunks(records)])
+
+    def loses(self, field: Field, loss: str) -> str | None:
+        """Return why a field of messages has no effect on the tokens; None if it has one."""
+        message = dict(field.example[field.place])
+        if field.key == "content":
+            message["content"] = f"another {message['content']}"
+        else:
+            del message[field.key]
+        changed = [*field.example[: field.place], message, *field.example[field.place + 1 :]]
+        chats = (field.example, changed)
+        try:
+            one, other = (
+                self._continued([Record(chat, None, field.where, "", field.exchange)], loss)
+                for chat in chats
+            )
+        except ConfigError:  # The template needs the field, or reports its own fault later.
+            return None
+        if not torch.equal(one.ids, other.ids):
+            return None
+        if (
+            one.counts is not None
+            and other.counts is not None
+            and (one.counts != other.counts).any()
+        ):
+            return None
+        if field.key == "weight":
+            return "only 0 or false has an effect, with --data.loss assistant"
+        return (
+            "the chat template does not write that"
+            if self.own.chat_template
+            else "no chat template"
+        )
 
     def stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
         """The tokens of texts that follow each other, with a mark behind those that end."""
@@ -195,7 +244,7 @@ class Tokenizer:
                 found[place] = ids
         return joined(found), sizes
 
-    def ids(self, texts: list[str], **options: Any) -> list[list[int]]:
+    def ids(self, texts: list[Any], **options: Any) -> list[list[int]]:
         """The tokens of each text; all at once, which is many times as fast."""
         found = self.own(texts, verbose=False, **options)["input_ids"] if texts else []
         return [ids[self._repeats_begin(ids) :] for ids in found]
@@ -204,9 +253,11 @@ class Tokenizer:
         """Whether the tokenizer has added a BOS token to a text that has one."""
         return ids[:2] == self._begin_twice
 
-    def _text(self, record: Record) -> str:
+    def _text(self, record: Record) -> str | tuple[str, ...]:
         if isinstance(record.content, str):
             return record.content
+        if is_pair(record.content):
+            return tuple(text["content"] for text in record.content)
         if self._joins(record):
             return "".join(_exchanged(record))
         return self._rendered(record, record.content)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import warnings
-from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ from torch import Tensor
 from thinwire.console.bar import tracked
 from thinwire.console.words import one_line
 from thinwire.data.picture_files import Picture, PicturePart, Pictures, opened
+from thinwire.data.table import by_reason
 from thinwire.errors import DataError
 from thinwire.train.settings.config import ConfigError
 from thinwire.train.tasks.vision.parts import Found, Part, check_memory, unreadable
@@ -53,17 +53,15 @@ def load(path: Path, pictures: Pictures, size: int | None, first: bool = False) 
                 row += 1
         return Part(pixels, torch.tensor(labels))
 
-    skipped = Counter[str]()
-    for thing in pictures.left_out:
-        skipped[thing.why] += thing.count
     return Found(
         read(trained),
         read([parts["test"]]) if "test" in parts else None,
         len(pictures.classes),
-        skipped,
+        by_reason(pictures.left_out),
         len(parts["validation"].labels) if "validation" in parts else 0,
         pictures.notes,
         pictures.classes,
+        pictures.left_out,
     )
 
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from thinwire.console.words import counted
+from thinwire.data.table import LeftOut
 from thinwire.train.settings.config import ConfigError, DataConfig
 from thinwire.train.tasks import batches
 from thinwire.train.tasks.base import Data
@@ -113,6 +114,7 @@ class Images(Data):
     skipped: Mapping[str, int]
     notes: Sequence[str] = ()
     names: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -164,6 +166,7 @@ def load(config: DataConfig) -> Images:
         found.skipped,
         found.notes,
         tuple(found.names) or tuple(map(str, range(found.classes))),
+        found.left_out,
     )
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from torch import Tensor
 
+from thinwire.data.table import LeftOut
 from thinwire.train.settings.config import ConfigError
 from thinwire.train.tasks.memory import physical_memory
 
@@ -36,6 +37,7 @@ class Found:
     held: int = 0
     notes: Sequence[str] = ()
     names: Sequence[str] = ()
+    left_out: Sequence[LeftOut] = ()
 
 
 def check_memory(nbytes: int, path: Path) -> None:

@@ -1,0 +1,283 @@
+"""Makes a record of each row of a table, and counts what is in a row but not in its record."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from thinwire.data import columns, conversations, labels, limits, tagged
+from thinwire.data.columns import Columns, Wanted
+from thinwire.data.conversations import ASSISTANT, SYSTEM, USER, Message
+from thinwire.data.grid import has_value
+from thinwire.data.message_parts import truth
+from thinwire.data.record import Record
+from thinwire.data.table import Row, Table
+from thinwire.errors import DataError
+
+_VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
+BETWEEN = "\n\n"  # an instruction and what it is about
+
+
+class Sample:
+    """The rows by which columns are recognised: the first ones, and each later one that brings one
+    of the first few values of a column. So a column counts wherever in a file it begins."""
+
+    def __init__(self, table: Table, head: Sequence[Row]) -> None:
+        self.rows = [row for _, row in head]
+        self._path = table.path
+        self._values: dict[str, set[int]] = {name: set() for name in table.columns}
+        for row in self.rows:
+            self._is_new(row)
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of all columns so far."""
+        return (*self._values,)
+
+    def has_values(self, name: str) -> bool:
+        """Return whether a column has had a value so far."""
+        return bool(self._values.get(name))
+
+    def add(self, row: Mapping[str, Any]) -> None:
+        """Take a later row if it tells something new."""
+        if self._is_new(row):
+            self.rows.append(dict(row))
+
+    def _is_new(self, row: Mapping[str, Any]) -> bool:
+        is_new = False
+        for name, value in row.items():
+            if (seen := self._values.get(name)) is None:
+                seen = self._values[name] = set()
+                limits.check_columns(self._path, len(self._values))
+            most = _VALUES if len(self.rows) < _MOST_ROWS else 1
+            if len(seen) < most and is_filled(value):
+                is_scalar = isinstance(value, str | int | float)
+                key = hash(value) if is_scalar else len(seen)
+                is_new |= key not in seen
+                seen.add(key)
+        return is_new
+
+
+@dataclasses.dataclass
+class Field:
+    """Something in ``count`` messages that a chat template may leave out: the ``key`` of the
+    message at ``place`` of the conversation ``example``, which is ``where``."""
+
+    key: str
+    example: list[Message]
+    place: int
+    where: str
+    exchange: bool
+    count: int = 0
+
+    @property
+    def what(self) -> str:
+        """Its name in a list of what is left out."""
+        role = self.example[self.place]["role"]
+        if self.key == "weight":
+            return f"the masks of {role} messages"
+        return f"{role} messages" if self.key == "content" else f"'{self.key}' of {role} messages"
+
+
+@dataclasses.dataclass
+class Account:
+    """What became of a table's rows: how many are ``lacking`` something, by the reason; in how many
+    of the others a column is ``unused``, by its name and the reason; their messages' ``fields``."""
+
+    lacking: Counter[str] = dataclasses.field(default_factory=Counter)
+    unused: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
+    fields: dict[tuple[str, str, bool], Field] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class RowReader:
+    """Reads the rows of ``table`` by ``columns``."""
+
+    table: Table
+    columns: Columns
+    wanted: Wanted
+    account: Account = dataclasses.field(default_factory=Account)
+    _shapes: dict[tuple[str, ...], Columns | None] = dataclasses.field(default_factory=dict)
+
+    def record(self, place: str, row: Mapping[str, Any]) -> Record | None:
+        """Return the record of a row; None if the row is left out, which is counted."""
+        found, unused = self._columns_of(row), dict[str, str]()
+        try:
+            record = self._record(place, row, found, unused)
+        except conversations.EmptyError as error:
+            self.account.lacking[error.reason if self.wanted.rules > 3 else "no text"] += 1
+            return None
+        for name, value in row.items():
+            if name in unused or (name not in found.used and is_filled(value)):
+                self.account.unused[name, unused.get(name) or found.why_unused(name)] += 1
+        if not isinstance(record.content, str) and not conversations.is_pair(record.content):
+            self._count_fields(record)
+            if self.wanted.plain:
+                record.content = BETWEEN.join(str(m["content"]) for m in record.content)
+                record.exchange = False
+        return record
+
+    def _columns_of(self, row: Mapping[str, Any]) -> Columns:
+        """Return the table's columns, or those of a row that has another of the usual shapes."""
+        found, wanted = self.columns, self.wanted
+        if row.get(found.text[0]) is not None or wanted.rules < 4 or found.kind == "tags":
+            return found
+        names = tuple(name for name, value in row.items() if is_filled(value))
+        if names not in self._shapes and not (wanted.text or wanted.labelled):
+            self._shapes[names] = columns.of_shape(names, row, wanted)
+        return self._shapes.get(names) or found
+
+    def _record(
+        self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
+    ) -> Record:
+        if found.kind == "tags":
+            try:
+                record = tagged.record(self.table, place, row, found)
+            except ValueError as error:
+                raise self._wrong(place, str(found.label), error) from None
+            if isinstance(record, str):
+                raise conversations.EmptyError(record, record)
+            return record
+        if found.good is not None and not truth(row.get(found.good)):
+            raise conversations.EmptyError("", f"an answer that '{found.good}' does not call good")
+        content, is_exchange = self._content(place, row, found, unused)
+        label = None
+        if found.label is not None:
+            names = None if self.wanted.exact else self.table.classes.get(found.label)
+            try:
+                label = labels.spelled(row.get(found.label), names)
+            except ValueError as error:
+                raise self._wrong(place, found.label, error) from None
+            if label is None:
+                raise conversations.EmptyError("", "no label")
+        return Record(content, label, self.table.path, place, is_exchange)
+
+    def _content(
+        self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
+    ) -> tuple[Any, bool]:
+        """Return the text or the conversation of a row, and whether that is an exchange."""
+        wanted, rules = self.wanted, self.wanted.rules
+        name, value = found.text[0], row.get(found.text[0])
+        if found.kind == "exchange":
+            value = _prompt([row.get(column) for column in found.text], rules)
+        if _is_empty(value) and not (wanted.exact and isinstance(value, str)):
+            raise conversations.EmptyError("", "no text")
+        is_exchange = found.kind == "exchange"
+        try:
+            if found.kind == "pair":
+                content: Any = conversations.pair(*(_written(row.get(n)) for n in found.text))
+            elif found.kind == "text" and not isinstance(value, list | dict):
+                if not isinstance(content := value, str):
+                    kind = type(value).__name__
+                    raise ValueError(
+                        f"is {kind}, neither a text nor messages with role and content"
+                    )
+            elif not is_exchange:
+                content = conversations.read(value, rules)
+                is_exchange = found.answer is not None and content[-1]["role"] != ASSISTANT
+                if found.answer and not is_exchange and is_filled(row.get(found.answer)):
+                    unused[found.answer] = "the conversation ends with an answer already"
+            if is_exchange:
+                name = str(found.answer)
+                answer = self._answer(name, row.get(name), unused)
+                content = conversations.exchange(value, answer, wanted.completions, rules)
+            if found.history is not None and (history := _listed(row.get(found.history), rules)):
+                name = found.history
+                content = [*conversations.read(history, rules), *content]
+            if found.system is not None and (system := row.get(found.system)):
+                if content[0]["role"] == SYSTEM and content[0]["content"] != system:
+                    unused[found.system] = "the conversation has a system message already"
+                content = conversations.opened(content, system)
+            if found.tools is not None:
+                name = found.tools
+                content = conversations.equipped(content, row.get(name), rules)
+            _check_characters(content)
+        except conversations.EmptyError:
+            raise
+        except ValueError as error:
+            raise self._wrong(place, name, error) from None
+        return value if wanted.exact else content, is_exchange
+
+    def _answer(self, name: str, answer: Any, unused: dict[str, str]) -> Any:
+        """Return an answer as a text or as messages; of several right ones, the first."""
+        if _is_empty(answer):
+            raise conversations.EmptyError("", "no answer")
+        if self.wanted.rules < 4 or isinstance(answer, str) or conversations.are_messages(answer):
+            return answer
+        several = answer.get("text") if isinstance(answer, Mapping) else answer
+        if not isinstance(several, list) or (
+            several is answer and columns.plain(name) != "answers"
+        ):
+            return _written(answer)
+        if not several:
+            raise conversations.EmptyError("", "no answer")
+        first, *others = (_written(x.get("text", x) if isinstance(x, dict) else x) for x in several)
+        if {*others} - {first}:
+            unused[name] = "it has several answers, of which the first is taken"
+        return first
+
+    def _count_fields(self, record: Record) -> None:
+        messages, fields = record.content, self.account.fields
+        for place, message in enumerate(messages):
+            is_usual = message["role"] in (USER, ASSISTANT) or self.wanted.plain
+            if is_usual and len(message) == 2:
+                continue
+            is_earlier = any(later["role"] == USER for later in messages[place + 1 : place + 9])
+            for key in message.keys() - {"role", conversations.COMPLETION}:
+                if key != "content" or not is_usual:
+                    at = message["role"], key, is_earlier
+                    if at not in fields:
+                        fields[at] = Field(key, messages, place, record.where, record.exchange)
+                    fields[at].count += 1
+
+    def _wrong(self, place: str, column: str, error: ValueError) -> DataError:
+        return DataError(f"{self.table.path} {place}: '{column}' {error}")
+
+
+def is_filled(value: Any) -> bool:
+    """Return whether a cell has anything in it."""
+    return bool(value) if isinstance(value, list | dict) else has_value(value) and value == value
+
+
+def _is_empty(value: Any) -> bool:
+    return value is None or value == [] or (isinstance(value, str) and not value.strip())
+
+
+def _prompt(parts: list[Any], rules: int) -> Any:
+    """Return a question with what it is about."""
+    if rules < 4:
+        texts = [part for part in parts if isinstance(part, str) and part.strip()]
+        return BETWEEN.join(texts) if len(texts) > 1 and not _is_empty(parts[0]) else parts[0]
+    if conversations.are_messages(parts[0]):
+        return parts[0]
+    return BETWEEN.join(_written(part, "\n") for part in parts if is_filled(part))
+
+
+def _written(value: Any, joint: str | None = None) -> str:
+    """Return a cell as text: JSON, unless it is a text, or a list of texts to be joined."""
+    if not is_filled(value):
+        raise conversations.EmptyError("", "no text")
+    if isinstance(value, list) and all(isinstance(text, str) for text in value):
+        value = (joint or "").join(value) if joint or len(value) == 1 else value
+    if isinstance(value, list | dict | bool):
+        return json.dumps(value, ensure_ascii=False, default=str)
+    return str(value)
+
+
+def _listed(history: Any, rules: int) -> Any:
+    """Return None for the text of an empty list, as in a CSV file."""
+    return None if rules > 3 and isinstance(history, str) and history.strip() == "[]" else history
+
+
+def _check_characters(content: Any) -> None:
+    """JSON allows for texts that can't be written."""
+    for text in [content] if isinstance(content, str) else [m["content"] for m in content]:
+        if text.isascii():
+            continue
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            raise ValueError("has half a character, a lone surrogate") from None
