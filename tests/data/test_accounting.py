@@ -53,6 +53,8 @@ FORMS = {
     "answer as an object": (QA | {"output": {"answer": "a"}}, said("Ask", '{"answer": "a"}')),
     "answer as a flag": (QA | {"output": False}, said("Ask", "false")),
     "answer beside": ({"messages": said("Ask"), "response": "Say"}, said("Ask", "Say")),
+    "sorted keys": ({"conversation": [{"assistant": "Say", "human": "Ask"}]}, said("Ask", "Say")),
+    "a system of NaN": (QA | {"system": float("nan")}, said("Ask", "Say")),
     "null system": ({"messages": [{"role": "system", "content": None}, *said("a")]}, said("a")),
     "parts with value": ({"messages": said([{"type": "text", "value": "a"}])}, said("a")),
     "thinking": (
@@ -133,8 +135,22 @@ def test_a_column_counts_wherever_it_begins(name, empty, on_disk, tmp_path):
     assert contents(found.train) == [said("Ask", "Say")] * 3000 + [said("Ask\n\nLate", "Say")]
 
 
-def test_rows_may_have_different_shapes(tmp_path):
-    rows = [{"messages": said("a", "b")}, QA]
+def test_messages_that_pandas_has_printed_into_cells_are_messages(tmp_path):
+    question, answer = said("a", "b")
+    path = write(tmp_path / "a.csv", [{"prompt": [question], "completion": [answer]}])
+    assert contents(records.load(path, CHATS).train) == [[question, answer]]
+
+
+@pytest.mark.parametrize("row", ['"Hi" he said,a', "text,label", '"a ""b"",\nc",a'])
+def test_an_unusual_row_of_a_stored_table_is_read_as_in_memory(row, tmp_path):
+    (path := tmp_path / "a.csv").write_text("text,label\n" + "Some more words,b\n" * 20_000 + row)
+    stored, plain = (records.load(str(path), folder=to).train for to in (tmp_path / "stored", None))
+    assert (len(stored), stored[-1].content) == (len(plain), plain[-1].content)
+
+
+@pytest.mark.parametrize("first", [{"messages": said("a", "b")}, {"prompt": "a", "response": "b"}])
+def test_rows_may_have_different_shapes(first, tmp_path):
+    rows = [first, QA]
     found = records.load(write(tmp_path / "a.jsonl", rows), CHATS)
     assert (contents(found.train), found.unused) == ([said("a", "b"), said("Ask", "Say")], ())
 

@@ -190,9 +190,9 @@ def test_quotes_in_a_table_with_tabs_are_text_unless_csv_can_read_them(tmp_path)
     valid = 'text\tlabel\n"Never again\tbad\nWe liked it"\tgood\n'
     path = saved(tmp_path, "a.tsv", valid + '"Ok" I say\tgood\n')
     assert [row["text"] for row in rows(path)] == ['"Never again', 'We liked it"', '"Ok" I say']
-    [table] = tables.read(str(path := saved(tmp_path, "b.tsv", valid))).tables
-    assert [row["text"] for row in rows(path)] == ["Never again\tbad\nWe liked it"]
-    assert "line breaks" in table.notes[0]
+    [table] = tables.read(str(saved(tmp_path, "b.tsv", valid))).tables
+    assert [row["text"] for _, row in table.rows()] == ["Never again\tbad\nWe liked it"]
+    assert "one quoted cell" in table.omitted["line 2"]
 
 
 def test_commas_in_every_text_separate_no_fields(tmp_path):

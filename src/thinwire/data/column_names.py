@@ -64,13 +64,29 @@ TEXT_PAIRS = (
         for one, other in (("1", "2"), (" 1", " 2"), (" a", " b"))
     ),
 )
+GOLD = {"gold label", "true label", "is duplicate"}  # these go before other names of labels
+AGENTS = {"agent", "support", "operator", "staff", "advisor", "tutor", "teacher", "doctor"}
+CLIENTS = {"client", "caller", "visitor", "student", "patient"}
 GOOD = {"label", "kto tag", "desirable"}  # whether an answer is to be learned
 MEDIA = {"image", "images", "image url", "image path", "audio", "audios", "video", "videos"}
-TURNS = ("turn", "turn id", "turn index", "turn number", "message index", "order", "position")
+TURNS = (
+    "turn",
+    "turn id",
+    "turn index",
+    "turn number",
+    "message index",
+    "order",
+    "position",
+    "seq",
+    "sequence",
+    "timestamp",
+    "created at",
+    "time",
+)
 PARTS = {"split", "set", "subset", "partition", "part", "usage", "data split"}
 
 
 def is_chat_id(name: str) -> bool:
     """Return whether a column says to which conversation a message belongs."""
-    chats = "conversation|conv|chat|dialog|dialogue|session|thread"
+    chats = "conversation|conv|chat|dialog|dialogue|session|thread|ticket|case"
     return re.fullmatch(rf"({chats})( ?(id|no|number|index))?", name) is not None

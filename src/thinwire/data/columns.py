@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
-from thinwire.data import column_names, conversations, splits
+from thinwire.data import column_names, conversations, labels, splits
 from thinwire.data.message_parts import truth
 from thinwire.errors import DataError
 from thinwire.spec import nearest
@@ -21,7 +21,7 @@ from thinwire.spec import nearest
 Rows = Sequence[Mapping[str, Any]]
 
 _MOST_PARTS = 10  # spellings of them in a column
-_MOST_GRADES, _FEW = 21, 4  # Stars in halves are classes, and so are a few numbers.
+_MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
 _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 
 
@@ -66,6 +66,8 @@ class Columns:
         """Return the reason why a column is left out."""
         if plain(name) in column_names.REJECTED:
             return "only the chosen answers are learned"
+        if plain(name) in column_names.GOOD and self.kind != "text":
+            return "not used; true and false would mark good and bad answers"
         return "it has numbers, which are no classes" if name == self.scores else "not used"
 
     @property
@@ -117,7 +119,12 @@ def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> 
     if wanted.exact:
         return finder.exact()
     label = finder.label()
-    found = finder.text_pair(label) or finder.content(label)
+    try:
+        found = finder.text_pair(label) or finder.content(label)
+    except DataError:
+        if (first := finder.first_shape()) is None:
+            raise
+        found = first
     used = {*found.text, found.answer, label}
     part = finder.part(used)
     if wanted.labelled and label is None:
@@ -182,6 +189,14 @@ def _is_sentence(text: str) -> bool:
     return len(text.split()) > 2 and 2 * letters > len("".join(text.split()))
 
 
+def _are_texts(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(text, str) for text in value)
+
+
+def _is_medium(value: Any) -> bool:
+    return bool(_MEDIUM.search(value) if isinstance(value, str) else value)
+
+
 def _letters(value: Any) -> int:
     """Return how many characters the texts of several words have, however deep they are nested."""
     count, rest = 0, [value]
@@ -231,20 +246,28 @@ class _Finder:
         two = tuple(self.named(name.strip(), "text") for name in given.split(","))
         return None if plain(two[1]) in column_names.ANSWERS else Columns("pair", two)
 
+    def first_shape(self) -> Columns | None:
+        """The columns of the first row, if rows have several shapes and each of these is usual."""
+        wanted = self.wanted
+        shapes = {(*(n for n in row if row[n] not in (None, "")),): row for row in self.rows}
+        if wanted.rules < 4 or wanted.text or wanted.labelled or len(shapes) < 2:
+            return None
+        found = [of_shape(names, row, wanted) for names, row in shapes.items()]
+        return None if None in found else found[0]
+
     def completed(self, found: Columns) -> Columns:
         """Add the columns that say more about answers, and refuse what can't be learned."""
-        if found.label is not None and self._are_scores(found.label):
+        if found.label is not None and not self.wanted.has_classes:
             if self.wanted.labelled:
-                raise DataError(
-                    f"{self.where}: '{found.label}' has numbers with fractions, which are no "
-                    "classes; round them, or name another column with --data.label"
-                )
-            return dataclasses.replace(found, label=None, scores=found.label)
+                labels.check_classes(self._values(found.label), f"{self.where}: '{found.label}'")
+            elif labels.are_scores(self._values(found.label)):
+                return dataclasses.replace(found, label=None, scores=found.label)
         if found.kind in ("text", "pair") or self.wanted.labelled:
             return found
         others = {n: plain(n) for n in self.names if n not in found.used and self._values(n)}
         for name, called in others.items():
-            if called in column_names.MEDIA and any(self._values(name)) and not self.wanted.text:
+            has_media = called in column_names.MEDIA and any(map(_is_medium, self._values(name)))
+            if has_media and not self.wanted.text:
                 columns = ",".join([*found.text, *filter(None, [found.answer])])
                 raise DataError(
                     f"{self.where}: the conversations come with '{name}', but only texts can be "
@@ -252,9 +275,7 @@ class _Finder:
                 )
         answers = [name for name, called in others.items() if called in column_names.ANSWERS]
         if found.kind == "messages" and len(answers) == 1:
-            chats = filter(conversations.is_conversation, self._values(found.text[0]))
-            if any(conversations.read(chat)[-1]["role"] == conversations.USER for chat in chats):
-                found = dataclasses.replace(found, answer=answers[0])
+            found = dataclasses.replace(found, answer=answers[0])
         good = [
             n
             for n, called in others.items()
@@ -263,19 +284,12 @@ class _Finder:
         return dataclasses.replace(found, good=good[0]) if good else found
 
     def _is_flag(self, name: str, found: Columns) -> bool:
-        """Whether a column is true or false; 0 and 1 count in the columns of TRL's KTO."""
+        """Whether a column is mostly true or false; 0 and 1 count in the columns of TRL's KTO."""
         values = self._values(name)
         is_kto = found.answer == "completion" or plain(name) != "label"
-        return all(truth(x) is not None and (is_kto or str(x).strip().isalpha()) for x in values)
-
-    def _are_scores(self, name: str) -> bool:
-        try:
-            numbers = [float(value) for value in self._values(name)]
-        except (TypeError, ValueError, OverflowError):
-            return False
-        distinct = {number for number in numbers if number == number}
-        has_many = len(distinct) > _MOST_GRADES or len(distinct) == len(numbers) > _FEW
-        return has_many and not self.wanted.has_classes and not all(map(float.is_integer, distinct))
+        if is_kto and all(truth(value) is not None for value in values):
+            return True
+        return 2 * sum(str(x).strip().lower() in ("true", "false") for x in values) > len(values)
 
     def named(self, name: str, option: str) -> str:
         """The column that a setting names: exactly, else in another spelling."""
@@ -296,7 +310,8 @@ class _Finder:
             return None
         if given is not None:
             return self.named(given, "label")
-        for names in ({"label"}, {"labels"}, column_names.LABELS):
+        gold = column_names.GOLD if self.wanted.rules > 3 else set()
+        for names in ({"label"}, {"labels"}, gold, column_names.LABELS):
             found = [name for name in self._called(names) if name != self.wanted.text]
             if names is column_names.LABELS:
                 found = [name for name in found if not self._are_all_sentences(name)]
@@ -437,7 +452,9 @@ class _Finder:
         """Whether a column is written into the question."""
         if self.wanted.rules < 4:
             return self._has_texts(name)
-        is_chat = any(map(conversations.are_messages, self._values(prompt)))
+        is_chat = any(
+            conversations.are_messages(conversations.unquoted(x)) for x in self._values(prompt)
+        )
         return bool(self._values(name)) and not is_chat
 
     def _pair(self) -> tuple[str, str] | None:
@@ -484,6 +501,8 @@ class _Finder:
     def _check_nested(self, candidates: Sequence[str]) -> None:
         """Refuse a table that has more text in lists and objects than in its plain columns."""
         nested = [n for n in self.names if any(isinstance(x, list | dict) for x in self._values(n))]
+        if candidates:  # Beside a text, a list of texts is keywords or the like.
+            nested = [n for n in nested if not all(map(_are_texts, self._values(n)))]
         sizes = {name: _letters(self._values(name)) for name in (*candidates, *nested)}
         if nested and sizes[most := max(sizes, key=sizes.__getitem__)] and most in nested:
             raise NestedError(
@@ -544,7 +563,7 @@ class _Finder:
         )
 
     def _holds_conversations(self, name: str) -> bool:
-        values = self._values(name)
+        values = [value for value in self._values(name) if value or self.wanted.rules < 4]
         return bool(values) and all(map(conversations.is_conversation, values))
 
     def _ambiguous(self, names: Iterable[str], what: str, option: str) -> DataError:

@@ -7,6 +7,7 @@ is a ValueError that says what is wrong with it; who calls knows the file and th
 from __future__ import annotations
 
 import ast
+import contextlib
 import io
 import json
 import re
@@ -47,10 +48,13 @@ _ROLES = {
 }
 SPEAKERS = ("role", "from", "speaker", "author", "sender")
 SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
+_ORDER = (SYSTEM, USER, TOOL, ASSISTANT)  # of a turn whose keys are roles
 _INSIDE = ("messages", "conversations", "conversation")
 COMPLETION = "completion"
 #: What a message may have beside its role and its content.
 FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *message_parts.MARKS)
+_ANSWERS = re.compile(r"""\{(["']text["']:.*)?["']answer_start["']:""", re.DOTALL)
+_ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
 _OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
 
 
@@ -70,6 +74,9 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
     value = _parsed(value) if isinstance(value, str) else value
     if isinstance(value, Mapping):
         inner = next((value[name] for name in _INSIDE if name in value), None)
+        if inner is not None and rules > 3:
+            chat = opened(read(inner, rules), value.get(SYSTEM))
+            return equipped(chat, value.get("tools"), rules)
         value = _transposed(value) if inner is None else inner
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
         raise ValueError("is no list of messages with role and content")
@@ -96,7 +103,7 @@ def _rewritten(entry: Any) -> list[Any]:
     author = entry.get("author")
     if isinstance(author, Mapping) and "role" in author:
         entry = {**entry, "author": author["role"]}
-    elif "role" not in entry and (isinstance(author, Mapping) or {"actor", "from_id"} & {*entry}):
+    elif "role" not in entry and (isinstance(author, Mapping) or "actor" in entry):
         raise ValueError(
             "is the export of a group chat, as from Discord or Telegram, which has no assistant; "
             "save conversations with the roles user and assistant"
@@ -123,6 +130,14 @@ def pair(first: str, second: str) -> list[Message]:
 def is_pair(content: Any) -> bool:
     """Return whether ``pair`` has made the content of a record."""
     return not isinstance(content, str) and content[0]["role"] == _OF_A_PAIR
+
+
+def unquoted(value: Any) -> Any:
+    """Return the messages or SQuAD's answers that a cell has as text; other values as they are."""
+    if isinstance(value, str) and (looks_like_one(value) or _ANSWERS.match(value)):
+        with contextlib.suppress(ValueError):
+            return _parsed(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
+    return value
 
 
 def are_messages(value: Any) -> bool:
@@ -266,7 +281,8 @@ def _messages(entry: Any, number: int, rules: int) -> list[Message]:
         roles = {key: _ROLES.get(_plain(key)) for key, said in entry.items() if said is not None}
         if not roles or None in roles.values():
             raise ValueError(f"has no role in message {number}, only {', '.join(map(str, entry))}")
-        return [{"role": role, "content": _content(entry[key])} for key, role in roles.items()]
+        turns = sorted(roles, key=lambda key: _ORDER.index(roles[key]) if rules > 3 else 0)
+        return [{"role": roles[key], "content": _content(entry[key])} for key in turns]
     said = next((key for key in SAID if key in entry), None)
     others = {k: v for k, v in entry.items() if k not in (speaker, said) and v not in (None, [])}
     called = _plain(entry[speaker])

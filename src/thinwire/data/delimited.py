@@ -27,7 +27,7 @@ _LONGEST_RECORD = 10_000  # lines; a quote that is open for longer was never clo
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _QUOTED = re.compile(r'"[^"]*"( "[^"]*")+\s*')  # a header as R writes it, with blanks between names
 csv.field_size_limit(limits.LONGEST_ROW)
-_SPANS_LINES = "cells in quotes have tabs and line breaks; write quotes that are text twice"
+_SPANS_LINES = "lines with tabs are inside one quoted cell; write quotes that are text twice"
 _REPEATED = "the header once more"
 
 
@@ -59,7 +59,7 @@ def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Ta
     is_cut = len(sample) == _SAMPLE and len(lines) > 1
     lines = lines[:-1] if is_cut else lines
     if is_named_so and lines:
-        limits.check_columns(file.name, max(map(lines[0].count, _SEPARATORS)))
+        limits.check_columns(file.name, 1 + max(map(lines[0].count, _SEPARATORS)))
     form = _form(lines, file.ending, is_named_so)
     if form is None:
         return None
@@ -107,8 +107,6 @@ def _valid(lines: list[str], guess: Form, separators: str, is_cut: bool) -> Form
         if len({*map(len, rows)} - {0}) != 1 or not (header := grid.find_header(rows)):
             continue
         rows = [*filter(None, rows)]
-        if separator == "\t" and any({*"\t\n"} <= {*cell} for row in rows for cell in row):
-            header = dataclasses.replace(header, notes=(*header.notes, _SPANS_LINES))
         spaced = _is_spaced(rows) and (len(rows) > 1 or guess.spaced)
         form = Form(separator, spaced, False, ends[header.first], header, is_valid=True)
         if len(rows[0]) > 1:
@@ -134,6 +132,8 @@ def _valid_rows(
             cells = (
                 fields if length == len(names) or not fields else [fields[p] for p in header.places]
             )
+            if form.separator == "\t" and any("\t" in c and "\n" in c for c in cells):
+                omitted[where] = _SPANS_LINES
             if cells == names:
                 omitted[where] = _REPEATED
             elif cells:

@@ -9,11 +9,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from thinwire.errors import DataError
+
 _WHOLE = re.compile(r"-?(0|[1-9][0-9]*)")
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?")
 _GAPS = ("", "nan", "NaN", "<NA>", "#N/A")  # as pandas and spreadsheets write them
 _MANY = 200  # classes; of more, which look alike is not said
 _ALIKE = 0.8
+_MOST_GRADES, _FEW = 21, 4  # different numbers that may still be classes
 
 
 def spelled(value: Any, names: Sequence[str] | None = None) -> str | None:
@@ -65,6 +68,27 @@ def ordered(names: Iterable[str]) -> list[str]:
     if all(map(_NUMBER.fullmatch, distinct)):
         return sorted(distinct, key=float)
     return sorted(distinct)
+
+
+def check_classes(values: Sequence[Any], what: str) -> None:
+    """Raise DataError if ``values`` are scores; ``what`` names them."""
+    if are_scores(values):
+        raise DataError(
+            f"{what} has numbers with fractions, which are no classes; round them, name another "
+            "column with --data.label, or list them with --data.classes"
+        )
+
+
+def are_scores(values: Sequence[Any]) -> bool:
+    """Return whether labels are numbers with many different fractions; half stars are classes."""
+    try:
+        numbers = [float(str(value).replace(",", ".")) for value in values]
+    except ValueError:
+        return False
+    distinct = {number for number in numbers if number == number}
+    if len(distinct) > _MOST_GRADES:
+        return not all(map(float.is_integer, distinct))
+    return len(distinct) == len(numbers) > _FEW and not all((2 * x).is_integer() for x in distinct)
 
 
 def doubts(counts: Mapping[str, int]) -> list[str]:

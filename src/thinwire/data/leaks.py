@@ -14,8 +14,8 @@ from thinwire.data.table import LeftOut
 
 def removed(
     train: RecordList | StoredRecords, held: Iterable[RecordList | StoredRecords]
-) -> list[LeftOut]:
-    """Take the records of ``held`` out of ``train``, unless that would leave none.
+) -> list[LeftOut] | None:
+    """Take the records of ``held`` out of ``train``; if that would leave none, return None instead.
 
     A file with such records that is not called ``train`` is probably the whole data set. Its copies
     of records in a file that is called so are taken out too.
@@ -24,7 +24,7 @@ def removed(
     if not others or not (leaks := np.isin(keys := keys_of(train), np.concatenate(others))).any():
         return []
     if leaks.all():
-        return []
+        return None
     paths, files = train.files()
     is_named = np.array([part_of(path.rpartition("/")[2]) == "train" for path in paths])[files]
     copies = np.isin(files, files[leaks]) & ~is_named & ~leaks & np.isin(keys, keys[is_named])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,6 +12,8 @@ _LEARNED = ("weight", "train", "loss", "loss_weight", "loss_mask", "training", "
 _MASKED = ("masked", "mask", "ignore")
 MARKS = (*_LEARNED, *_MASKED)
 _MEDIA = ("image", "images", "image_url", "audio", "audios", "video", "videos")
+_OF_PARTS = {"type", "text", "value", "content", "thought", "data", *REASONING}
+_OF_PARTS |= {"id", "name", "input", "tool_use_id"}
 _TRUTHS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 
 
@@ -37,13 +40,22 @@ def rewritten(entry: Mapping[str, Any], speaker: str, said: str | None) -> list[
     message = {key: value for key, value in message.items() if key not in flags}
     if any(flag == (key in _MASKED) for key, flag in flags.items()):
         message["weight"] = False
-    if said is None or not isinstance(parts := message[said], list):
+    parts = None if said is None else message[said]
+    is_json = isinstance(parts, Mapping) and not parts.keys() & {"parts", "content", "type"}
+    if isinstance(parts, int | float) or (is_json and [*(parts or ())] != ["text"]):
+        message[str(said)] = json.dumps(parts, ensure_ascii=False, default=str)
+    if said is None or not isinstance(parts, list):
         return [message]
     results, message[said] = [], []
     for part in parts:
         kind = part.get("type") if isinstance(part, Mapping) else None
+        if isinstance(part, Mapping):
+            kind = "thinking" if part.get("thought") is True else kind
+            others = {key for key, value in part.items() if value not in (None, [])} - _OF_PARTS
+            unread = {f"{key} in a part": True for key in sorted(others)}  # so that it is counted
+            message |= {} if kind == "tool_result" else unread
         if kind == "tool_result":
-            call = {"tool_call_id": part.get("tool_use_id")}
+            call = {"tool_call_id": part.get("tool_use_id"), **unread}
             results.append({speaker: "tool", "content": _inside(part, "content") or "", **call})
         elif kind in ("tool_use", "tool_call"):
             function = {"name": part.get("name"), "arguments": _inside(part, "input") or {}}

@@ -42,6 +42,9 @@ def spread(table: Table, text: str | None) -> Table:
 
     others = [name for name in table.columns if name not in (_TRANSLATIONS, *names)]
     notes = () if text else (f"translations from '{languages[0]}' to '{languages[1]}'",)
+    table.omitted.update(
+        {name: f"the language '{name}'" for name in first if name not in languages}
+    )
     return dataclasses.replace(
         table, columns=(*others, *names), rows=rows, notes=(*table.notes, *notes)
     )

@@ -5,6 +5,7 @@ Only what is written in the plainest way, of which both ways of reading have the
 
 from __future__ import annotations
 
+import codecs
 from collections import Counter
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ import numpy as np
 from thinwire.data import labels
 from thinwire.data.rows import RowReader
 from thinwire.data.stored import Writer
+from thinwire.data.table import PlainCsv
 
 if TYPE_CHECKING:
     import pyarrow
@@ -28,10 +30,13 @@ def copy(reader: RowReader, writer: Writer) -> bool:
     found, table, name = reader.columns, reader.table.plain, reader.table.path
     if table is None or found.kind != "text" or found.part is not None:
         return False
+    is_strict = reader.wanted.rules > 3
+    if is_strict and not _has_plain_quotes(table):
+        return False
     text, label, unused = found.text[0], found.label, Counter[tuple[str, str]]()
     try:
         import pyarrow
-        from pyarrow import csv
+        from pyarrow import compute, csv
     except ImportError:
         return False
     wanted = [text] if label is None else [text, label]
@@ -48,6 +53,8 @@ def copy(reader: RowReader, writer: Writer) -> bool:
             csv.ConvertOptions(column_types=dict.fromkeys(table.columns, pyarrow.string())),
         ) as batches:
             for batch in batches:
+                if is_strict and compute.index(batch[text], text).as_py() >= 0:
+                    raise pyarrow.ArrowInvalid("the header may come again")
                 numbers = np.arange(first, first + len(batch))
                 first += len(batch)
                 for column, what in zip(wanted, lacking, strict=False):
@@ -68,6 +75,20 @@ def copy(reader: RowReader, writer: Writer) -> bool:
     reader.account.lacking += Counter(lacking)
     reader.account.unused += unused
     return True
+
+
+def _has_plain_quotes(table: PlainCsv) -> bool:
+    """Return whether quotes stand only around cells, or twice in them; pyarrow drops others."""
+    content, is_inside = np.memmap(table.path, np.uint8, "r"), False
+    is_border = np.isin(np.arange(256), [*f'{table.separator}"\r\n'.encode(), codecs.BOM_UTF8[-1]])
+    for first in range(0, len(content), _BLOCK):
+        quotes = first + np.flatnonzero(content[first : first + _BLOCK] == ord('"'))
+        opening, closing = quotes[int(is_inside) :: 2], quotes[int(not is_inside) :: 2]
+        beside = np.concatenate([opening - 1, closing + 1]).clip(0, len(content) - 1)
+        if not is_border[content[beside]].all():
+            return False
+        is_inside ^= len(quotes) % 2 == 1
+    return not is_inside
 
 
 def filled_cells(column: pyarrow.Array) -> int:

@@ -62,7 +62,7 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
         raise _Unusual
     labels: Any = writer.label(None)
     if found.label is not None:
-        if rows[found.label].null_count or rows[found.label].type.num_fields:
+        if rows[found.label].null_count or rows[found.label].type not in ("string", "int64"):
             raise _Unusual
         if ((labels := plain_csv.label_numbers(rows[found.label], writer)) < 0).any():
             raise _Unusual

@@ -30,7 +30,7 @@ from thinwire.data import (
 from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.data.record import Record, RecordList
 from thinwire.data.rows import Field, RowReader, Sample, is_filled
-from thinwire.data.splits import PARTS, Part, part_of
+from thinwire.data.splits import PARTS, Part, part_of, plain_part
 from thinwire.data.stored import StoredRecords, Writer
 from thinwire.data.table import Contents, Document, LeftOut, Span, Table, by_reason
 from thinwire.errors import DataError
@@ -212,10 +212,10 @@ class _Reader:
             why = f"{path} takes its place"
             self._left_out.append(LeftOut(f"the {into} part", why, len(before)))
             before.clear()
-        contents, wanted = self._chosen(contents), self._wanted
+        wanted = self._wanted
         if wanted.rules > 3 and not (wanted.labelled or wanted.text or wanted.tagged):
-            chats = (*map(row_chats.gathered, contents.tables),)
-            contents = dataclasses.replace(contents, tables=chats)
+            contents = row_chats.gathered(contents)
+        contents = self._chosen(contents)
         if self._wanted.pairs:
             opened = tuple(pairs.spread(table, self._wanted.text) for table in contents.tables)
             contents = dataclasses.replace(contents, tables=opened)
@@ -229,6 +229,12 @@ class _Reader:
         without_text: list[tuple[Table, NoColumnError]] = []
         for part, table in ordered:  # what is trained on says which columns there are
             self._note(table)
+            name = table.path.rpartition("/")[2]
+            if (
+                not (into or table.split or table.part or plain_part(name))
+                and part_of(name) == part != "train"
+            ):
+                self._notes[f"{table.path} is the {part} split, by its name"] = None
             try:
                 self._read_table(table, part, into or table.split)
             except NoColumnError as error:
@@ -432,7 +438,11 @@ class _Reader:
                 self._left_out.append(LeftOut(f"the {name} part", "no labels", unlabelled))
         if self._wanted.rules > 3:
             held = [part for name, part in parts.items() if name != "train"]
-            self._left_out += leaks.removed(parts["train"], held)
+            if (leaked := leaks.removed(parts["train"], held)) is None:
+                self._notes[f"{path}: all that is trained on is also validated or tested on"] = None
+            self._left_out += leaked or []
+            if self._wanted.labelled and not self._wanted.has_classes:  # pyarrow's rows too
+                labels.check_classes([*parts["train"].label_counts()] * 2, f"{path}: the label")
         self._left_out += [
             LeftOut(where, why, count) for (where, why), count in self._lacking.items() if count
         ]

@@ -3,46 +3,82 @@ the export of ChatGPT."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import datetime
 import itertools
-import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 from thinwire.data import column_names, conversations
 from thinwire.data.columns import plain
-from thinwire.data.table import Row, Table
+from thinwire.data.table import Contents, Document, LeftOut, Row, Table
 from thinwire.errors import DataError
 
 _LOOKED_AT = 200  # rows
 _OPEN = 200_000  # rows among which those of a conversation may be scattered
 _MESSAGES = "messages"
+_OF_AN_EXPORT = {"chat.html", "user.json", "message_feedback.json", "shared_conversations.json"}
+_OF_AN_EXPORT |= {"model_comparisons.json", "user_settings.json", "export_manifest.json"}
 
 
-def gathered(table: Table) -> Table:
-    """Return ``table`` with one conversation in each row, if it has them in one of these forms.
+def gathered(contents: Contents) -> Contents:
+    """Return ``contents`` with one conversation in each row of the tables that have these forms.
 
     Raises:
-        DataError: Its rows are messages, but nothing says which of them belong together.
+        DataError: The rows of a table are messages, but nothing says which belong together.
     """
-    if "mapping" in table.columns and "current_node" in table.columns:
+    exports = [table for table in contents.tables if _is_export(table)]
+    folders = {table.path.rpartition("/")[0] for table in exports}
+
+    def is_beside(one: Table | Document) -> bool:
+        folder, _, name = one.path.rpartition("/")
+        return folder in folders and name in _OF_AN_EXPORT
+
+    every: list[Table | Document] = [*contents.tables, *contents.documents]
+    beside = [LeftOut(one.path, "no chats of the export") for one in every if is_beside(one)]
+    return Contents(
+        tuple(_gathered(table) for table in contents.tables if not is_beside(table)),
+        tuple(text for text in contents.documents if not is_beside(text)),
+        (*contents.left_out, *beside),
+    )
+
+
+def _is_export(table: Table) -> bool:
+    return "mapping" in table.columns and "current_node" in table.columns
+
+
+def _gathered(table: Table) -> Table:
+    if _is_export(table):
         return _of_trees(table)
     role, said = _called(table, conversations.SPEAKERS), _called(table, conversations.SAID)
     if role is None or said is None:
         return table
     head = [row for _, row in itertools.islice(table.rows(), _LOOKED_AT)]
-    roles = [conversations.role_of(row.get(role)) for row in head]
-    if conversations.ASSISTANT not in roles or 2 * roles.count(None) > len(roles):
-        return table
+    roles = [conversations.role_of(_role(row.get(role))) for row in head]
     key = next((name for name in table.columns if column_names.is_chat_id(plain(name))), None)
+    are_usual = conversations.ASSISTANT in roles and 2 * roles.count(None) <= len(roles)
+    if not are_usual and (key is None or plain(role) != "role"):
+        return table
     parent = _called(table, ("parent id", "parent"))
+    if key is None and parent is None and plain(role) in ("author", "sender"):
+        return table  # as of texts by people and by models
     if key is None or parent is not None:
         cause = f"they form trees by '{parent}'" if parent else "no column is a 'conversation_id'"
         raise DataError(
             f"{table.path} has one message in each row, with its role in '{role}', but {cause}; "
             f"save one conversation in each row, or take them as texts with --data.text {said}"
         )
-    return _of_messages(table, key, role, said)
+    good = _called(table, sorted(column_names.GOOD))
+    is_flag = good and any(str(row.get(good)).lower() in ("true", "false") for row in head)
+    return _of_messages(table, key, role, said, good if is_flag else None)
+
+
+def _role(speaker: Any) -> Any:
+    """Return the role of somebody in a log of consultations; others stay as they are."""
+    if plain(str(speaker)) in column_names.AGENTS:
+        return conversations.ASSISTANT
+    return conversations.USER if plain(str(speaker)) in column_names.CLIENTS else speaker
 
 
 def _called(table: Table, names: Collection[str]) -> str | None:
@@ -50,16 +86,21 @@ def _called(table: Table, names: Collection[str]) -> str | None:
     return next((of_plain[name] for name in names if name in of_plain), None)
 
 
-def _of_messages(table: Table, key: str, role: str, said: str) -> Table:
+def _of_messages(table: Table, key: str, role: str, said: str, good: str | None) -> Table:
     turn = _called(table, column_names.TURNS)
     fields = [name for name in table.columns if name in conversations.FIELDS]
-    others = [name for name in table.columns if name not in (key, role, said, turn, *fields)]
+    others = [n for n in table.columns if n not in (key, role, said, turn, good, *fields)]
 
     def conversation(rows: list[Row]) -> Row:
-        if turn and all(re.fullmatch(r"\d{1,18}(\.0)?", str(row.get(turn))) for _, row in rows):
-            rows = sorted(rows, key=lambda row: float(row[1][turn]))
+        places = [_place(row.get(turn)) for _, row in rows] if turn else [None]
+        if None not in places:
+            rows = [rows[at] for at in sorted(range(len(rows)), key=lambda at: places[at] or 0)]
         messages = [
-            {"role": row.get(role), "content": row.get(said)}
+            {
+                "role": _role(row.get(role)),
+                "content": None if row.get(said) == "" else row.get(said),
+            }
+            | ({"train": row[good]} if good and row.get(good) not in (None, "") else {})
             | {name: row[name] for name in fields if row.get(name) not in (None, "")}
             for _, row in rows
         ]
@@ -85,6 +126,16 @@ def _of_messages(table: Table, key: str, role: str, said: str) -> Table:
 
     note = f"one message a row: roles in '{role}', texts in '{said}', conversations by '{key}'"
     return _replaced(table, others, rows, note + (f", in the order of '{turn}'" if turn else ""))
+
+
+def _place(value: Any) -> float | None:
+    """Return the number or the time by which a message is sorted."""
+    with contextlib.suppress(ValueError):
+        return float(str(value))
+    with contextlib.suppress(ValueError, OverflowError):
+        time = datetime.datetime.fromisoformat(str(value))
+        return time.replace(tzinfo=time.tzinfo or datetime.UTC).timestamp()
+    return None
 
 
 def _of_trees(table: Table) -> Table:

@@ -18,6 +18,7 @@ from thinwire.data.table import Row, Table
 from thinwire.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
+_TYPED = ("json", "jsonl", "parquet", "arrow")  # Other formats have lists as texts.
 BETWEEN = "\n\n"  # an instruction and what it is about
 
 
@@ -123,12 +124,14 @@ class RowReader:
     def _columns_of(self, row: Mapping[str, Any]) -> Columns:
         """Return the table's columns, or those of a row that has another of the usual shapes."""
         found, wanted = self.columns, self.wanted
-        if row.get(found.text[0]) is not None or wanted.rules < 4 or found.kind == "tags":
+        needed = found.text[0], found.answer if found.kind == "exchange" else found.text[0]
+        if wanted.rules < 4 or found.kind == "tags" or all(is_filled(row.get(n)) for n in needed):
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))
         if names not in self._shapes and not (wanted.text or wanted.labelled):
             self._shapes[names] = columns.of_shape(names, row, wanted)
-        return self._shapes.get(names) or found
+        other = self._shapes.get(names) or found
+        return found if other.kind == "text" and is_filled(row.get(found.text[0])) else other
 
     def _record(
         self, place: str, row: Mapping[str, Any], found: Columns, unused: dict[str, str]
@@ -141,7 +144,7 @@ class RowReader:
             if isinstance(record, str):
                 raise conversations.EmptyError(record, record)
             return record
-        if found.good is not None and not truth(row.get(found.good)):
+        if found.good and is_filled(row.get(found.good)) and not truth(row[found.good]):
             raise conversations.EmptyError("", f"an answer that '{found.good}' does not call good")
         content, is_exchange = self._content(place, row, found, unused)
         label = None
@@ -160,6 +163,11 @@ class RowReader:
     ) -> tuple[Any, bool]:
         """Return the text or the conversation of a row, and whether that is an exchange."""
         wanted, rules = self.wanted, self.wanted.rules
+        if rules > 3 and found.answer and self.table.format not in _TYPED:
+            row = {
+                **row,
+                **{n: conversations.unquoted(row.get(n)) for n in (found.text[0], found.answer)},
+            }
         name, value = found.text[0], row.get(found.text[0])
         if found.kind == "exchange":
             value = _prompt([row.get(column) for column in found.text], rules)
@@ -184,16 +192,10 @@ class RowReader:
                 name = str(found.answer)
                 answer = self._answer(name, row.get(name), unused)
                 content = conversations.exchange(value, answer, wanted.completions, rules)
-            if found.history is not None and (history := _listed(row.get(found.history), rules)):
-                name = found.history
-                content = [*conversations.read(history, rules), *content]
-            if found.system is not None and (system := row.get(found.system)):
-                if content[0]["role"] == SYSTEM and content[0]["content"] != system:
-                    unused[found.system] = "the conversation has a system message already"
-                content = conversations.opened(content, system)
-            if found.tools is not None:
-                name = found.tools
-                content = conversations.equipped(content, row.get(name), rules)
+                if not isinstance(answer, str) and found.kind == "exchange":
+                    unused |= _not_among(content, {n: row.get(n) for n in found.text})
+            for name in filter(None, (found.history, found.system, found.tools)):
+                content = self._framed(content, found, name, row.get(name), unused)
             _check_characters(content)
         except conversations.EmptyError:
             raise
@@ -201,12 +203,31 @@ class RowReader:
             raise self._wrong(place, name, error) from None
         return value if wanted.exact else content, is_exchange
 
+    def _framed(
+        self, chat: list[Message], found: Columns, name: str, value: Any, unused: dict[str, str]
+    ) -> list[Message]:
+        """Return a chat with its history, its system message or its tools, which are ``value``."""
+        rules = self.wanted.rules
+        if not value or (rules > 3 and (not is_filled(value) or value == "[]")):
+            return chat
+        if name == found.history:
+            return [*conversations.read(value, rules), *chat]
+        if name == found.tools:
+            return conversations.equipped(chat, value, rules)
+        if chat[0]["role"] == SYSTEM and chat[0]["content"] != value:
+            unused[name] = "the conversation has a system message already"
+        return conversations.opened(chat, value)
+
     def _answer(self, name: str, answer: Any, unused: dict[str, str]) -> Any:
         """Return an answer as a text or as messages; of several right ones, the first."""
         if _is_empty(answer):
             raise conversations.EmptyError("", "no answer")
-        if self.wanted.rules < 4 or isinstance(answer, str) or conversations.are_messages(answer):
+        if self.wanted.rules < 4 or isinstance(answer, str):
             return answer
+        if conversations.are_messages(answer):
+            if any(message["role"] == ASSISTANT for message in conversations.read(answer)):
+                return answer
+            return _written(answer)
         several = answer.get("text") if isinstance(answer, Mapping) else answer
         if not isinstance(several, list) or (
             several is answer and columns.plain(name) != "answers"
@@ -243,7 +264,16 @@ def is_filled(value: Any) -> bool:
 
 
 def _is_empty(value: Any) -> bool:
-    return value is None or value == [] or (isinstance(value, str) and not value.strip())
+    return not is_filled(value) and value != {}
+
+
+def _not_among(messages: list[Message], cells: Mapping[str, Any]) -> dict[str, str]:
+    """Return the columns whose texts are not in the messages, with the reason."""
+    return {
+        name: "the answer is a whole conversation"
+        for name, text in cells.items()
+        if isinstance(text, str) and not any(text.strip() in m["content"] for m in messages)
+    }
 
 
 def _prompt(parts: list[Any], rules: int) -> Any:
@@ -265,11 +295,6 @@ def _written(value: Any, joint: str | None = None) -> str:
     if isinstance(value, list | dict | bool):
         return json.dumps(value, ensure_ascii=False, default=str)
     return str(value)
-
-
-def _listed(history: Any, rules: int) -> Any:
-    """Return None for the text of an empty list, as in a CSV file."""
-    return None if rules > 3 and isinstance(history, str) and history.strip() == "[]" else history
 
 
 def _check_characters(content: Any) -> None:

@@ -57,6 +57,8 @@ def preview(config: Config) -> int:
         if number:
             screen.print()
         _show(data_set, screen)
+    if config.model.path is None and document["left_out"] and document["columns"]:
+        say(screen, "\nA pretrained model may use other columns; name it with --model.path.")
     return 0
 
 
@@ -130,6 +132,7 @@ def _describe_texts(config: Config, path: str) -> dict[str, Any]:
         notes.append(
             f"only some models use {listed(sorted(usual))}; --model.path shows if yours does"
         )
+    notes += model.notes(found) if model else []
     left_out = model.left_out(found) if model else found.account(_without_template)
     return {
         "path": path,

@@ -70,6 +70,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
             "source": data.source,
             "sha256": data.sha256,
             "left_out": [vars(item) for item in data.left_out],
+            "notes": [*data.notes],
             **data.facts,
         },
         "parameters": run.model.parameters,

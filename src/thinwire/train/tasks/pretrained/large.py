@@ -50,6 +50,7 @@ class LargePart:
         """As many as there are about, all of them 0."""
         context = self.maker.context
         count = self.stream.samples if self.windows else int(self.stream.size / self.stream.ratio)
+        count = self.packs.tokens if self.maker.packed and not self.windows else count
         length = count * context + 1 if self.windows else count
         ids = torch.zeros(1, dtype=torch.int32).expand(length)
         return Tokens(ids, torch.tensor([0, length]))
@@ -66,7 +67,8 @@ class LargePart:
         if self.windows:
             effect = "a few tokens come twice or not at all"
         elif self.maker.packed:
-            effect = f"about {100 * self.packs.share_cut():.1f} % of the tokens are cut off"
+            cut = 100 * self.packs.share_cut()
+            effect = f"long ones are split; about {cut:.1f} % of the tokens are cut off"
         exact = "" if self.maker.classes else "; --data.long-texts split tokenizes all at the start"
         return f"these data are tokenized as training needs them, and {effect}{exact}"
 
@@ -209,6 +211,7 @@ class Packs:
         self.context, self._records, self._maker = maker.context, records, maker
         self._tokens = functools.lru_cache(_CACHED)(self._tokenized)
         ends = np.concatenate([[0], self._estimates().cumsum()])
+        self.tokens = int(ends[-1])
         budget = int(_FILLED * self.context)
         following = (np.searchsorted(ends, ends[:-1] + budget, "right") - 1).tolist()
         firsts = [0]

@@ -59,7 +59,7 @@ def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False
     test = RecordList(record for found in sets.values() for record in found.test or ())
     for path, records in training.items() if data.rules > 3 else ():
         training[path] = kept = RecordList(records)
-        left_out += leaks.removed(kept, [validation, test])
+        left_out += leaks.removed(kept, [validation, test]) or []
     unit, placed = sum(map(len, training.values())) / sum(data.weights.values()), []
     for path, records in training.items():
         count = max(1, round(unit * data.weights[path]))

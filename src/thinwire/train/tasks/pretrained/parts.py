@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from thinwire.console.words import counted
 from thinwire.data.record import Record
@@ -48,7 +49,10 @@ class Maker:
     """Turns records into tokens and labels; ``cut`` counts the texts that end at ``context``.
 
     ``split``, ``dropped`` and ``masked`` count the texts that became several samples, those left
-    out for their length, and those left out because none of their tokens counts. With ``keeps_all``
+    out for their length, and those left out because none of their tokens counts;
+    ``unlearned`` counts packed ones of that kind.
+
+    With ``keeps_all``
     every record stays a sample. ``skipped`` is the padding token of a decoder that classifies by
     the last other token; texts end there, so that every stage knows that position.
     """
@@ -62,6 +66,7 @@ class Maker:
     split: int = 0
     dropped: int = 0
     masked: int = 0
+    unlearned: int = 0
     keeps_all: bool = False
     skipped: int | None = None
 
@@ -90,7 +95,11 @@ class Maker:
     def _fitted(self, found: Sequence[Record], tokens: Tokens) -> Tokens:
         """Return the tokens of texts to be continued, long ones as ``data.long_texts`` says."""
         how, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
+        if tokens.counts is not None and self.packed and how in (None, "split"):
+            before = functional.pad(tokens.counts.long().cumsum(0), (1, 0))
+            self.unlearned += int((before[tokens.starts].diff() == 0).sum())
         if how is None and self.packed:
+            self.split += int((sizes > context + 1).sum())
             return tokens
         if how is None:
             self.cut += count_cut(self.config, found, sizes.tolist(), context)

@@ -35,6 +35,10 @@ class Preview:
         """Return all that a run leaves out of ``found``."""
         return texts.left_out(self._config, found, self._tokenizer)
 
+    def notes(self, found: Records) -> list[str]:
+        """Return the notes of a run that need no tokens."""
+        return texts.loss_note(self._config, found)
+
     def tokens(self, found: Records, record: Record) -> dict[str, Any]:
         """Return a record's ``tokens``, which of them the loss ``counts``, and these as text."""
         config, own = self._config, self._tokenizer.own

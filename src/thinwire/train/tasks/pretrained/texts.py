@@ -128,6 +128,7 @@ def load(
         (
             *_lengths_note(maker),
             *([training.note] if isinstance(training, LargePart) else []),
+            *loss_note(config, found),
             *found.notes,
         ),
         left_out(config, found, maker.tokenizer),
@@ -136,12 +137,20 @@ def load(
     )
 
 
+def loss_note(config: Config, found: Records) -> list[str]:
+    """Return a note if only answers are to be learned, but the data have none."""
+    if config.data.loss == "all" or not found.train.are_texts:
+        return []
+    return [f"--data.loss {config.data.loss} has no effect, since the data are plain texts"]
+
+
 def _lengths_note(maker: Maker) -> list[str]:
     """Return a note on the texts that were split or left out, if there are any."""
     longer = f"of more than {maker.context:,} tokens"
     counts = [
         (maker.split, "text", f"{longer} split into several samples"),
         (maker.dropped, "text", f"{longer} dropped"),
+        (maker.unlearned, "text", "in which no token counts for the loss"),
         (maker.masked, "sample", "left out in which no token counts for the loss"),
     ]
     note = ", ".join(f"{counted(count, noun)} {what}" for count, noun, what in counts if count)
