@@ -490,7 +490,7 @@ class _Finder:
         found = [name for name in others if self._has_sentences(name)]
         chats = [name for name in self.names if self._holds_conversations(name)]
         if self.wanted.rules > 3 and not chats:
-            self._check_nested(found or others)
+            self._check_nested(found or others, bool(found))
         for some in (chats, found, others):
             if len(some) == 1:
                 return some[0]
@@ -498,10 +498,10 @@ class _Finder:
                 raise self._ambiguous(some, "the text", "text")
         raise self._no_text()
 
-    def _check_nested(self, candidates: Sequence[str]) -> None:
+    def _check_nested(self, candidates: Sequence[str], are_sentences: bool) -> None:
         """Refuse a table that has more text in lists and objects than in its plain columns."""
         nested = [n for n in self.names if any(isinstance(x, list | dict) for x in self._values(n))]
-        if candidates:  # Beside a text, a list of texts is keywords or the like.
+        if are_sentences:  # Beside them, a list of texts is keywords or the like.
             nested = [n for n in nested if not all(map(_are_texts, self._values(n)))]
         sizes = {name: _letters(self._values(name)) for name in (*candidates, *nested)}
         if nested and sizes[most := max(sizes, key=sizes.__getitem__)] and most in nested:

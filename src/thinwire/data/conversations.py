@@ -54,6 +54,7 @@ COMPLETION = "completion"
 #: What a message may have beside its role and its content.
 FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *message_parts.MARKS)
 _ANSWERS = re.compile(r"""\{(["']text["']:.*)?["']answer_start["']:""", re.DOTALL)
+_MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
 _ARRAY = re.compile(r"array\((\[.*?\]),?\s*(dtype=\w+)?\)", re.DOTALL)  # as numpy prints one
 _OF_A_PAIR = ""  # the role of the two texts of a pair, which no message can have
 
@@ -134,7 +135,9 @@ def is_pair(content: Any) -> bool:
 
 def unquoted(value: Any) -> Any:
     """Return the messages or SQuAD's answers that a cell has as text; other values as they are."""
-    if isinstance(value, str) and (looks_like_one(value) or _ANSWERS.match(value)):
+    if not isinstance(value, str):
+        return value
+    if looks_like_one(value) or _MESSAGE.match(value) or _ANSWERS.match(value):
         with contextlib.suppress(ValueError):
             return _parsed(_ARRAY.sub(r"\1", value) if _ANSWERS.match(value) else value)
     return value
