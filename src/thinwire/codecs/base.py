@@ -20,6 +20,7 @@ from torch import Tensor
 
 from thinwire import devices
 from thinwire.codecs.valid import row_major
+from thinwire.compatibility import renamed
 from thinwire.errors import NonFiniteError
 from thinwire.native import Bound, delta_reference
 from thinwire.native.delta_reference import StorageFormat
@@ -242,6 +243,7 @@ class Codec(Named):
         """Return which values a valid payload has transmitted, bool [rows, n]; all by default."""
         return torch.ones((rows, math.prod(shape) // max(rows, 1)), dtype=torch.bool)
 
+    @renamed(keeping="ref_format")
     def encode_change(
         self,
         x: Tensor,
@@ -276,6 +278,7 @@ class Codec(Named):
         energies = [delta_reference.energies(v).tolist() for v in (change, values)]
         return payload, list(zip(*energies, strict=True))
 
+    @renamed(keeping="ref_format")
     def decode_change(
         self,
         payload: Tensor,

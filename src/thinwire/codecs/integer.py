@@ -27,6 +27,7 @@ from torch import Tensor
 from thinwire import native
 from thinwire.codecs import zstd
 from thinwire.codecs.base import Codec, Lengths, row_seeds, row_sizes, unfit_value
+from thinwire.compatibility import renamed
 from thinwire.errors import SpecError
 from thinwire.native import planes
 from thinwire.native.delta_reference import StorageFormat
@@ -234,6 +235,7 @@ class Integer(Codec):
             offset += rows * width
         return views
 
+    @renamed(keeping="ref_format")
     def encode_change(
         self,
         x: Tensor,
@@ -267,6 +269,7 @@ class Integer(Codec):
             raise unfit_value(x, self, lengths, rows, -1 - bad_index)
         return payload, [(change, value) for change, value in energies.tolist()]
 
+    @renamed(keeping="ref_format")
     def decode_change(
         self,
         payload: Tensor,

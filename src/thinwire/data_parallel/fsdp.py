@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from thinwire.codecs import Codec, codec
+from thinwire.compatibility import renamed
 from thinwire.data_parallel.averager import counted, seed_of
 from thinwire.data_parallel.exchanges import Exchange, Peers, Requantized, exchange
 from thinwire.data_parallel.exchanges.base import RESIDUALS
@@ -51,12 +52,16 @@ class CompressedFSDP:
     def skipped(self) -> bool:
         return not self._finite
 
+    @renamed(what="message")
     def seed(self, message: int) -> int:
         """Return the seed for rounding one message."""
         return seed_of(self._seed, self._calls, self.peers.rank, message)
 
-    def sum(self, number: int, parts: Tensor, pieces: Pieces) -> Tensor | None:
-        """Sum ``parts`` over the ranks for module ``number``, and return this rank's row."""
+    def sum(self, number: int, parts: Tensor, pieces: Pieces | None = None) -> Tensor | None:
+        """Sum ``parts`` over the ranks for module ``number``, and return this rank's row.
+
+        ``pieces``: the tensors in each rank's row, which are coded apart; None for whole rows.
+        """
         if not self._done or number in self._done:  # another backward pass
             self.settle()
             self._finite = True

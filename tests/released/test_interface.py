@@ -1,0 +1,89 @@
+"""Programs and command lines that were written for a release keep working."""
+
+import functools
+import inspect
+import json
+from pathlib import Path
+
+import pytest
+import torch
+
+import thinwire as tw
+from tests.released import interface
+from thinwire.codecs.reference_format import REFERENCE_FORMATS
+
+SNAPSHOTS = {
+    file.stem: json.loads(file.read_text()) for file in Path(__file__).parent.glob("*.json")
+}
+releases = pytest.mark.parametrize("release", ["69e97e5", "126108d"])
+options = functools.cache(interface.options)
+
+
+def calls(parameters):
+    """Yield the positional and the named arguments of the calls that these parameters allowed."""
+    words = [word for word in parameters.split(", ") if word and word != "/"]
+    first_named = next((n for n, word in enumerate(words) if word.startswith("*")), len(words))
+    only = parameters.split(", ").index("/") if "/" in parameters else 0
+    names = [word.rstrip("=") for word in words[:first_named]]
+    named = [word for word in words[first_named:] if not word.startswith("*")]
+    yield names, [word.rstrip("=") for word in named]
+    yield names[:only], [*names[only:], *(word.rstrip("=") for word in named)]
+    yield [w for w in words[:first_named] if "=" not in w], [w for w in named if "=" not in w]
+
+
+def fault(thing, parameters):
+    """Return why a call of the release would fail, or reach another parameter."""
+    renamed = getattr(thing, "renamed", {})
+    for positional, named in calls(parameters):
+        given = {renamed.get(name, name): name for name in named}
+        try:
+            bound = inspect.signature(thing).bind(*positional, **given)
+        except TypeError as error:
+            return str(error)
+        for name, old in bound.arguments.items():
+            if isinstance(old, str) and name != renamed.get(old, old):
+                return f"{name} stands where {old} stood"
+    return None
+
+
+@releases
+def test_every_public_name_takes_its_arguments(release):
+    now, faults = interface.python(), {}
+    for name, parameters in SNAPSHOTS[release]["python"].items():
+        if name not in now:
+            faults[name] = "it is gone"
+        elif parameters is not None and (found := fault(now[name], parameters)):
+            faults[name] = found
+    assert faults == {}
+
+
+@pytest.mark.parametrize(
+    "changed", [lambda b, a=1: 0, lambda a, c=1: 0, lambda a, b: 0, lambda a, *, b=1: 0]
+)
+def test_the_guard_notices_a_changed_signature(changed):
+    assert fault(lambda a, b=1, c=2: 0, "a, b=") is None
+    assert fault(changed, "a, b=") is not None
+
+
+@releases
+def test_every_command_has_its_flags_and_their_values(release):
+    for command, flags in SNAPSHOTS[release]["options"].items():
+        now = options()[command]
+        gone = {*flags.split()} - {*now.split()}
+        # A flag that lists no values any more takes any.
+        assert {f for f in gone if "=" not in f or f"{f.partition('=')[0]}=" in now} == set(), (
+            command
+        )
+
+
+@pytest.mark.parametrize("spec", ["int4", "tile"])
+def test_a_change_is_coded_alike_under_both_names_of_its_format(spec):
+    codec, x, results = tw.codec(spec), torch.linspace(-1, 1, 128)[None], []
+    for name in ("keeping", "ref_format"):
+        before, after, y = [torch.zeros(128)], [torch.zeros(128)], torch.zeros(1, 128)
+        form = {name: REFERENCE_FORMATS["fp32"]}
+        payload, _ = codec.encode_change(x, None, 0, before, after, **form)
+        codec.decode_change(payload, None, before, after, y=y, **form)
+        results.append(y)
+    assert torch.equal(*results)
+    torch.testing.assert_close(results[0], x, atol=0.2, rtol=0)
