@@ -205,7 +205,7 @@ WRONG_COUNTS = {
 @pytest.mark.parametrize("what", WRONG_COUNTS)
 def test_numbers_of_entries_that_do_not_fit_are_named(what):
     gives, message = WRONG_COUNTS[what]
-    with pytest.raises(ValueError, match=f"codec anything: part 'x'.*{message}|{message}"):
+    with pytest.raises(ValueError, match=f"codec anything: part 'x'.*{message}"):
         made(gives, most={"x": 3}).encode(normal(2, 6))
 
 

@@ -164,9 +164,9 @@ def test_a_payload_that_could_overflow_when_rotated_back_is_refused(level, group
     assert limit == 2.0 ** (127 - {32: 5, 100: 6, 0: 7}[group])
     payload = torch.zeros(reference.row_nbytes(n, fmt), dtype=torch.uint8)
     top = 8 if symmetric else 15
-    for factor, fits in ((1.0, True), (1.01, False)):
+    for factor, fits in ((0.99, True), (1.01, False)):  # bfloat16 rounds by up to 0.4 %
         scale = torch.tensor([limit / top * factor]).to(torch.bfloat16)
-        fits = float(scale) * top <= limit
+        assert (float(scale) * top <= limit) == fits
         payload[:2] = scale.view(torch.uint8)
         y = torch.empty(1, n)
         if level == library.EAGER:

@@ -189,7 +189,7 @@ def test_both_ends_go_on_from_their_state() -> None:
     again.sender.load_state_dict(link.sender.state_dict())
     again.receiver.load_state_dict(link.receiver.state_dict())
     assert again.digests == link.digests
-    assert [torch.equal(a, b) for a, b in zip(train(again, 3), train(link, 3), strict=True)]
+    assert all(torch.equal(a, b) for a, b in zip(train(again, 3), train(link, 3), strict=True))
     assert again.digests == link.digests
 
 

@@ -228,7 +228,7 @@ def test_the_head_alone_can_be_trained(
 ) -> None:
     trained(pool, tmp_path / "run", "--train.frozen", "4", *options)
     records = [json.loads(x) for x in (tmp_path / "run" / "metrics.jsonl").open()]
-    assert all(r["grad_norm"] > 0 for r in records if "grad_norm" in r)
+    assert min(r["grad_norm"] for r in records if "grad_norm" in r) > 0
 
 
 def test_dropout_in_frozen_blocks_keeps_them_running_and_is_said(tmp_path: Path) -> None:
