@@ -86,7 +86,7 @@ def _train(
     earlier = home.gradients if home.resumed and not times else None
     config, automatic = begin(config, data, place, screen, times, earlier)
     rank_folder = checkpoint_part.rank_folder(home.parts, place.rank)
-    first = place.rank - home.local_rank
+    first = place.rank - home.local_rank % place.local_world_size
     local, shown = (
         range(first, first + place.local_world_size),
         screen if opens else Console(quiet=True),
