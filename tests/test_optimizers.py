@@ -13,8 +13,7 @@ from tests.blocks import PLUGINS
 from thinwire import plugins
 from thinwire.optimizers import optimizer
 from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency as check
-from thinwire.train.feasibility import spec_checks
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.settings.config import ConfigError
 
 
@@ -103,7 +102,7 @@ def test_a_function_is_an_optimizer_too_and_what_no_string_can_give_is_refused()
         (["--train.optimizer=adamw(betas=2/3)"], "Invalid beta parameter at index 0: 2.0"),
         (
             ["--train.optimizer=onebit-adam(warmup=3)", "--parallel.data=2", "--gradients=int8"],
-            "averages over replicas by itself; leave --gradients",
+            "averages over replicas by itself; leave either out",
         ),
         (["--parallel.data=2", "--gradients=dgc:0.1"], "--train.optimizer 'sgd(momentum=0)'"),
         (["--parallel.data=2", "--gradients=local(every=0)"], "every=0 is not a number of steps"),
@@ -119,15 +118,15 @@ def test_a_function_is_an_optimizer_too_and_what_no_string_can_give_is_refused()
 )
 def test_what_does_not_go_together_is_refused_before_a_run(words: list[str], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        spec_checks.check_plan(check.resolved(read_arguments(words)))
+        resolve(read_arguments(words))
     assert message in str(caught.value)
 
 
 def test_gradients_say_when_they_are_averaged() -> None:
     words = ["--parallel.data=2", "--gradients=local(int8,every=3,lr=1,momentum=0)"]
-    config = spec_checks.check_plan(check.resolved(read_arguments(words)))
+    config = resolve(read_arguments(words))
     parallel = config.parallel
     assert (parallel.sync_every, parallel.outer_lr, parallel.outer_momentum) == (3, 1.0, 0.0)
     assert config.plan.gradients == "int8"
     words = ["--parallel.data=2", "--gradients=dgc:0.1", "--train.optimizer=sgd(momentum=0)"]
-    spec_checks.check_plan(check.resolved(read_arguments(words)))
+    resolve(read_arguments(words))

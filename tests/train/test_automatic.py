@@ -19,6 +19,7 @@ from thinwire.train.auto.automatic import (
 )
 from thinwire.train.auto.measurements import finest, network_of, probe_seconds
 from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.settings.config import ConfigError
 from thinwire.train.settings.plans import plan_of, read_edges, write_edges
 
@@ -131,16 +132,16 @@ def test_a_policy_of_auto_is_an_exchange_by_itself() -> None:
 @pytest.mark.parametrize("words", [["--gradients=atuo"], ["--forward=Auto"], ["--backward=auot"]])
 def test_a_misspelled_auto_is_not_taken_for_a_codec(words: list[str]) -> None:
     with pytest.raises(ConfigError, match="did you mean 'auto'"):
-        spec_checks.check_plan(consistency.resolved(read_arguments(words)))
+        resolve(read_arguments(words))
 
 
 def test_auto_is_refused_where_it_can_choose_nothing() -> None:
     for words, says in (
-        (["--link.transport=memory"], "auto measures links between processes"),
+        (["--link.transport=memory"], "plan measures links between processes"),
         (["--plan.edges=0: off"], "auto chooses the schemes of every edge"),
     ):
         with pytest.raises(ConfigError, match=says):
-            spec_checks.check_plan(consistency.resolved(read_arguments(["--forward=auto", *words])))
+            resolve(read_arguments(["--forward=auto", *words]))
 
 
 def test_a_shared_matrix_keeps_its_few_bits_where_links_are_left_to_torch() -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from thinwire.train.arguments import read_arguments
 from thinwire.train.feasibility import consistency, replication, spec_checks
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.settings import by_name, config, quantities, spelling
 from thinwire.train.settings.config import Config, ConfigError
 from thinwire.train.settings.quantities import link_latency, link_rate
@@ -321,7 +322,7 @@ def test_a_small_batch_is_cut_into_fewer_parts_unless_told(
     ],
 )
 def test_several_machines_save_a_run_unless_told(words: str, every: int | None) -> None:
-    assert read_arguments(words.split()).checkpoint.every == every
+    assert resolve(read_arguments(words.split())).checkpoint.every == every
 
 
 @pytest.mark.parametrize(
@@ -418,8 +419,8 @@ def test_a_plan_that_needs_what_the_data_do_not_have_is_refused() -> None:
         ),
         ("--parallel.data=2 --parallel.outer-momentum=1", "parallel.outer_momentum is 1.0"),
         (
-            "--parallel.data=2 --gradients=local(int4,every=4) --parallel.fragments=2",
-            "leave --parallel.overlap and --parallel.fragments out",
+            "--parallel.data=2 --parallel.fragments=2",
+            "apply only to local steps",
         ),
     ],
 )
@@ -434,7 +435,7 @@ def test_replicas_that_do_not_fit_are_refused_in_one_line(words: str, message: s
 def test_gradients_that_cannot_be_averaged_are_refused(spec: str) -> None:
     made = consistency.resolved(read_arguments(["--parallel.data=2", f"--gradients={spec}"]))
     with pytest.raises(ConfigError, match="--gradients: "):
-        spec_checks.check_plan(made)
+        resolve(made)
 
 
 def test_settings_of_local_steps_are_named_where_there_are_none() -> None:
@@ -452,7 +453,7 @@ def test_gossip_does_not_average_the_ends_of_a_tied_model_apart() -> None:
     spec_checks.check_plan(consistency.resolved(read_arguments(words)))  # both ends in a process
     made = consistency.resolved(read_arguments([*words, "--pipeline.schedule=1F1B"]))
     with pytest.raises(ConfigError, match=r"apart; leave out --model\.tied or --gradients"):
-        spec_checks.check_plan(made)
+        resolve(made)
 
 
 def test_replicas_have_processes_of_their_own() -> None:

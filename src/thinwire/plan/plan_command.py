@@ -15,7 +15,8 @@ from thinwire.console.errors import ConfigError
 from thinwire.console.screen import console, waiting
 from thinwire.console.words import shell_line
 from thinwire.train.arguments import in_file, read_settings
-from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility import spec_checks
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.machines.mistakes import telling
 from thinwire.train.settings.by_name import build
 from thinwire.train.settings.config import BY_REPLICAS, Config, PlanConfig
@@ -56,7 +57,7 @@ def run(arguments: Sequence[str]) -> int:
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
         settings = in_file(path, values)
         with waiting(console(to_stderr=True), "loading torch …"):
-            config = spec_checks.check_plan(consistency.resolved(build(settings)))
+            spec_checks.check_machine(config := resolve(build(settings)))
     links = links or (None if config.address is None else _MEASURED)
     measured = _run_doctor(arguments) if links == _MEASURED else None
     if measured == {}:  # the first machine has the measurements, and prints the plan

@@ -273,6 +273,8 @@ def read_settings(
         else spelling.from_text(setting_of[name], value)
         for name, value in given.items()
     }
+    if "link.rate" in values:
+        values["link.rate"] = configuration.Typed(values["link.rate"])
     return path, spelled_out(values), own
 
 

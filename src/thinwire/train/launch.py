@@ -21,7 +21,6 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from thinwire.console import plugins as extend
 from thinwire.console.screen import console, waiting
 from thinwire.console.streams import lasting
 from thinwire.train.commands.requests import (
@@ -34,6 +33,7 @@ from thinwire.train.commands.requests import (
 )
 from thinwire.train.feasibility import consistency as check
 from thinwire.train.feasibility import device, spec_checks
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.machines import processes
 from thinwire.train.machines.stop import (
     at_once_line,
@@ -44,7 +44,7 @@ from thinwire.train.machines.stop import (
     say,
     stopped_by,
 )
-from thinwire.train.machines.team import Team, bare, gathered
+from thinwire.train.machines.team import Team, gathered
 from thinwire.train.machines.workers import Worker, first_reason, stop_all
 from thinwire.train.settings import by_name
 from thinwire.train.settings.config import KINDS, PRETRAINED, Config, ConfigError, ParallelConfig
@@ -54,7 +54,8 @@ if TYPE_CHECKING:
 
 _GRACE_S = 8.0  # a dead peer is noticed in under a second, a silent one after its deadline
 _POLL_S = 0.05
-_SAME_S = 0.25  # as timeout(1) does, which signals a process and then its group
+#: Signals within so many seconds are one: timeout(1) signals a process and then its group.
+SAME_S = 0.25
 
 
 def under_torchrun() -> bool:
@@ -80,7 +81,7 @@ def train(config: Config, resume_from: Path | None = None, words: Sequence[str] 
             waiting(console(config.json, quiet=team.count > 1), "loading torch …"),
             processes.importing(),
         ):
-            config = spec_checks.check_plan(config)
+            spec_checks.check_machine(config)
         from thinwire.train.run import run_folder as home
 
         is_chosen = any(word.startswith("--device") for word in words)
@@ -133,8 +134,7 @@ def _resolved(config: Config) -> Config:
     """Complete and check the settings, and keep this process able to fork."""
     processes.preload(["numpy"])
     with waiting(console(config.json), "loading torch …"), processes.importing():
-        config = check.resolved(config)
-    return bare(config)
+        return resolve(config, say=lambda line: say(f"thinwire: {line}"))
 
 
 def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = None) -> Config:
@@ -207,7 +207,7 @@ def evaluate(config: Config, folder: Path, request: EvalRequest, words: Sequence
         return run_under_torchrun(config, folder, request)
     config = _resolved(config)
     with gathered(config, words) as team:
-        config = spec_checks.check_plan(config)
+        spec_checks.check_machine(config)
         spec_checks.check_codecs(
             (codec for codec in request.codecs if codec not in (OFF, AS_TRAINED)), config
         )
@@ -225,7 +225,7 @@ def examine(config: Config, words: Sequence[str] = ()) -> int:
         return run_under_torchrun(config, None, DoctorRequest())
     config = _resolved(config)
     with gathered(config, words) as team:
-        config = spec_checks.check_plan(config)
+        spec_checks.check_machine(config)
         with _standing_by(config) as (scratch, workers):
             config = with_plan(config, team, scratch)
             return _launch(config, Path(), False, as_json(DoctorRequest()), team, scratch, workers)
@@ -242,7 +242,6 @@ def generate(
         return run_under_torchrun(config, folder, request)
     config = _resolved(config)
     with gathered(config, words) as team:
-        extend.load(config.plugin)
         device.chosen(config.device)
         spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
         team.take_place(_local_parts(config, folder))
@@ -344,7 +343,7 @@ class _Signals:
 
     def take(self, number: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if self.number is not None and now - self._asked_at < _SAME_S:
+        if self.number is not None and now - self._asked_at < SAME_S:
             return
         self._asked_at = now
         phase = phase_in(self._scratch)

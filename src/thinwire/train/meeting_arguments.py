@@ -25,21 +25,8 @@ _OPTIONS = {
     "send": "data, model or data,model: let machines fetch what they lack of these",
     "resume": "go on with the run in this folder",
 }
-#: What a joining machine may set for itself.
-_OWN = (
-    "data.path",
-    "data.validation",
-    "model.path",
-    "device",
-    "pipeline.coding",
-    "threads",
-    "out",
-    "checkpoint.dir",
-    "ref.budget",
-    "ref.disk",
-    "link.interface",
-    "link.ports",
-)
+#: Machines may differ in these, but a joining one gets them from the starting one.
+_RECEIVED = ("address", "data.mix", "json", "plugin")
 _DEADLINE_S = 600.0  # long enough for a machine to boot and join again
 
 
@@ -70,7 +57,7 @@ def start(arguments: Sequence[str]) -> int:
 
 
 def _config(values: dict[str, Any], before: dict[str, Any], resume: Path | None) -> Config:
-    values |= {"address": "any", "link.rate": "none"}  # for the defaults of several machines
+    values |= {"address": "any"}
     if resume is None:
         deadline = values.setdefault("pipeline.deadline", _DEADLINE_S)
         return by_name.build({"pipeline.first_deadline": max(deadline, _DEADLINE_S)} | values)
@@ -87,7 +74,7 @@ def join(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("host", metavar="HOST", help="as thinwire start has shown it")
     parser.add_argument("--key", help="of the run; without it THINWIRE_KEY, or it is asked for")
-    known = {entry.name: entry for entry in by_name.settings() if entry.name in _OWN}
+    known = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
     for name, entry in known.items():
         parser.add_argument(
             f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=entry.help

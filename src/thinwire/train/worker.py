@@ -38,6 +38,7 @@ from thinwire.train.commands.requests import DoctorRequest, EvalRequest, Generat
 from thinwire.train.feasibility import consistency as check
 from thinwire.train.feasibility import device as this_device
 from thinwire.train.feasibility import spec_checks
+from thinwire.train.feasibility.resolving import Launcher, resolve
 from thinwire.train.loop import train
 from thinwire.train.machines.processes import starter_pipe
 from thinwire.train.machines.stop import (
@@ -205,8 +206,9 @@ def _checked_run(
             f"thinwire: --nproc {config.nproc} is ignored: torchrun set {start.world_size}",
             file=sys.stderr,
         )
-    complete = check.resolved(config, start.world_size)
-    complete = spec_checks.check_plan(complete, quiet=start.rank != 0)
+    launcher = Launcher(start.world_size, start.local_world_size)
+    complete = resolve(config, launcher, None if start.rank else lambda x: say(f"thinwire: {x}"))
+    spec_checks.check_machine(complete)
     if request is None and start.local_rank == 0 and (line := this_device.unused(config.device)):
         say(f"thinwire: {line}")
     if isinstance(request, GenerateRequest):

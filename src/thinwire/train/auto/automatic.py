@@ -35,7 +35,8 @@ from thinwire.simulation.widths import (
 )
 from thinwire.train.auto import measurements
 from thinwire.train.auto.measurements import Routes
-from thinwire.train.feasibility.replication import with_exchange
+from thinwire.train.feasibility import combinations
+from thinwire.train.feasibility.replication import check_replicas, expanded
 from thinwire.train.feasibility.step_time import links_of
 from thinwire.train.report.journal import Journal
 from thinwire.train.run import ranks
@@ -279,7 +280,10 @@ def _fitting(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
 def _with_gradients(config: Config, spec: str) -> Config:
     """``config`` with the exchange ``spec``."""
     plan = dataclasses.replace(config.plan, gradients=spec)
-    return with_exchange(dataclasses.replace(config, plan=plan))
+    check_replicas(config := expanded(dataclasses.replace(config, plan=plan)))
+    if config.parallel.sync_every is not None:
+        combinations.check(config)
+    return config
 
 
 def described(plan: PlanConfig) -> str:

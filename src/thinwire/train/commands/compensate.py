@@ -27,7 +27,8 @@ from thinwire.schemes.base import Visit
 from thinwire.train.commands import export
 from thinwire.train.commands.evaluate import evaluation_plan
 from thinwire.train.commands.requests import AS_TRAINED, OFF
-from thinwire.train.feasibility import consistency, device, spec_checks
+from thinwire.train.feasibility import device, spec_checks
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.report.journal import Journal
 from thinwire.train.run import out_of_memory, run_folder, statistics
@@ -46,7 +47,7 @@ _SAMPLES = 2048  # for running statistics
 
 def compensate(config: Config, folder: Path, options: Namespace) -> int:
     """Write the repaired run into ``options.out``; returns the exit code. Raises ConfigError."""
-    config = spec_checks.check_plan(consistency.resolved(config))
+    spec_checks.check_machine(config := resolve(config))
     spec_checks.check_codecs([] if options.to == OFF else [options.to], config, "--to")
     trained, used = (evaluation_plan(config.plan, codec) for codec in (AS_TRAINED, options.to))
     if trained == used or config.num_stages == 1:

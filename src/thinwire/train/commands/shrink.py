@@ -22,8 +22,9 @@ from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.train.commands import export
-from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility import spec_checks
 from thinwire.train.feasibility.device import chosen
+from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.folder.metrics import write_json
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.run import out_of_memory
@@ -47,7 +48,8 @@ def shrink(source: str, given: Mapping[str, Any], budget: float, method: str, ou
         try:
             check(budget, method)
             values, weights = _source(source, given, folder / "whole")
-            config = spec_checks.check_plan(consistency.resolved(by_name.build(values | _ALONE)))
+            config = resolve(by_name.build(values | _ALONE))
+            spec_checks.check_machine(config)
             shrunk = _write_shrunk(config, weights, budget, method, folder)
         except ValueError as error:
             raise ConfigError(one_line(error)) from None

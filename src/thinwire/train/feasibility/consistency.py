@@ -20,7 +20,6 @@ from thinwire.train.settings.config import (
     BY_MODEL,
     KINDS,
     LANGUAGE,
-    RULES,
     TEXTS,
     Config,
     ConfigError,
@@ -42,8 +41,8 @@ _FILLED = ("1F1B", "InterleavedZeroBubble", "ZBV")
 def resolved(config: Config, world_size: int | None = None) -> Config:
     """Return ``config`` with nproc and the stage counts filled in, after checking all settings.
 
-    ``world_size``: as set by torchrun; None without it. Raises ConfigError. Codec strings are
-    checked by ``check_plan``, which needs torch.
+    ``world_size``: as set by torchrun; None without it. Raises ConfigError. Launchers call
+    ``resolving.resolve``, which also expands aliases and checks codec strings.
     """
     if config.parallel.inprocess:
         config = dataclasses.replace(
@@ -172,55 +171,6 @@ def _ranks(config: Config, world_size: int | None, default: int) -> int:
     )
 
 
-_INT64 = 2**63 - 1
-_DAY = 86400
-_LIMITS: dict[str, tuple[float, float]] = {  # of whole numbers else from 1 to _INT64
-    "nproc": (1, 1024),
-    "machines": (1, 1024),
-    "trace": (1, 1000),
-    "threads": (1, 1024),
-    "parallel.pipeline": (1, 1024),
-    "parallel.data": (1, 1024),
-    "parallel.tensor": (1, 1024),
-    "train.seed": (0, _INT64),
-    "data.seed": (0, _INT64),
-    "train.frozen": (0, _INT64),
-    "train.measure_every": (0, _INT64),
-    "parallel.overlap": (0, _INT64),
-    "plan.merge": (0, _INT64),
-    "plan.dense_steps": (0, _INT64),
-    "plan.dense_epochs": (0, _INT64),
-    "train.weight_decay": (0, math.inf),
-    "train.early_stopping_threshold": (0, math.inf),
-    "train.neftune_noise_alpha": (0, math.inf),
-    "train.clip": (0, math.inf),
-    "train.router_loss": (0, math.inf),
-    "train.min_lr_ratio": (0, 1),
-    "model.context": (0, _INT64),
-    "data.size": (1, 4096),
-    "data.variants": (0, 1 << 20),
-    "data.rules": (1, RULES),
-}
-_ABOVE_ZERO = {
-    "parallel.outer_lr": math.inf,
-    "parallel.sync_seconds": _DAY,
-    "train.adam_epsilon": math.inf,
-    "train.lr": math.inf,
-    "lora.alpha": math.inf,
-    "pipeline.deadline": _DAY,
-    "pipeline.first_deadline": _DAY,
-}
-_FRACTIONS = (
-    "data.validation",
-    "train.warmup",
-    "train.adam_beta1",
-    "train.adam_beta2",
-    "model.dropout",
-    "lora.dropout",
-    "parallel.outer_momentum",
-)
-
-
 def _check_numbers(config: Config, task: Task) -> None:
     for entry in settings():
         value = entry.of(config)
@@ -228,17 +178,8 @@ def _check_numbers(config: Config, task: Task) -> None:
             continue
         if isinstance(value, float) and not math.isfinite(value):
             raise ConfigError(f"{entry.name} is {value}; write a finite number")
-        whole = (1, _INT64) if isinstance(value, int) else (-math.inf, math.inf)
-        least, most = _LIMITS.get(entry.name, whole)
-        if value < least:
-            raise ConfigError(f"{entry.name} is {shortened(value)}; it must be at least {least}")
-        most = _ABOVE_ZERO.get(entry.name, most)
-        if value > most:
-            raise ConfigError(f"{entry.name} is {shortened(value)}; it must be at most {most}")
-        if entry.name in _ABOVE_ZERO and value <= 0:
-            raise ConfigError(f"{entry.name} is {value}; it must be above 0")
-        if entry.name in _FRACTIONS and not 0 <= value < 1:
-            raise ConfigError(f"{entry.name} is {value}; it must be from 0 to below 1")
+        if fault := entry.bounds.fault(value):
+            raise ConfigError(f"{entry.name} is {shortened(value)}; it must be {fault}")
     if config.data.validation_path is not None and KINDS[config.model.kind] == LANGUAGE:
         raise ConfigError(
             f"data.validation is {config.data.validation}; with model.kind {config.model.kind} it "
@@ -257,8 +198,6 @@ def _check_result(config: Config) -> None:
         )
     if config.push is not None and config.export_to is None:
         raise ConfigError("--push uploads the folder of --export-to; name one")
-    if config.compare and config.export_to is not None:
-        raise ConfigError("--compare trains three models; leave --export-to out")
 
 
 def _check_task(config: Config) -> None:

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+from typing import TYPE_CHECKING
 
 from thinwire.console.words import one_line
-from thinwire.spec import nearest
-from thinwire.train.settings.config import AUTO, BY_REPLICAS, Config, ConfigError
+from thinwire.spec import Named, nearest
+from thinwire.train.settings.config import AUTO, BY_REPLICAS, Config, ConfigError, ParallelConfig
+
+if TYPE_CHECKING:
+    from thinwire.data_parallel.exchanges import Local
 
 V_SHAPED = ("ZBV", "V1F1B")  # two stages a process, the first and the last in one
+#: The setting for each argument of ``local(…)``.
+_OF_LOCAL_STEPS = {"lr": "outer_lr", "momentum": "outer_momentum"}
+_OF_LOCAL_STEPS |= {"overlap": "overlap", "fragments": "fragments"}
 
 
 def check_replicas(config: Config) -> None:
@@ -25,13 +32,8 @@ def check_replicas(config: Config) -> None:
             )
         return
     if sync_every is None and (config.parallel.overlap or config.parallel.fragments != 1):
-        if config.plan.gradients.startswith("local("):
-            raise ConfigError(
-                "--gradients local(…) takes overlap and fragments itself, as overlap=2; leave "
-                "--parallel.overlap and --parallel.fragments out"
-            )
         raise ConfigError(
-            "parallel.overlap and parallel.fragments are of replicas that train by themselves; set "
+            "--parallel.overlap and --parallel.fragments apply only to local steps (DiLoCo); set "
             "--parallel.sync-every"
         )
     try:
@@ -60,7 +62,7 @@ def check_replicas(config: Config) -> None:
 
 def unused_settings(config: Config) -> list[str]:
     """Return the settings of local steps that were set though replicas take none."""
-    names = ("outer_lr", "outer_momentum", "overlap", "fragments")
+    names = _OF_LOCAL_STEPS.values()
     if config.parallel.sync_every is not None:
         return []
     default = Config().parallel
@@ -87,34 +89,39 @@ def refused(setting: str, spec: str, error: Exception) -> ConfigError:
     return ConfigError(f"--{setting}: {one_line(error)}")
 
 
-def with_exchange(config: Config) -> Config:
-    """Replace ``local(…)`` in ``--gradients`` by the equivalent settings."""
+def expanded(config: Config) -> Config:
+    """Return the settings with local steps in one spelling, whichever was given.
+
+    That is ``parallel.sync_every`` with an exchange in ``plan.gradients``, and not ``local(…)``.
+    """
     from thinwire.data_parallel.exchanges import Local, exchange
     from thinwire.errors import SpecError
 
     gradients, parallel = config.plan.gradients, config.parallel
     try:
-        averaged = exchange("raw" if gradients == BY_REPLICAS else gradients)
-        if parallel.sync_every is not None and not isinstance(averaged, Local):
-            Local(parallel.sync_every, averaged)
+        averaged: Named | None = None if gradients == BY_REPLICAS else exchange(gradients)
+        if isinstance(averaged, Local):
+            parallel, averaged = _of_local(parallel, averaged), averaged.spec
     except SpecError as error:
         raise refused("gradients", gradients, error) from None
-    if not isinstance(averaged, Local):
+    if parallel.sync_every is None:
         return config
+    plan = dataclasses.replace(config.plan, gradients=str(averaged or Local(1).spec))
+    return dataclasses.replace(config, parallel=parallel, plan=plan)
+
+
+def _of_local(parallel: ParallelConfig, local: Local) -> ParallelConfig:
+    """Return ``parallel`` with the arguments of ``local(…)`` that are not its defaults."""
     if parallel.sync_every is not None:
-        raise ConfigError(f"--gradients: {averaged} says when; leave --parallel.sync-every out")
-    parallel = dataclasses.replace(
-        parallel,
-        sync_every=averaged.every,
-        outer_lr=averaged.lr,
-        outer_momentum=averaged.momentum,
-        overlap=averaged.overlap,
-        fragments=averaged.fragments,
-    )
-    plan = dataclasses.replace(config.plan, gradients=str(averaged.spec))
-    config = dataclasses.replace(config, parallel=parallel, plan=plan)
-    check_replicas(config)
-    return config
+        raise ConfigError(f"--gradients: {local} says when; leave --parallel.sync-every out")
+    usual, changes = type(local)(local.every, local.spec), {"sync_every": local.every}
+    for argument, name in _OF_LOCAL_STEPS.items():
+        if (value := getattr(local, argument)) == getattr(usual, argument):
+            continue
+        if getattr(parallel, name) not in (value, getattr(ParallelConfig, name)):
+            raise ConfigError(f"--gradients: {local} has {argument}; leave --parallel.{name} out")
+        changes[name] = value
+    return dataclasses.replace(parallel, **changes)  # type: ignore[arg-type]
 
 
 def check_optimizer(config: Config) -> None:
@@ -140,15 +147,7 @@ def check_optimizer(config: Config) -> None:
             f"--train.optimizer {name} subtracts gradients from each other, which must be neither "
             "clipped nor left out; set --train.clip 0, and --train.precision fp32 or bf16"
         )
-    if config.parallel.data == 1:
-        return
-    if chosen.exchanges:
-        automatic = "gradients" in config.plan.auto.split()
-        if config.parallel.sync_every is not None or gradients != BY_REPLICAS or automatic:
-            raise ConfigError(
-                f"--train.optimizer {name} averages over replicas by itself; leave --gradients and "
-                "--parallel.sync-every out"
-            )
+    if config.parallel.data == 1 or chosen.exchanges:
         return
     averaged = exchange("raw" if gradients == BY_REPLICAS else gradients)
     try:
@@ -165,11 +164,8 @@ def check_optimizer(config: Config) -> None:
 
 
 def check_unequal(config: Config) -> None:
-    """Raise ConfigError unless replicas can be as slow, or be lost, as the settings allow."""
-    from thinwire.data_parallel.exchanges import exchange
-    from thinwire.errors import SpecError
-
-    parallel, gradients = config.parallel, config.plan.gradients
+    """Raise ConfigError for an invalid ``parallel.sync_seconds``."""
+    parallel = config.parallel
     if isinstance(parallel.sync_seconds, str) and parallel.sync_seconds != AUTO:
         raise ConfigError(
             f"parallel.sync_seconds is '{parallel.sync_seconds}'; write a number, as 60, or auto"
@@ -178,20 +174,4 @@ def check_unequal(config: Config) -> None:
         raise ConfigError(
             "parallel.sync_seconds shortens the rounds of local steps; set --parallel.sync-every "
             "to the steps of the fastest replica"
-        )
-    if config.plan.auto and (parallel.sync_seconds is not None or parallel.keep_going):
-        name = "keep-going" if parallel.keep_going else "sync-seconds"
-        raise ConfigError(
-            f"an automatic plan needs all replicas in each step; name the codecs, or leave "
-            f"--parallel.{name} out"
-        )
-    if not parallel.keep_going:
-        return
-    try:
-        exchange("int4" if gradients == BY_REPLICAS else gradients).cut_off(parallel.data, ())
-    except SpecError as error:
-        raise ConfigError(f"--parallel.keep-going: {one_line(error)}") from None
-    if config.ranks > 1:
-        raise ConfigError(
-            "--parallel.keep-going is for replicas of one process; set --parallel.pipeline 1"
         )

@@ -8,10 +8,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
-from thinwire.console import plugins
 from thinwire.console.words import counted, one_line
 from thinwire.spec import nearest
-from thinwire.train.feasibility import device, replication, traffic
+from thinwire.train.feasibility import combinations, device, replication, traffic
 from thinwire.train.settings.config import (
     BY_EPOCHS,
     IMAGE_CLASSIFIER,
@@ -50,21 +49,22 @@ def check_engine() -> None:
         raise ConfigError(one_line(error)) from None
 
 
-def check_plan(config: Config, quiet: bool = False) -> Config:
-    """Load the plugins, and check torch, the optimizer, all codec strings and the device.
-
-    Returns the settings with ``local(…)`` in ``--gradients`` resolved. ``quiet``: don't warn of
-    plugins that fail to load. Imports torch.
-    """
+def check_machine(config: Config) -> None:
+    """Raise ConfigError if this machine's torch or device can't run ``config``."""
     check_engine()
-    plugins.load(config.plugin, quiet)
+    device.chosen(config.device)
+
+
+def check_plan(config: Config) -> None:
+    """Raise ConfigError for an invalid optimizer or codec string, or a pair of features that a run
+    refuses. The plugins have to be loaded."""
     import torch
 
-    config = replication.with_exchange(config)
     replication.check_optimizer(config)
     replication.check_unequal(config)
     _check_links(config)
-    traffic.check_tensor(config)
+    traffic.tensor_codecs(config)
+    combinations.check(config)
     if config.train.compile is not None:  # the list takes long to import
         backends = torch.compiler.list_backends(exclude_tags=())
         if config.train.compile not in backends:
@@ -73,8 +73,6 @@ def check_plan(config: Config, quiet: bool = False) -> Config:
                 f"--train.compile: torch has no backend '{config.train.compile}'{close}; usual is "
                 "inductor"
             )
-    device.chosen(config.device)
-    return config
 
 
 def _check_links(config: Config) -> None:
@@ -101,11 +99,6 @@ def _check_links(config: Config) -> None:
         raise ConfigError(
             f"--plan.edges names edge {max(plan.edges)}; {counted(config.num_stages, 'stage')} "
             f"have {counted(config.num_stages - 1, 'edge')}, from 0 on"
-        )
-    if config.plan.auto and config.link.transport == "memory":
-        raise ConfigError(
-            "auto measures links between processes; leave --link.transport memory out, or name "
-            "--forward and --backward"
         )
     unknown = set(config.plan.auto.split()) - {"forward", "backward", "gradients", LAYERS}
     if unknown:

@@ -1,4 +1,4 @@
-"""The codecs of tensor parallelism, what it goes with, and the messages too small to compress."""
+"""The codecs of tensor parallelism, and the messages too small to compress."""
 
 from __future__ import annotations
 
@@ -30,27 +30,6 @@ def tensor_codecs(config: Config) -> list[tw.Codec]:
         except tw.SpecError as error:
             raise ConfigError(f"--plan.traffic.tensor_{way}: {one_line(error)}") from None
     return codecs
-
-
-def check_tensor(config: Config) -> None:
-    """Raise ConfigError for settings under which the ranks of a stage would not stay alike in what
-    they all hold, or not make the same calls."""
-    from thinwire.optimizers import optimizer
-
-    tensor_codecs(config)
-    if config.parallel.tensor == 1:
-        return
-    refused = {
-        "--link.transport memory": config.link.transport == "memory",
-        "an automatic plan": config.plan.auto,
-        "--train.compile": config.train.compile,
-        "--parallel.sync-seconds": config.parallel.sync_seconds,
-        f"--train.optimizer {config.train.optimizer}": optimizer(config.train.optimizer).exchanges,
-        f"--gradients {config.plan.gradients}": not _is_codec(config.plan.gradients),
-    }
-    for setting, is_set in refused.items():
-        if is_set:
-            raise ConfigError(f"--parallel.tensor doesn't go with {setting}; leave either out")
 
 
 def _is_codec(gradients: str) -> bool:

@@ -23,7 +23,8 @@ from thinwire.network import interfaces
 from thinwire.network.sealed import dialling
 from thinwire.network.sealed.key import Key
 from thinwire.train import launch
-from thinwire.train.feasibility import consistency, device, spec_checks
+from thinwire.train.feasibility import consistency, device
+from thinwire.train.feasibility.resolving import Launcher, resolve, why_not_elastic
 from thinwire.train.joining import inputs, member
 from thinwire.train.machines import lines, point, processes
 from thinwire.train.machines.stop import handled, say
@@ -53,7 +54,9 @@ def start(config: Config, request: StartRequest) -> int:
     consistency.check_out(config)
     with waiting(console(config.json), "loading torch …"):
         processes.preload(["numpy", "thinwire.train.joining.hub"])
-        config = config if request.script else _spread(config, request.nodes)
+        if not request.script:
+            launcher = Launcher(nodes=request.nodes)
+            config = resolve(config, launcher, lambda line: say(f"thinwire: {line}"))
         member.load_and_check(config, trains=not request.script)
     from thinwire.train.commands.export import check_targets
     from thinwire.train.joining.hub import Hub
@@ -145,37 +148,6 @@ def _listening(config: Config, address: str | None) -> tuple[socket.socket, str]
     return listener, shown if port == point.PORT else f"{shown}:{port}"
 
 
-def _spread(config: Config, nodes: int) -> Config:
-    """Complete the settings for so many machines; elastic replicas may have seats for more."""
-    seats = max(nodes, config.parallel.data) if config.parallel.sync_every else nodes
-    for machines in dict.fromkeys((seats, nodes)):
-        spread = dataclasses.replace(
-            config,
-            machines=machines,
-            address="any",
-            nproc=config.nproc or (1 if machines == 1 else None),
-        )
-        spread = spec_checks.check_plan(consistency.resolved(spread))
-        if _is_elastic(spread):
-            break
-    if config.compare:
-        raise ConfigError("--compare is for thinwire train")
-    return dataclasses.replace(spread, address=None, machines=machines)
-
-
-def _is_elastic(config: Config) -> bool:
-    """Whether replicas can come and go: each is one process, and all are alike after a round."""
-    parallel = config.parallel
-    is_plain = not (
-        parallel.overlap or parallel.fragments > 1 or parallel.sync_seconds or config.plan.auto
-    )
-    return (
-        bool(parallel.sync_every)
-        and is_plain
-        and config.processes == parallel.data == config.machines
-    )
-
-
 def _offer(config: Config, request: StartRequest) -> dict[str, Any]:
     """Return what a joining machine is told. Reading data leaves threads behind, with which this
     process could not fork, so a fork does that."""
@@ -200,7 +172,7 @@ def _offer(config: Config, request: StartRequest) -> dict[str, Any]:
         "versions": member.versions(),
         "script": [*request.script],
         "examines": request.examines,
-        "elastic": _is_elastic(config) and not request.examines,
+        "elastic": why_not_elastic(config) is None and not request.examines,
         "resumed": request.resume is not None,
         "run": None,
         "again": "the same line",

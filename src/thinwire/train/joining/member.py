@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import math
 import socket
 import tempfile
 import time
@@ -23,7 +24,6 @@ from thinwire.network.sealed.dialling import Address, Caller, WrongKey, spawn
 from thinwire.network.sealed.key import Key
 from thinwire.train import launch
 from thinwire.train.feasibility import device
-from thinwire.train.folder.metrics import METRICS
 from thinwire.train.joining import inputs, receiving
 from thinwire.train.joining.conversation import SILENT_S, TICK_S, Conversation, below
 from thinwire.train.machines import lines, processes
@@ -62,6 +62,7 @@ class Member(Conversation):
         self._workers: list[Worker] = []
         self._work: asyncio.Task[None] | None = None
         self._scratch: Path | None = None
+        self._signalled_at = -math.inf
         self._stages: Path | None = None  # the folder that receives this machine's stages
         self._is_stopping, self._said = False, ""
         self._code: int | None = None
@@ -120,13 +121,16 @@ class Member(Conversation):
 
     def interrupt(self, number: int) -> None:
         """The first signal in training saves the run and stops it; any other leaves at once."""
+        if time.monotonic() < self._signalled_at + launch.SAME_S:
+            return  # A wrapper has passed on what the terminal has sent.
+        self._signalled_at = time.monotonic()
         stops_all = self._starts or not self._offer.get("elastic")
         if self.phase == "training" and self._workers and stops_all and not self._is_stopping:
             self._is_stopping = True
             launch.ask_to_stop(self._workers[0], number, self._config.parallel.sync_every)
         else:
             line = stopped_by(number).removeprefix("thinwire: ")
-            if self._starts and self._offer and (self._folder / METRICS).exists():
+            if self._starts and self._offer and self._parts():
                 line += f"; go on with: {self._offer['again']}"
             self._leave(128 + number, line)
 
@@ -335,13 +339,14 @@ def load_and_check(config: Config, trains: bool, is_own_device: bool = True) -> 
     import torch
 
     from thinwire import golden
-    from thinwire.train.feasibility import consistency, spec_checks
+    from thinwire.train.feasibility import spec_checks
+    from thinwire.train.feasibility.resolving import Launcher, resolve
 
     torch.set_num_threads(1)  # or this process could not fork
     if not is_own_device:
         config = dataclasses.replace(config, device=device.here(config.device))
     if trains:
-        spec_checks.check_plan(consistency.resolved(config, config.processes))
+        spec_checks.check_machine(resolve(config, Launcher(config.processes, config.processes)))
         device.check_works(config.device)
     if difference := golden.first_difference():
         raise ConfigError(f"{difference}; see thinwire selftest")

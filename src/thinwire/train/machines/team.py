@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import os
 import socket
 import sys
@@ -22,26 +21,7 @@ from thinwire.train.machines.point import parse
 from thinwire.train.machines.stop import held, say
 from thinwire.train.settings import by_name
 from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.settings.quantities import link_rate
 
-#: What may differ from machine to machine: where its files and its devices are.
-_OWN = (
-    "address",
-    "checkpoint.dir",
-    "data.mix",
-    "data.path",
-    "data.validation",
-    "device",
-    "json",
-    "link.interface",
-    "model.path",
-    "out",
-    "pipeline.coding",
-    "plugin",
-    "ref.budget",
-    "ref.disk",
-    "threads",
-)
 _CAUSE_S = 2.0  # for the machine on which something went wrong to say so
 
 
@@ -175,11 +155,8 @@ def describe(config: Config) -> Machine:
     address_of(os.environ.get(interfaces.GLOO), interfaces.GLOO)
     if config.link.ports is not None:
         raise ConfigError("gloo takes any ports; --link.ports is for thinwire start and join")
-    settings = {
-        entry.name: typed(entry.of(config))
-        for entry in by_name.settings()
-        if entry.name not in _OWN and entry.of(config) != entry.default
-    }
+    shared = by_name.shared(config)
+    settings = {entry.name: typed(value) for entry, value in shared if value != entry.default}
     try:
         digest = plugins.digest(config.plugin).hex()
     except OSError as error:
@@ -195,13 +172,3 @@ def address_of(interface: str | None, setting: str = "--link.interface") -> str:
         names = ", ".join(dict.fromkeys(name for name, _ in interfaces.addresses()))
         raise ConfigError(f"{setting} is {interface}, but there are {names}")
     return address
-
-
-def bare(config: Config) -> Config:
-    """Remove the emulated link from ``config`` if several machines are joined by real ones."""
-    if config.address is None or link_rate(config.link) is None:
-        return config
-    say(
-        f"thinwire: link.rate {config.link.rate} is left out: a link is emulated within one machine"
-    )
-    return dataclasses.replace(config, link=dataclasses.replace(config.link, rate="none"))

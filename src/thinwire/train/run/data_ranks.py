@@ -13,16 +13,13 @@ import torch.distributed as dist
 import thinwire as tw
 from thinwire import golden, plugins
 from thinwire.train.run import ranks
+from thinwire.train.settings import by_name
 from thinwire.train.settings.config import (
     BY_EPOCHS,
-    CheckpointConfig,
     Config,
     ConfigError,
-    DataConfig,
     PlanConfig,
-    RefConfig,
 )
-from thinwire.train.settings.spelling import to_toml
 from thinwire.train.tasks.base import Data
 from thinwire.train.tasks.registry import task_of
 
@@ -64,22 +61,10 @@ def agree(config: Config, data: Data | None) -> None:
 
     Ranks may have different releases of torch, if each gives the golden bytes.
     """
-    shared = dataclasses.replace(
-        config,
-        device="cpu",
-        pipeline=dataclasses.replace(config.pipeline, coding="host"),
-        model=dataclasses.replace(config.model, path=None),
-        data=dataclasses.replace(config.data, path=None, mix=(), validation=DataConfig.validation),
-        checkpoint=CheckpointConfig(config.checkpoint.every),
-        ref=RefConfig(),
-        plugin=(),
-        threads=None,
-        json=False,
-        link=dataclasses.replace(config.link, interface=None, ports=None),
-    )
+    shared = json.dumps([value for _, value in by_name.shared(config)])
     digests = {
         "torch": hashlib.sha256(torch.__version__.partition("+")[0].encode()).digest(),
-        "settings": hashlib.sha256(to_toml(shared).encode()).digest(),
+        "settings": hashlib.sha256(shared.encode()).digest(),
         task_of(config).noun: bytes(32) if data is None else bytes.fromhex(data.sha256),
         "plugins": plugins.digest(config.plugin),
     }

@@ -16,12 +16,12 @@ from thinwire.train.settings.config import (
     BY_TASK,
     KINDS,
     LAYERS,
-    STEPS_AT_RISK,
     VISION,
     Config,
     ModelConfig,
     PlanConfig,
 )
+from thinwire.train.settings.field import Bounds
 from thinwire.train.settings.model_kind import kind_of
 from thinwire.train.settings.traffic import TRAFFIC, spelled_out
 
@@ -50,6 +50,9 @@ class Setting:
     choices: tuple[str, ...] | None
     tasks: tuple[str, ...] | None
     otherwise: Mapping[str, Any]
+    bounds: Bounds
+    per_machine: bool
+    resumable: bool
 
     @property
     def alternatives(self) -> tuple[Any, ...]:
@@ -88,19 +91,18 @@ def settings() -> Iterator[Setting]:
         for field in dataclasses.fields(section):
             if "help" in field.metadata:
                 yield Setting(
-                    prefix + field.name,
-                    kinds[field.name],
-                    field.default,
-                    field.metadata["help"],
-                    field.metadata["choices"],
-                    field.metadata["tasks"],
-                    field.metadata["otherwise"],
+                    prefix + field.name, kinds[field.name], field.default, **field.metadata
                 )
 
 
 def values_of(config: Config) -> dict[str, Any]:
     """All settings by their dotted names, as ``build`` takes them."""
     return {entry.name: entry.of(config) for entry in settings()}
+
+
+def shared(config: Config) -> list[tuple[Setting, Any]]:
+    """Return the settings that all machines of a run must have in common."""
+    return [(entry, entry.of(config)) for entry in settings() if not entry.per_machine]
 
 
 def build(values: Mapping[str, Any]) -> Config:
@@ -130,13 +132,8 @@ def build(values: Mapping[str, Any]) -> Config:
     if config.data.mix and config.data.path is None:
         first = next(iter(config.data.weights))
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, path=first))
-    if config.address is not None and "checkpoint.every" not in given:
-        together = config.parallel.sync_every or 1
-        every = -(-STEPS_AT_RISK // together) * together
-        config = dataclasses.replace(
-            config, checkpoint=dataclasses.replace(config.checkpoint, every=every)
-        )
-    return config
+    checkpoint = dataclasses.replace(config.checkpoint, is_given="checkpoint.every" in given)
+    return dataclasses.replace(config, checkpoint=checkpoint)
 
 
 def _with_fitting_parts(config: Config) -> Config:

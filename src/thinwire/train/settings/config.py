@@ -15,6 +15,14 @@ from pathlib import Path
 
 from thinwire.console.errors import ConfigError as ConfigError
 from thinwire.data.splits import RULES as RULES
+from thinwire.train.settings.field import (
+    FRACTION,
+    NOT_NEGATIVE,
+    POSITIVE,
+    PROCESSES,
+    SECONDS,
+    Bounds,
+)
 from thinwire.train.settings.field import setting as setting
 from thinwire.train.settings.kinds import CAUSAL as CAUSAL
 from thinwire.train.settings.kinds import CLASSIFIER as CLASSIFIER
@@ -52,6 +60,10 @@ SCHEDULES = (
 )
 
 
+class Typed(str):
+    """A value from the command line, which counts as asked for even if it is the default."""
+
+
 def shortened(value: float) -> str:
     """A number as it is shown; of thousands of digits only how many there are."""
     if isinstance(value, int) and abs(value) >= 10**30:
@@ -72,6 +84,8 @@ class ModelConfig:
         "a folder with config.json and safetensors, or the id of a model on the Hugging Face hub; "
         "of ResNets what thinwire shrink has written",
         tasks=(*PRETRAINED, VISION),
+        per_machine=True,
+        resumable=True,
     )
     dtype: str = setting(
         "float32",
@@ -91,12 +105,14 @@ class ModelConfig:
         "at most 1,024 where texts are packed",
         tasks=(LANGUAGE, *TEXTS),
         otherwise=dict.fromkeys(TEXTS, 0),
+        bounds=NOT_NEGATIVE,
     )
     tied: bool = setting(False, "share the token embedding with the output head", tasks=(LANGUAGE,))
     dropout: float = setting(
         0.0,
         "dropout probability, of pretrained models wherever they have any",
         tasks=(LANGUAGE, *PRETRAINED),
+        bounds=FRACTION,
     )
     revision: str | None = setting(
         None,
@@ -119,8 +135,12 @@ class LoraConfig:
         "train adapters of this rank beside the layers, which stay as they are; none: all weights",
         tasks=PRETRAINED,
     )
-    alpha: float = setting(16.0, "what adapters add is scaled by alpha / rank", tasks=PRETRAINED)
-    dropout: float = setting(0.0, "dropout probability before adapters", tasks=PRETRAINED)
+    alpha: float = setting(
+        16.0, "what adapters add is scaled by alpha / rank", tasks=PRETRAINED, bounds=POSITIVE
+    )
+    dropout: float = setting(
+        0.0, "dropout probability before adapters", tasks=PRETRAINED, bounds=FRACTION
+    )
     targets: str | None = setting(
         None,
         "layers to adapt: names such as q_proj,v_proj or all-linear,lm_head, or a regular "
@@ -150,6 +170,8 @@ class DataConfig:
         "folder in the format of MNIST or of CIFAR's binary version, or one with a folder a class; "
         "for texts also tables, as .csv, .jsonl, .parquet or .xlsx, and what datasets has saved; "
         "an ending such as #train[:500] takes these rows",
+        per_machine=True,
+        resumable=True,
     )
     format: str | None = setting(
         None,
@@ -190,13 +212,18 @@ class DataConfig:
         0.05,
         "fraction of what is trained on that is kept for validation, for pretrained text models "
         "also 0; or a path to validate on, of pretrained models and pictures",
+        bounds=FRACTION,
+        per_machine=True,
     )
-    seed: int = setting(0, "chooses which topics, files or images are kept for validation")
+    seed: int = setting(
+        0, "chooses which topics, files or images are kept for validation", bounds=NOT_NEGATIVE
+    )
     size: int | None = setting(
         None,
         "images of a folder a class get so many pixels a side; none: all are of one size, or "
         "get that which a pretrained model knows",
         tasks=(VISION, IMAGE_CLASSIFIER),
+        bounds=Bounds(1, 4096),
     )
     augment: str = setting(
         "none",
@@ -208,6 +235,7 @@ class DataConfig:
         0,
         "augmentations of an image that recur, one an epoch, as delta needs it; 0: always new ones",
         tasks=(VISION,),
+        bounds=Bounds(0, 1 << 20),
     )
 
     date: str | None = setting(
@@ -218,12 +246,15 @@ class DataConfig:
     rules: int = setting(
         RULES,
         "the version of the rules by which files become samples; a stored run keeps its own",
+        bounds=Bounds(1, RULES),
     )
     mix: tuple[str, ...] = setting(
         (),
         "a data set and its weight among the records of an epoch, as chats.jsonl:3; to be given "
         "for each",
         tasks=TEXTS,
+        per_machine=True,
+        resumable=True,
     )
     chat_template: str | None = setting(
         None,
@@ -265,16 +296,21 @@ class DataConfig:
 class LinkConfig:
     rate: str = setting(
         "100mbit",
-        "emulated bit rate per direction and host; none: the bare link",
+        "Emulated bit rate for each direction and host, or none. On several machines nothing is "
+        "emulated by default",
         otherwise={"address": "none"},
     )
     latency: str = setting("5ms", "emulated one-way latency, if the rate is emulated")
     transport: str = setting(
         "gloo", "what carries the bytes; memory: all stages in one process", ("gloo", "memory")
     )
-    interface: str | None = setting(None, "this machine's, as wg0; none: by the route")
+    interface: str | None = setting(
+        None, "this machine's, as wg0; none: by the route", per_machine=True
+    )
     ports: str | None = setting(
-        None, "where start and join listen, as 29500-29510; none: start at 29500, ranks anywhere"
+        None,
+        "where start and join listen, as 29500-29510; none: start at 29500, ranks anywhere",
+        per_machine=True,
     )
 
 
@@ -307,13 +343,18 @@ class PlanConfig:
         "what processes that share a matrix, as a tied embedding, sum its gradient in; none: "
         "ef(int4:symmetric), or where backward is raw, bf16 or fp16 the same",
     )
-    dense_steps: int = setting(0, "steps before compression begins, which fill what schemes keep")
-    dense_epochs: int = setting(0, "the same in epochs; the later of the two counts")
+    dense_steps: int = setting(
+        0, "steps before compression begins, which fill what schemes keep", bounds=NOT_NEGATIVE
+    )
+    dense_epochs: int = setting(
+        0, "the same in epochs; the later of the two counts", bounds=NOT_NEGATIVE
+    )
     merge: int = setting(
         0,
         "tokens of a vision transformer that are merged away before each link, as --forward "
         "merge:64+int4 says too",
         tasks=(IMAGE_CLASSIFIER,),
+        bounds=NOT_NEGATIVE,
     )
 
 
@@ -323,9 +364,11 @@ class ParallelConfig:
         False, "all stages in one process, as a debugger wants them: link.transport memory"
     )
     pipeline: int | None = setting(
-        None, "processes that hold one replica of the model; none: nproc / parallel.data"
+        None,
+        "processes that hold one replica of the model; none: nproc / parallel.data",
+        bounds=PROCESSES,
     )
-    data: int = setting(1, "replicas of the model, which share each batch")
+    data: int = setting(1, "replicas of the model, which share each batch", bounds=PROCESSES)
     shards: str = setting(
         "fixed",
         "samples of a replica: the same ones in all epochs, as delta needs it, or any",
@@ -337,13 +380,19 @@ class ParallelConfig:
         "(DiLoCo); none: their gradients in every step",
     )
     outer_lr: float | None = setting(
-        None, "of that average, with sync_every: how far to go along it; none: 0.7, or as suits"
+        None,
+        "of that average, with sync_every: how far to go along it; none: 0.7, or as suits",
+        bounds=POSITIVE,
     )
     outer_momentum: float | None = setting(
-        None, "of the same, Nesterov's; none: 0.9, or as suits; 0 with outer_lr 1: local SGD"
+        None,
+        "of the same, Nesterov's; none: 0.9, or as suits; 0 with outer_lr 1: local SGD",
+        bounds=FRACTION,
     )
     overlap: int = setting(
-        0, "with sync_every: steps that are taken while an exchange goes on, and don't wait for it"
+        0,
+        "with sync_every: steps that are taken while an exchange goes on, and don't wait for it",
+        bounds=NOT_NEGATIVE,
     )
     fragments: int = setting(
         1, "with sync_every: parts of the model that are exchanged in turn, so that none is large"
@@ -353,20 +402,27 @@ class ParallelConfig:
         "with sync_every, for machines of unequal speed: a replica leaves out the steps of a round "
         "that it can't take in so many seconds, and counts for less; auto: as long as the fastest "
         "one needs; none: all take every step",
+        bounds=SECONDS,
     )
     keep_going: bool = setting(
         False, "in gossip, go on without a replica whose process ends, unless it is the first"
     )
-    tensor: int = setting(1, "processes that share the matrices of each stage", tasks=(LANGUAGE,))
+    tensor: int = setting(
+        1, "processes that share the matrices of each stage", tasks=(LANGUAGE,), bounds=PROCESSES
+    )
 
 
 @dataclass(frozen=True)
 class RefConfig:
     budget: str | None = setting(
-        None, "RAM of a rank for references, as 2gb, the rest on disk; none: all in RAM"
+        None,
+        "RAM of a rank for references, as 2gb, the rest on disk; none: all in RAM",
+        per_machine=True,
     )
     disk: str | None = setting(
-        None, "disk of a rank for references, as 10gb; 0: in RAM alone; none: what they take"
+        None,
+        "disk of a rank for references, as 10gb; 0: in RAM alone; none: what they take",
+        per_machine=True,
     )
 
 
@@ -392,8 +448,10 @@ class PipelineConfig:
         8, "parts into which a batch is cut; unless it is given, fewer where the batch is small"
     )
     window: int = setting(8, "receives posted ahead on each link")
-    deadline: float = setting(60.0, "seconds without a message after which a link is given up")
-    first_deadline: float = setting(300.0, "the same for the first step")
+    deadline: float = setting(
+        60.0, "seconds without a message after which a link is given up", bounds=SECONDS
+    )
+    first_deadline: float = setting(300.0, "the same for the first step", bounds=SECONDS)
     skip_frozen: bool = setting(
         True, "frozen stages neither compute nor send what the next link's ends remember"
     )
@@ -407,6 +465,7 @@ class PipelineConfig:
         "where a stage on a GPU codes its links and keeps references; device is used only on a "
         "CUDA device that gives the same bytes as the CPU",
         ("host", "device"),
+        per_machine=True,
     )
     #: Whether the schedule of a resolved configuration may still become V1F1B; no setting.
     is_open: bool = dataclasses.field(default=False, compare=False)
@@ -417,10 +476,12 @@ class CheckpointConfig:
     every: int | None = setting(
         None,
         "steps between two checkpoints; none: one when the run is stopped, one at its end; with "
-        f"address {STEPS_AT_RISK}, since a link may be lost",
+        f"several machines {STEPS_AT_RISK}, since a link may be lost",
     )
     dir: str | None = setting(
-        None, "where this machine keeps the parts of its ranks; none: the run folder"
+        None,
+        "where this machine keeps the parts of its ranks; none: the run folder",
+        per_machine=True,
     )
     copy: bool = setting(True, "with start, copy the others' parts to the starting machine")
     copy_references: str = setting(
@@ -429,6 +490,8 @@ class CheckpointConfig:
         "link; always: even the copy at the end of a run is whole, not only its weights",
         ("auto", "always", "never"),
     )
+    #: Whether ``every`` was given, rather than left to its default; no setting.
+    is_given: bool = dataclasses.field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -451,38 +514,57 @@ class Config:
         "processes to start on each machine, each with its stages; none: 1 on each of several "
         "machines, else 2 a pipeline, with pipeline.cuts as many as it takes, or 1 with "
         "link.transport memory",
+        bounds=PROCESSES,
+        resumable=True,
     )
     machines: int | None = setting(
-        None, "machines that train together; type the same line on each; none: 2 with address"
+        None,
+        "machines that train together; type the same line on each; none: 2 with address",
+        bounds=PROCESSES,
+        resumable=True,
     )
     address: str | None = setting(
         None,
         "where they meet: the name or IP address of one of them, which shows the output, with a "
         "port if it is not 29500, as office:29600",
+        per_machine=True,
+        resumable=True,
     )
     threads: int | None = setting(
         None,
         "torch's threads in a process; none: OMP_NUM_THREADS, else an equal share of the cores "
         "that are idle when the run begins",
+        bounds=PROCESSES,
+        per_machine=True,
+        resumable=True,
     )
     device: str = setting(
         "cpu",
         "where this machine's stages compute: cpu, cuda, cuda:N, mps or xpu; auto takes an "
         "accelerator if there is one",
+        per_machine=True,
+        resumable=True,
     )
-    out: str | None = setting(None, "the run folder; none: a new one under runs/")
-    plugin: tuple[str, ...] = setting((), PLUGIN_HELP)
+    out: str | None = setting(None, "the run folder; none: a new one under runs/", per_machine=True)
+    plugin: tuple[str, ...] = setting((), PLUGIN_HELP, per_machine=True, resumable=True)
     compare: bool = setting(False, "run uncompressed fp32 and bf16 as well, and compare")
-    json: bool = setting(False, "print the summary as one JSON document on stdout")
-    export_to: str | None = setting(
-        None, "a new folder for the trained model, or with lora its adapter, and a model card"
+    json: bool = setting(
+        False, "print the summary as one JSON document on stdout", per_machine=True, resumable=True
     )
-    push: str | None = setting(None, PUSH_HELP)
+    export_to: str | None = setting(
+        None,
+        "a new folder for the trained model, or with lora its adapter, and a model card",
+        resumable=True,
+    )
+    push: str | None = setting(None, PUSH_HELP, resumable=True)
     log: str | None = setting(
-        None, "also log to tensorboard, wandb or trackio, as tensorboard,wandb"
+        None, "also log to tensorboard, wandb or trackio, as tensorboard,wandb", resumable=True
     )
     trace: int | None = setting(
-        None, "write so many steps of all ranks to trace.json, for Perfetto"
+        None,
+        "write so many steps of all ranks to trace.json, for Perfetto",
+        bounds=Bounds(1, 1000),
+        resumable=True,
     )
 
     def __post_init__(self) -> None:

@@ -3,8 +3,31 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
+
+
+class Bounds(NamedTuple):
+    """The numbers that a setting allows, without the ends that it ``excludes``."""
+
+    least: float = 0
+    most: float = math.inf
+    excludes: tuple[float, ...] = ()
+
+    def fault(self, value: float) -> str | None:
+        """Return what ``value`` must be instead; None if it is allowed."""
+        if self == FRACTION and not 0 <= value < 1:
+            return "from 0 to below 1"
+        if value < self.least or value in self.excludes:
+            return f"{'above' if self.excludes else 'at least'} {self.least}"
+        most = min(self.most, _INT64) if isinstance(value, int) else self.most
+        return f"at most {most}" if value > most else None
+
+
+_INT64 = 2**63 - 1
+COUNT, NOT_NEGATIVE, POSITIVE = Bounds(1), Bounds(0), Bounds(0, excludes=(0,))
+FRACTION, PROCESSES, SECONDS = Bounds(0, 1, (1,)), Bounds(1, 1024), Bounds(0, 86400, (0,))
 
 
 def setting(
@@ -13,11 +36,23 @@ def setting(
     choices: tuple[str, ...] | None = None,
     tasks: tuple[str, ...] | None = None,
     otherwise: Mapping[str, Any] | None = None,
+    *,
+    bounds: Bounds = COUNT,
+    per_machine: bool = False,
+    resumable: bool = False,
 ) -> Any:
-    """A dataclass field with the line that ``--help`` shows for it.
+    """Return a dataclass field that is a setting.
 
-    ``tasks``: those that have it, where not all do. ``otherwise``: the defaults under other tasks
-    or optimizers.
+    Args:
+        default: Its value unless another is given.
+        help_text: The line that ``--help`` shows.
+        choices: The words that it allows.
+        tasks: The tasks that have it, if not all do.
+        otherwise: Its defaults under other tasks or optimizers.
+        bounds: The numbers that it allows.
+        per_machine: Whether the machines of a run may differ in it.
+        resumable: Whether a resumed run may change it, in a section that is otherwise fixed.
     """
     known = {"help": help_text, "choices": choices, "tasks": tasks, "otherwise": otherwise or {}}
-    return dataclasses.field(default=default, metadata=known)
+    rules = {"bounds": bounds, "per_machine": per_machine, "resumable": resumable}
+    return dataclasses.field(default=default, metadata=known | rules)

@@ -14,32 +14,6 @@ from thinwire.train.settings.by_name import Setting
 from thinwire.train.settings.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
-_SINGLE = (
-    "nproc",
-    "machines",
-    "address",
-    "threads",
-    "device",
-    "json",
-    "plugin",  # another machine has the file elsewhere
-    "data.path",  # another machine has the text elsewhere; its digest is compared
-    "model.path",
-    "train.epochs",
-    "train.steps",
-    "train.log_every",
-    "train.measure_every",
-    "train.offload",
-    "train.check_memory",
-    "train.eval_steps",
-    "train.early_stopping_patience",
-    "data.mix",
-    "export_to",
-    "push",
-    "log",
-    "trace",
-)
-
-
 _MEETING = ("machines", "address")
 _OF_REPLICAS = ("parallel.sync_every", "parallel.sync_seconds", "parallel.keep_going")
 _OF_TRAINING = (
@@ -223,7 +197,7 @@ def begun(values: dict[str, Any]) -> dict[str, Any]:
 def changed(before: Config, now: Config) -> Iterator[Setting]:
     """The settings that differ though they say what is trained."""
     for entry in by_name.settings():
-        free = entry.name in _SINGLE or entry.name.partition(".")[0] in _SECTIONS
+        free = entry.resumable or entry.name.partition(".")[0] in _SECTIONS
         free &= entry.name != "plan.merge"  # which is a part of the model
         if entry.name == "data.validation":  # a path is as free as data.path
             free = bool(before.data.validation_path and now.data.validation_path)
