@@ -9,7 +9,7 @@ import pytest
 
 import thinwire as tw
 from tests.models.families import made, tokens
-from thinwire.models.adapter import adapter_of
+from thinwire.models import adapter_of
 from thinwire.models.balance import balanced, costs, thrifty
 from thinwire.models.watched import watched
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire.bench import OPS, ROW
 from thinwire.bench.option_values import number, writable
-from thinwire.console import plugins as extend
+from thinwire.console import plugins
 from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser
 from thinwire.spec import names, nearest
@@ -158,15 +158,15 @@ def _split_specs(text: str, codec_names: Sequence[str]) -> list[str]:
 
 def measure(options: Options) -> int:
     """Run the benchmark, print its table, and write the JSON document; returns the exit code."""
-    extend.load(options.plugins)
+    plugins.load(options.plugins)
+    import thinwire.bench.run
     from thinwire.bench import report, timing
-    from thinwire.bench import run as benchmark
     from thinwire.native import library
     from thinwire.train.report.overview import LiveLine, console
 
     selected: list[Codec] | None = None
     if options.codecs is not None:
-        selected = benchmark.named_codecs(_split_specs(options.codecs, names("codec")))
+        selected = thinwire.bench.run.named_codecs(_split_specs(options.codecs, names("codec")))
     if options.level is not None and options.level not in (*library.levels(), library.EAGER):
         levels = (*library.levels(), library.EAGER)
         raise ConfigError(f"--level: no '{options.level}' here{nearest(options.level, levels)}")
@@ -175,7 +175,7 @@ def measure(options: Options) -> int:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # the live line cleans up
     level = contextlib.nullcontext() if options.level is None else library.forced(options.level)
     with level, LiveLine(console(to_stderr=True)) as line:
-        document = benchmark.document(
+        document = thinwire.bench.run.document(
             options.sizes,
             selected,
             options.ops,

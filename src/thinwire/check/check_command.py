@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire import plugins
-from thinwire.console import plugins as extend
 from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser
+from thinwire.console.plugins import load
 from thinwire.train.settings.config import PLUGIN_HELP
 
 if TYPE_CHECKING:
@@ -96,8 +96,8 @@ def read_options(arguments: Sequence[str]) -> Options:
 def _specs(options: Options) -> list[str]:
     """Return the specs to check, each once: those that the files register, and those of
     ``--spec``."""
-    extend.load(options.plugins)
-    registered = extend.load(options.files, quiet=True)
+    load(options.plugins)
+    registered = load(options.files, quiet=True)
     import thinwire as tw
     from thinwire.check.suite import read
     from thinwire.schemes.prediction.sources import is_source

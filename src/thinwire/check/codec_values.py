@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 import thinwire as tw
-from thinwire import spec as specs
 from thinwire.check.data import (
     FLOATS,
     SHAPES,
@@ -23,6 +22,7 @@ from thinwire.check.data import (
 )
 from thinwire.check.requirement import Broken, NotApplicable, need, need_spec, on, requirement
 from thinwire.codecs import Codec
+from thinwire.spec import forget
 
 _POWERS = range(-60, 61, 6)
 _ROUNDING = 0.02  # that a shorter dtype may add to the relative error
@@ -218,7 +218,7 @@ def pack(codec: Codec) -> str | None:
         x = normal(*shape)
         with on(describe(x)):
             payload = tw.pack(x.clone(), codec)
-            specs.forget()  # the other end knows only the codec's string
+            forget()  # the other end knows only the codec's string
             y = tw.unpack(payload)
             need(torch.equal(y, round_trip(codec, x)), "other values than decode's")
     return None

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from thinwire.codecs import packing as parts
+from thinwire.codecs import packing
 from thinwire.codecs.base import Codec, saturated
 from thinwire.codecs.packing import Bits, Form, Part, Ragged
 from thinwire.native import noise
@@ -165,7 +165,7 @@ class OfTensors(Codec):
         if tensors is None:
             return False
         with _naming(self):
-            parts.put(tensors, self._forms(x.shape[1]), out)
+            packing.put(tensors, self._forms(x.shape[1]), out)
         return True
 
     def _parts(self, x: Tensor, seeds: Tensor) -> Mapping[str, Part] | None:
@@ -190,7 +190,7 @@ class OfTensors(Codec):
         return tensors
 
     def _decode_rows(self, payload: Tensor, n: int, dtype: torch.dtype) -> Tensor | None:
-        return self._decoded(parts.take(payload, self._forms(n)), payload.shape[0], n)
+        return self._decoded(packing.take(payload, self._forms(n)), payload.shape[0], n)
 
     def _decoded(self, named_parts: Mapping[str, Any], rows: int, n: int) -> Tensor | None:
         """Decode parts with ``coder`` and check the result; None if it is not finite."""
@@ -229,7 +229,7 @@ class OfRagged(OfTensors):
             if not tensors:
                 continue
             with _naming(self):
-                data = parts.put_ragged(tensors, self._forms(size))
+                data = packing.put_ragged(tensors, self._forms(size))
             for row, part in zip(index, data, strict=True):
                 rows[row] = part
         written = torch.cat(rows)
@@ -243,7 +243,7 @@ class OfRagged(OfTensors):
         for size in sizes or [n] * count:
             start = offset
             with _naming(self):
-                offset, row_counts = parts.skip_ragged(host, offset, self._forms(size))
+                offset, row_counts = packing.skip_ragged(host, offset, self._forms(size))
             rows.append(payload[start:offset])
             counts.append(row_counts)
         if offset != payload.numel():
@@ -252,7 +252,7 @@ class OfRagged(OfTensors):
         for size, index in _by_size(sizes, count, n).items():
             if size == 0:
                 continue
-            named_parts = parts.take_ragged(
+            named_parts = packing.take_ragged(
                 [rows[i] for i in index], [counts[i] for i in index], self._forms(size)
             )
             values = self._decoded(named_parts, len(index), size)

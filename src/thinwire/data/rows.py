@@ -124,7 +124,7 @@ class RowReader:
     def _columns_of(self, row: Mapping[str, Any]) -> Columns:
         """Return the table's columns, or those of a row that has another of the usual shapes."""
         found, wanted = self.columns, self.wanted
-        needed = found.text[0], found.answer if found.kind == "exchange" else found.text[0]
+        needed = found.text[0], str(found.answer) if found.kind == "exchange" else found.text[0]
         if wanted.rules < 4 or found.kind == "tags" or all(is_filled(row.get(n)) for n in needed):
             return found
         names = tuple(name for name, value in row.items() if is_filled(value))

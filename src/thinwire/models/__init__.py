@@ -7,12 +7,11 @@ from thinwire.models.adapter import (
     Part,
     Step,
     Transformer,
-    adapter_of,
-    register_adapter,
 )
 from thinwire.models.cutting import split
 from thinwire.models.generate import TextGenerator, Token
 from thinwire.models.loading import load
+from thinwire.models.registry import adapter_of, register_adapter
 from thinwire.models.stage import ModelStage
 
 __all__ = [

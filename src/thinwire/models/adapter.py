@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -17,7 +16,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire import spec
 from thinwire.models.packing import masks_by_positions, position_ids
 from thinwire.models.shells import HandOn, edited, kept
 
@@ -281,53 +279,3 @@ def _shortened(config: Any, layers: int, first: int, stop: int) -> Any:
 
 
 # The register.
-
-Maker = Callable[[nn.Module], Adapter]
-_ADAPTERS: dict[str, Adapter | Maker] = {}
-
-
-def register_adapter(model: type[nn.Module] | str, adapter: Adapter | Maker) -> None:
-    """Let models of a class be split by ``adapter``, or by what it makes of a model.
-
-    ``model``: the class, or its name after that of its package, as ``timm.VisionTransformer``.
-    Subclasses have the same adapter unless they are given another.
-    """
-    name = model if isinstance(model, str) else _key(model)
-    _ADAPTERS[name] = adapter
-    spec.note(sys._getframe(1).f_globals["__name__"], name)  # the module that calls
-
-
-def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = None) -> Adapter:
-    """The adapter of a model; where none is registered, one that is found by watching it run.
-
-    ``example``: a micro-batch as it enters the model, which watching needs of models that are not
-    of the transformers library. Raises ValueError, which shows how to write an adapter, without.
-    """
-    for kind in type(model).__mro__:
-        registered = _ADAPTERS.get(_key(kind))
-        if registered is None:
-            continue
-        adapter = registered if isinstance(registered, Adapter) else registered(model)
-        runs_itself = isinstance(adapter, Transformer)
-        same = getattr(type(model), "forward", None) is getattr(kind, "forward", None)
-        if runs_itself or same:  # else it is another model
-            return adapter
-    if example is not None or _key(type(model)).startswith("transformers."):
-        from thinwire.models.watched import watched  # which knows adapters
-
-        return watched(model, example)
-    name = type(model).__name__
-    lists = nn.ModuleList | nn.Sequential
-    children = ", ".join(
-        f"'{child}.*'" if isinstance(module, lists) else f"'{child}'"
-        for child, module in model.named_children()
-    )
-    raise ValueError(
-        f"{name} is no architecture that is known here; give example=, a micro-batch as it enters "
-        "the model, or, if its modules run one after the other, "
-        f"write tw.register_adapter({name}, tw.Chain({children})), else see docs/models.md"
-    )
-
-
-def _key(kind: type) -> str:
-    return f"{kind.__module__.partition('.')[0]}.{kind.__name__}"

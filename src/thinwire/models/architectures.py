@@ -7,7 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter, Chain, Step, Transformer, register_adapter
+from thinwire.models.adapter import Adapter, Chain, Step, Transformer
+from thinwire.models.registry import register_adapter
 
 # Causal language models, by what their body is called.
 

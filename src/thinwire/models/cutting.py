@@ -7,9 +7,10 @@ from typing import Any, Literal
 
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter, adapter_of
+from thinwire.models.adapter import Adapter
 from thinwire.models.balance import costs, thrifty
 from thinwire.models.model_inputs import as_inputs
+from thinwire.models.registry import adapter_of
 from thinwire.models.stage import ModelStage, stages_of
 
 Balance = Literal["params", "time", "memory"] | Sequence[int]

@@ -13,8 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.native import expect as eager
+import thinwire.native.expect
 from thinwire.native import library
+from thinwire.native.expect import LinearMap
 from thinwire.native.tensors import usable
 
 __all__ = [
@@ -60,7 +61,7 @@ def predict(
     ids: Sequence[Tensor],
     own: Sequence[Tensor],
     centres: Sequence[Tensor],
-    linear: eager.LinearMap | None,
+    linear: LinearMap | None,
     x: Tensor,
     every: int,
 ) -> tuple[Tensor | None, Tensor | None]:
@@ -112,7 +113,7 @@ def largest(x: Tensor) -> Tensor:
 def find_outliers(magnitudes: Tensor, ordinary: int) -> Tensor | None:
     magnitudes = magnitudes.contiguous()
     any_far = _function("_far")(magnitudes.data_ptr(), magnitudes.shape[0], ordinary)
-    return eager.find_outliers(magnitudes, ordinary) if any_far else None
+    return thinwire.native.expect.find_outliers(magnitudes, ordinary) if any_far else None
 
 
 def learn(

@@ -28,7 +28,7 @@ from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.references import LinkReferences
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import scheme
-from thinwire.store import checkpoint as saved
+from thinwire.store import checkpoint
 
 _FROZEN_FILE = "frozen.safetensors"
 _TIED_FILE = "tied.safetensors"
@@ -105,7 +105,7 @@ def save_references(references: LinkReferences, folder: Path) -> list[dict[str, 
     """
     written = []
     for where, link, store in references.placed:
-        tensors = saved.save(store)
+        tensors = checkpoint.save(store)
         save_file({key: tensor.cpu() for key, tensor in tensors.items()}, folder / _file_of(where))
         references.pin(_token(folder), store, tensors)
         written.append(
@@ -136,7 +136,9 @@ def load_references(
             reasons[_name(where)] = f"they were of {entry['scheme']}, not of {link.scheme}"
         else:
             try:
-                tensors = saved.restore(store, load_file(folder / _file_of(where)), link.device)
+                tensors = checkpoint.restore(
+                    store, load_file(folder / _file_of(where)), link.device
+                )
             except (ValueError, OSError, SafetensorError) as error:
                 reasons[_name(where)] = str(error)
             else:
@@ -156,14 +158,14 @@ def hold_references(
         entry = by_place.get(_place_of(where))
         if entry is not None:
             with contextlib.suppress(ValueError, OSError, SafetensorError):  # nothing can be read
-                tensors = saved.hold(store, load_file(folder / _file_of(where)))
+                tensors = checkpoint.hold(store, load_file(folder / _file_of(where)))
                 references.pin(_token(folder), store, tensors)
 
 
 def release_references(references: LinkReferences, folder: Path) -> None:
     """Free the rows that only the deleted checkpoint in ``folder`` needed."""
     for store, tensors in references.pinned.pop(_token(folder), []):
-        saved.release(store, tensors)
+        checkpoint.release(store, tensors)
 
 
 def save_frozen(frozen: Frozen, folder: Path) -> dict[str, Any]:

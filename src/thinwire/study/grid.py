@@ -37,8 +37,7 @@ from thinwire import plugins
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.spec import nearest
-from thinwire.train.settings import by_name
-from thinwire.train.settings import config as configuration
+from thinwire.train.settings import by_name, config
 from thinwire.train.settings.spelling import from_text, text_of, typed_values
 from thinwire.units import parse_rate
 
@@ -284,7 +283,7 @@ def _added(text: str) -> StudyPlan:
 
 def _name(values: Settings) -> str:
     """Return the default name of a plan: its schemes, and its other settings."""
-    default = configuration.Config().plan
+    default = config.Config().plan
     forward = values.get("plan.forward", default.forward)
     backward = values.get("plan.backward", default.backward)
     schemes = [forward, backward, *([values[_GRADIENTS]] if _GRADIENTS in values else [])]

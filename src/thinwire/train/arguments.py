@@ -28,9 +28,19 @@ from thinwire.train.commands.requests import (
 from thinwire.train.folder.new_folder import unused
 from thinwire.train.machines.mistakes import telling
 from thinwire.train.settings import by_name, foreign, resumed_settings, spelling
-from thinwire.train.settings import config as configuration
 from thinwire.train.settings.by_name import Setting
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.train.settings.config import (
+    CAUSAL,
+    CLASSIFIER,
+    IMAGE_CLASSIFIER,
+    LANGUAGE,
+    SEQ2SEQ,
+    TOKEN_CLASSIFIER,
+    VISION,
+    Config,
+    ConfigError,
+    Typed,
+)
 from thinwire.train.settings.traffic import spelled_out
 
 _EXAMPLES = """examples:
@@ -78,13 +88,13 @@ _RESUME = (
     "more epochs or steps may be given anew"
 )
 _NAMES = {  # as options call tasks
-    configuration.LANGUAGE: "gpt",
-    configuration.CAUSAL: "causal-lm",
-    configuration.CLASSIFIER: "classifier",
-    configuration.TOKEN_CLASSIFIER: "token-classifier",
-    configuration.SEQ2SEQ: "seq2seq",
-    configuration.IMAGE_CLASSIFIER: "image-classifier",
-    configuration.VISION: "resnets",
+    LANGUAGE: "gpt",
+    CAUSAL: "causal-lm",
+    CLASSIFIER: "classifier",
+    TOKEN_CLASSIFIER: "token-classifier",
+    SEQ2SEQ: "seq2seq",
+    IMAGE_CLASSIFIER: "image-classifier",
+    VISION: "resnets",
 }
 
 
@@ -274,7 +284,7 @@ def read_settings(
         for name, value in given.items()
     }
     if "link.rate" in values:
-        values["link.rate"] = configuration.Typed(values["link.rate"])
+        values["link.rate"] = Typed(values["link.rate"])
     return path, spelled_out(values), own
 
 

@@ -31,8 +31,7 @@ from thinwire.train.commands.requests import (
     GenerateRequest,
     as_json,
 )
-from thinwire.train.feasibility import consistency as check
-from thinwire.train.feasibility import device, spec_checks
+from thinwire.train.feasibility import consistency, device, spec_checks
 from thinwire.train.feasibility.resolving import resolve
 from thinwire.train.machines import processes
 from thinwire.train.machines.stop import (
@@ -76,27 +75,27 @@ def train(config: Config, resume_from: Path | None = None, words: Sequence[str] 
         return run_under_torchrun(config, resume_from)
     config = _resolved(config)
     with gathered(config, words) as team:
-        check.check_out(config)
+        consistency.check_out(config)
         with (
             waiting(console(config.json, quiet=team.count > 1), "loading torch …"),
             processes.importing(),
         ):
             spec_checks.check_machine(config)
-        from thinwire.train.run import run_folder as home
+        from thinwire.train.run import run_folder
 
         is_chosen = any(word.startswith("--device") for word in words)
         if not is_chosen and (line := device.unused(config.device)):
             say(f"thinwire: {line}")
         if resume_from is not None:
-            home.read(resume_from)
+            run_folder.read(resume_from)
         with _standing_by(config) as (scratch, workers):
             config = with_plan(config, team, scratch, resume_from)
             folder = resume_from
             if folder is None and team.index == 0:
-                folder = home.create(config)
+                folder = run_folder.create(config)
             code = _launch(config, folder, resume_from is not None, None, team, scratch, workers)
             if code and resume_from is None and folder is not None:
-                home.discard_unbegun(folder)
+                run_folder.discard_unbegun(folder)
             return code
 
 
@@ -141,9 +140,8 @@ def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = N
     """Choose the plan by the data, on machines whose ranks read them, and wait until all machines
     are ready. ``folder``: of a resumed run."""
     from thinwire.models.files import NO_WEIGHTS
-    from thinwire.train.report import overview as report
-    from thinwire.train.run import build, memory
-    from thinwire.train.run import data_ranks as sharing
+    from thinwire.train.report import overview
+    from thinwire.train.run import build, data_ranks, memory
 
     lines: list[str] = []
     error_of_data = None
@@ -162,11 +160,11 @@ def with_plan(config: Config, team: Team, scratch: Path, folder: Path | None = N
         error_of_data = error
     team.take_place(_local_parts(config, folder))
     if error_of_data is not None and any(
-        sharing.reads(config, rank, team.world_size) for rank in team.ranks
+        data_ranks.reads(config, rank, team.world_size) for rank in team.ranks
     ):
         raise error_of_data
     for line in lines:
-        report.note(config, quiet=team.index > 0)(line)
+        overview.note(config, quiet=team.index > 0)(line)
     return config
 
 
@@ -192,10 +190,10 @@ def _local_parts(config: Config, folder: Path | None) -> list[int]:
     """Return the ranks whose checkpoint parts are on this machine."""
     if folder is None:
         return []
-    from thinwire.train.folder import checkpoint_part as disk
+    from thinwire.train.folder import checkpoint_part
 
     folders = [folder] + ([Path(config.checkpoint.dir)] if config.checkpoint.dir else [])
-    return sorted({rank for parts in folders for rank in disk.rank_folders(parts)})
+    return sorted({rank for parts in folders for rank in checkpoint_part.rank_folders(parts)})
 
 
 @lasting()
@@ -416,12 +414,12 @@ def _explain(failed: list[Worker], scratch: Path, config: Config, team: Team) ->
 
 def _resume_hint(config: Config, phase: tuple[str, Path] | None) -> str:
     """Return the part of a message that says how to resume; empty if no checkpoint was saved."""
-    from thinwire.train.run import run_folder as home
+    from thinwire.train.run import run_folder
 
     with contextlib.suppress(ConfigError):
         if phase is None or phase[0] == "complete":
             return ""
-        if step := home.read(phase[1]).get("committed"):
+        if step := run_folder.read(phase[1]).get("committed"):
             return f"; go on from step {step} with: {resume_command(phase[1], config.address)}"
     return ""
 

@@ -25,19 +25,17 @@ from rich.console import Console
 
 import thinwire as tw
 from thinwire import devices
-from thinwire.console import plugins as extend
+from thinwire.console import plugins
 from thinwire.console.streams import lasting
 from thinwire.console.words import full_disk_line, one_line
 from thinwire.network import TransportError
-from thinwire.train.commands import compare as comparison
-from thinwire.train.commands import export
+from thinwire.train.commands import compare, export
 from thinwire.train.commands.doctor import examine
 from thinwire.train.commands.evaluate import score
 from thinwire.train.commands.generate import generate
 from thinwire.train.commands.requests import DoctorRequest, EvalRequest, GenerateRequest, from_json
-from thinwire.train.feasibility import consistency as check
-from thinwire.train.feasibility import device as this_device
-from thinwire.train.feasibility import spec_checks
+from thinwire.train.feasibility import consistency, spec_checks
+from thinwire.train.feasibility.device import chosen, unused
 from thinwire.train.feasibility.resolving import Launcher, resolve
 from thinwire.train.loop import train
 from thinwire.train.machines.processes import starter_pipe
@@ -53,10 +51,8 @@ from thinwire.train.machines.stop import (
 )
 from thinwire.train.machines.torchrun import Ranks
 from thinwire.train.machines.workers import reason_writer
-from thinwire.train.report import overview as report
-from thinwire.train.run import data_ranks as sharing
-from thinwire.train.run import out_of_memory, ranks, threads
-from thinwire.train.run import run_folder as home
+from thinwire.train.report import overview
+from thinwire.train.run import data_ranks, out_of_memory, ranks, run_folder, threads
 from thinwire.train.run.build import RankPlace, planned
 from thinwire.train.run.elastic import Seat
 from thinwire.train.run.widening import widening
@@ -109,7 +105,7 @@ def run_launched(
     request = None if request_json is None else from_json(request_json)
 
     def run() -> None:
-        extend.load(config.plugin, quiet=True)  # the starter has said what is not loaded
+        plugins.load(config.plugin, quiet=True)  # the starter has said what is not loaded
         work(config, folder, resumed, start, request, scratch)
 
     return guarded(start, run)
@@ -209,18 +205,18 @@ def _checked_run(
     launcher = Launcher(start.world_size, start.local_world_size)
     complete = resolve(config, launcher, None if start.rank else lambda x: say(f"thinwire: {x}"))
     spec_checks.check_machine(complete)
-    if request is None and start.local_rank == 0 and (line := this_device.unused(config.device)):
+    if request is None and start.local_rank == 0 and (line := unused(config.device)):
         say(f"thinwire: {line}")
     if isinstance(request, GenerateRequest):
         work(complete, resume_from, True, start, request)
         return
-    if sharing.reads(complete, start.rank, start.world_size):
+    if data_ranks.reads(complete, start.rank, start.world_size):
         data = task_of(complete).load(complete)
-        complete = planned(complete, data, report.note(config, quiet=start.rank != 0))
+        complete = planned(complete, data, overview.note(config, quiet=start.rank != 0))
     folder = resume_from
     if folder is None and start.rank == 0 and request is None:
-        check.check_out(complete)
-        folder = home.create(complete)
+        consistency.check_out(complete)
+        folder = run_folder.create(complete)
     work(complete, folder, resume_from is not None, start, request)
 
 
@@ -305,7 +301,7 @@ def work(
     # on any error torch logs the whole schedule, page after page; the error itself says more
     logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
     torch.set_num_threads(threads.default_threads(config, start.local_world_size))
-    device = devices.activate(this_device.chosen(config.device, start.local_rank))
+    device = devices.activate(chosen(config.device, start.local_rank))
     place = RankPlace(
         start.rank,
         start.world_size,
@@ -316,10 +312,10 @@ def work(
         start.seat,
     )
     needs_data = not isinstance(request, GenerateRequest)
-    reads = needs_data and sharing.reads(config, start.rank, start.world_size)
+    reads = needs_data and data_ranks.reads(config, start.rank, start.world_size)
     data: Any = task_of(config).load(config, scratch) if reads else None
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
-    screen = report.console(to_stderr=config.json, quiet=start.rank != 0)
+    screen = overview.console(to_stderr=config.json, quiet=start.rank != 0)
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
     if start.meet is not None:
         options = start.meet(timeout)
@@ -327,8 +323,8 @@ def work(
             "gloo", timeout=timeout, rank=start.rank, world_size=start.world_size, **options
         )
     if needs_data:
-        config, data = sharing.share(config, data, start.rank, start.world_size)
-    sharing.agree(config, data)
+        config, data = data_ranks.share(config, data, start.rank, start.world_size)
+    data_ranks.agree(config, data)
     # a token at a time is bound by memory, where half precision is the faster one
     with widening(config) if needs_data else contextlib.nullcontext():
         document = _document(config, data, place, folder, resumed, start, request, screen)
@@ -352,31 +348,33 @@ def _document(
         return examine(config, data, place, screen)
     if request is not None:
         assert folder is not None
-        run_folder = home.visit(config, folder, start.rank, start.local_rank)
+        stored = run_folder.visit(config, folder, start.rank, start.local_rank)
         if isinstance(request, GenerateRequest):
-            return generate(config, place, run_folder, request)
-        return score(config, data, place, run_folder, request, screen)
+            return generate(config, place, stored, request)
+        return score(config, data, place, stored, request, screen)
     if start.rank == 0:
         export.check_targets(config)
     if resumed:
         assert folder is not None
-        run_folder = home.resume(config, folder, start.rank, start.local_rank)
-        run_folder = dataclasses.replace(run_folder, resumed=not start.is_new)
+        stored = run_folder.resume(config, folder, start.rank, start.local_rank)
+        stored = dataclasses.replace(stored, resumed=not start.is_new)
     else:
-        run_folder = home.begin(config, folder, start.rank, start.local_rank)
-    _settle_threads(config, run_folder, start, screen)
+        stored = run_folder.begin(config, folder, start.rank, start.local_rank)
+    _settle_threads(config, stored, start, screen)
     try:
-        run = comparison.compare if config.compare else train
-        summary = run(config, data, place, run_folder, screen, start.stop)
+        run = compare.compare if config.compare else train
+        summary = run(config, data, place, stored, screen, start.stop)
     except Stopped:
         dist.destroy_process_group()
         raise
     if config.export_to is not None:
-        export.export_at_end(config, place, run_folder)
+        export.export_at_end(config, place, stored)
     return summary
 
 
-def _settle_threads(config: Config, folder: home.RunFolder, start: Start, screen: Console) -> None:
+def _settle_threads(
+    config: Config, folder: run_folder.RunFolder, start: Start, screen: Console
+) -> None:
     """Leave the cores to other work that uses them (collective). A resumed run keeps its threads,
     on which the last digits of its losses depend."""
     most, count = torch.get_num_threads(), threads.beside_other_work(config, start.local_world_size)
@@ -384,7 +382,7 @@ def _settle_threads(config: Config, folder: home.RunFolder, start: Start, screen
     if threads.requested(config, start.local_world_size):
         return
     if folder.resumed:
-        count = home.read(folder.folder).get("threads", most)
+        count = run_folder.read(folder.folder).get("threads", most)
     if count < most:
         torch.set_num_threads(count)
         folder.note(threads=count)

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from thinwire.codecs import sparsity as shares
+from thinwire.codecs import sparsity
 from thinwire.codecs.topk import TopK
 from thinwire.data_parallel.exchanges.base import Averaging, Call, Exchange, Member, Outcome, Steps
 from thinwire.data_parallel.exchanges.peers import Peers
@@ -46,7 +46,7 @@ class DGC(Exchange):
     warmup: int = 0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "share", shares.canonical("dgc", self.share))
+        object.__setattr__(self, "share", sparsity.canonical("dgc", self.share))
         if not 0 <= self.momentum < 1:
             raise SpecError(f"dgc: momentum={self.momentum} is not within 0 … 1, without 1")
         if self.warmup < 0:

@@ -7,8 +7,7 @@ from typing import Protocol, cast
 
 from torch import Tensor
 
-from thinwire.native import expect as eager
-from thinwire.native import expect_kernels
+from thinwire.native import expect, expect_kernels
 
 
 class Ops(Protocol):
@@ -22,7 +21,7 @@ class Ops(Protocol):
         ids: Sequence[Tensor],
         own: Sequence[Tensor],
         centres: Sequence[Tensor],
-        linear: eager.LinearMap | None,
+        linear: expect.LinearMap | None,
         x: Tensor,
         every: int,
     ) -> tuple[Tensor | None, Tensor | None]: ...
@@ -49,4 +48,4 @@ class Ops(Protocol):
 
 def ops(x: Tensor) -> Ops:
     """Return the functions for tensors like ``x``."""
-    return cast(Ops, expect_kernels if expect_kernels.usable(x) else eager)
+    return cast(Ops, expect_kernels if expect_kernels.usable(x) else expect)

@@ -15,7 +15,7 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from thinwire.console import plugins as extend
+from thinwire.console import plugins
 from thinwire.console.screen import console, say
 from thinwire.console.words import counted, listed
 from thinwire.data import pictures
@@ -48,7 +48,7 @@ def preview(config: Config) -> int:
     if config.data.path is None:
         raise ConfigError("name a file or a folder, as thinwire data reviews.csv")
     if config.plugin:
-        extend.load(config.plugin)
+        plugins.load(config.plugin)
     document, screen = describe(config), console(to_stderr=False)
     if config.json:
         print(json.dumps(document, indent=2, default=str))

@@ -18,8 +18,7 @@ import thinwire as tw
 from thinwire.console import plugins
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console, say, waiting
-from thinwire.train.commands import inspect as inspection
-from thinwire.train.commands import publish
+from thinwire.train.commands import inspect, publish
 from thinwire.train.folder import checkpoint_part, metrics
 from thinwire.train.folder.new_folder import writing
 from thinwire.train.folder.tensor_files import TensorFiles, check_space, layout_of, write_tensors
@@ -183,7 +182,7 @@ def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:
 def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
     """Return the parts of the newest checkpoint that make up one model; raises ConfigError unless
     all are on this machine."""
-    parts = inspection.newest_parts(folder)
+    parts = inspect.newest_parts(folder)
     if not parts:
         raise ConfigError(
             f"{folder} has no complete checkpoint on this machine; copy the folders rank-… of the "

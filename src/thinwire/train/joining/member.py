@@ -220,13 +220,14 @@ class Member(Conversation):
 
     def _parts(self) -> dict[tuple[int, int], Path]:
         """Return the folders of the checkpoints here that can be trained from, by rank and step."""
-        from thinwire.train.folder import checkpoint_part as disk
+        from thinwire.train.folder import checkpoint_part
 
         return {
             (rank, part.manifest["step"]): part.folder
-            for rank, folder in disk.rank_folders(self.checkpoints).items()
-            for part in disk.parts(folder)
-            if part.manifest["run"] == self._offer["run"] and part.content >= disk.Content.TRAINING
+            for rank, folder in checkpoint_part.rank_folders(self.checkpoints).items()
+            for part in checkpoint_part.parts(folder)
+            if part.manifest["run"] == self._offer["run"]
+            and part.content >= checkpoint_part.Content.TRAINING
         }
 
     @property
@@ -236,13 +237,13 @@ class Member(Conversation):
     def on_files(self, step: int, ranks: list[int]) -> dict[str, int]:
         """Offer these ranks' parts of a checkpoint, with their references, and keep them until
         ``on_release``; returns the files' sizes, none if a part is gone."""
-        from thinwire.train.folder import checkpoint_part as disk
+        from thinwire.train.folder import checkpoint_part
 
         with contextlib.suppress(KeyError, OSError):
             files: list[Path] = []
             for rank in map(int, ranks):
-                folder = disk.rank_folder(self.checkpoints, rank)
-                (folder / disk.HELD.format(int(step))).touch()
+                folder = checkpoint_part.rank_folder(self.checkpoints, rank)
+                (folder / checkpoint_part.HELD.format(int(step))).touch()
                 files += [*self._parts()[rank, step].rglob("*"), *folder.glob("*/*.rows")]
             self.offered = {
                 p.relative_to(self.checkpoints).as_posix(): p for p in files if p.is_file()

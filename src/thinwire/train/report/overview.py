@@ -18,7 +18,7 @@ from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted, listed, shell_line
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network.sealed.group import SealedGroup
-from thinwire.page import report as page
+from thinwire.page import report
 from thinwire.train.feasibility.storage import bytes_text, no_room, remembers, slow_disk
 from thinwire.train.feasibility.traffic import tensor_codecs
 from thinwire.train.report.details import shares_text
@@ -156,7 +156,7 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     chosen = gradients_sentences(summary)
     for line in (*results(summary), *chosen, *notes(summary), summary["bound"]["brief"]):
         say(screen, line)
-    say(screen, f"report: {folder / page.REPORT}", whole=True)
+    say(screen, f"report: {folder / report.REPORT}", whole=True)
     details = f"thinwire inspect {shell_line(str(folder))}"
     say(screen, f"run folder: {folder}; details: {details}", whole=True)
 
@@ -164,7 +164,7 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
 def write_report(folder: Path, screen: Console) -> None:
     """Write a run's page into its folder; the run is no worse without it."""
     try:
-        page.write([folder], folder / page.REPORT)
+        report.write([folder], folder / report.REPORT)
     except ConfigError as error:
         say(screen, f"note: no report: {error}")
 

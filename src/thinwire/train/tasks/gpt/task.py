@@ -42,7 +42,7 @@ class _Spoken(Speech):
 
 
 class Language(Task):
-    """A GPT on the bytes of files; ``data`` and ``model`` do the work."""
+    """A GPT on the bytes of files; ``text`` and ``model`` do the work."""
 
     unit, noun = "tokens", "text"
     other_data = "the text is not the one that it was trained on"
@@ -95,9 +95,9 @@ class Language(Task):
         return f"--model.layers {2 * config.model.layers}"
 
     def load(self, config: Config, shared: Path | None = None) -> Data:
-        from thinwire.train.tasks.gpt import text as data
+        from thinwire.train.tasks.gpt import text
 
-        return data.load(config.data, config.model.context, shared)
+        return text.load(config.data, config.model.context, shared)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
         if count < config.pipeline.microbatches:
@@ -133,11 +133,11 @@ class Language(Task):
         out: Path,
         dtype: torch.dtype | None = None,
     ) -> None:
-        from thinwire.train.tasks.gpt import export as gpt2
+        from thinwire.train.tasks.gpt import export
 
         if form == "adapter":
             raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
-        gpt2.save(config.model, weights, out, dtype)
+        export.save(config.model, weights, out, dtype)
 
     def loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw

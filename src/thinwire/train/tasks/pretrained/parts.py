@@ -96,8 +96,8 @@ class Maker:
         """Return the tokens of texts to be continued, long ones as ``data.long_texts`` says."""
         how, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
         if tokens.counts is not None and self.packed and how in (None, "split"):
-            before = functional.pad(tokens.counts.long().cumsum(0), (1, 0))
-            self.unlearned += int((before[tokens.starts].diff() == 0).sum())
+            totals = functional.pad(tokens.counts.long().cumsum(0), (1, 0))
+            self.unlearned += int((totals[tokens.starts].diff() == 0).sum())
         if how is None and self.packed:
             self.split += int((sizes > context + 1).sum())
             return tokens
