@@ -62,7 +62,7 @@ def copy(reader: RowReader, writer: Writer) -> bool:
                     lacking[what] += len(batch) - int(filled.sum())
                     if not filled.all():
                         batch, numbers = batch.filter(pyarrow.array(filled)), numbers[filled]
-                for column in {*table.columns} - found.used:
+                for column in (one for one in table.columns if one not in found.used):
                     unused[column, found.why_unused(column)] += filled_cells(batch[column])
                 classes = (
                     writer.label(None) if label is None else label_numbers(batch[label], writer)

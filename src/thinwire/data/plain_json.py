@@ -74,7 +74,7 @@ def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
         writer.position()
         numbers = np.arange(first, first + len(rows))
         writer.extend(content, sizes, labels, writer.source(path, "line"), numbers, kind)
-    for name in {*rows.column_names} - found.used:
+    for name in (name for name in rows.column_names if name not in found.used):
         reader.account.unused[name, found.why_unused(name)] += plain_csv.filled_cells(rows[name])
     for role, (count, row, place) in (roles or {}).items():
         example = unpacked(contents[row].as_py())

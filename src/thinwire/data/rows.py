@@ -247,8 +247,8 @@ class RowReader:
             if is_usual and len(message) == 2:
                 continue
             is_earlier = any(later["role"] == USER for later in messages[place + 1 : place + 9])
-            for key in message.keys() - {"role", conversations.COMPLETION}:
-                if key != "content" or not is_usual:
+            for key in message:
+                if key not in ("role", conversations.COMPLETION, is_usual and "content"):
                     at = message["role"], key, is_earlier
                     if at not in fields:
                         fields[at] = Field(key, messages, place, record.where, record.exchange)

@@ -8,6 +8,7 @@ from typing import Protocol, cast
 from torch import Tensor
 
 from thinwire.native import expect, expect_kernels
+from thinwire.native.expect import LinearMap
 
 
 class Ops(Protocol):
@@ -21,7 +22,7 @@ class Ops(Protocol):
         ids: Sequence[Tensor],
         own: Sequence[Tensor],
         centres: Sequence[Tensor],
-        linear: expect.LinearMap | None,
+        linear: LinearMap | None,
         x: Tensor,
         every: int,
     ) -> tuple[Tensor | None, Tensor | None]: ...

@@ -45,8 +45,8 @@ QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
-PLUGIN_HELP = "a Python file that registers codecs, optimizers, …; may be given several times"
-PUSH_HELP = "upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
+PLUGIN_HELP = "A Python file that registers codecs, optimizers or the like; it may be repeated"
+PUSH_HELP = "Upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
 SCHEDULES = (
     "GPipe",
@@ -75,42 +75,48 @@ def shortened(value: float) -> str:
 class ModelConfig:
     kind: str = setting(
         "gpt",
-        "a GPT on text, a pretrained model that model.path names, or a network on images, which "
-        "data.path names",
+        "The kind of model: the built-in GPT, a pretrained model named by model.path, or a ResNet "
+        "for images",
         tuple(KINDS),
     )
     path: str | None = setting(
         None,
-        "a folder with config.json and safetensors, or the id of a model on the Hugging Face hub; "
-        "of ResNets what thinwire shrink has written",
+        "A folder with config.json and safetensors, or a model id on the Hugging Face hub. For a "
+        "ResNet, the output of thinwire shrink",
         tasks=(*PRETRAINED, VISION),
         per_machine=True,
         resumable=True,
     )
     dtype: str = setting(
         "float32",
-        "of the weights; with lora, whose own are always float32, bfloat16 takes half the memory, "
-        "and of the blocks int8 a quarter, nf4 a seventh",
+        "The dtype of the base weights, with LoRA. bfloat16 halves their memory; int8 and nf4 cut "
+        "the transformer blocks to a quarter and a seventh. LoRA weights stay float32",
         ("float32", "bfloat16", *QUANTIZED),
         tasks=PRETRAINED,
     )
-    layers: int = setting(4, "transformer blocks, over all stages", tasks=(LANGUAGE,))
-    dim: int = setting(
-        128, "width of the residual stream, hence of what crosses a link", tasks=(LANGUAGE,)
+    layers: int = setting(
+        4, "The number of transformer blocks in all stages together", tasks=(LANGUAGE,)
     )
-    heads: int = setting(4, "attention heads; dim is a multiple of it", tasks=(LANGUAGE,))
+    dim: int = setting(
+        128,
+        "The hidden size, which is also the width of the activations that cross a link",
+        tasks=(LANGUAGE,),
+    )
+    heads: int = setting(
+        4, "The number of attention heads, which must divide model.dim", tasks=(LANGUAGE,)
+    )
     context: int = setting(
         128,
-        "tokens in a sample; of pretrained models at most; 0: as many as the model takes, but "
-        "at most 1,024 where texts are packed",
+        "The sequence length in tokens; for pretrained models, the maximum. 0 takes the model's "
+        "limit, but at most 1,024 with packing",
         tasks=(LANGUAGE, *TEXTS),
         otherwise=dict.fromkeys(TEXTS, 0),
         bounds=NOT_NEGATIVE,
     )
-    tied: bool = setting(False, "share the token embedding with the output head", tasks=(LANGUAGE,))
+    tied: bool = setting(False, "Tie the token embedding to the output head", tasks=(LANGUAGE,))
     dropout: float = setting(
         0.0,
-        "dropout probability, of pretrained models wherever they have any",
+        "The dropout probability. In a pretrained model it replaces all of the model's own",
         tasks=(LANGUAGE, *PRETRAINED),
         bounds=FRACTION,
     )
@@ -132,24 +138,27 @@ class ModelConfig:
 class LoraConfig:
     rank: int | None = setting(
         None,
-        "train adapters of this rank beside the layers, which stay as they are; none: all weights",
+        "Train LoRA adapters of this rank and freeze the other weights. Default: full fine-tuning",
         tasks=PRETRAINED,
     )
     alpha: float = setting(
-        16.0, "what adapters add is scaled by alpha / rank", tasks=PRETRAINED, bounds=POSITIVE
+        16.0,
+        "The output of an adapter is scaled by alpha / rank",
+        tasks=PRETRAINED,
+        bounds=POSITIVE,
     )
     dropout: float = setting(
-        0.0, "dropout probability before adapters", tasks=PRETRAINED, bounds=FRACTION
+        0.0, "The dropout probability on the inputs of adapters", tasks=PRETRAINED, bounds=FRACTION
     )
     targets: str | None = setting(
         None,
-        "layers to adapt: names such as q_proj,v_proj or all-linear,lm_head, or a regular "
-        "expression for whole names; none: those that PEFT takes for the architecture",
+        "The layers to adapt: names such as q_proj,v_proj or all-linear,lm_head, or a regular "
+        "expression for whole names. Default: PEFT's for the architecture",
         tasks=PRETRAINED,
     )
     modules_to_save: str | None = setting(
         None,
-        "layers that are trained whole and saved with the adapter, such as embed_tokens,lm_head",
+        "Layers that are trained in full and saved with the adapter, such as embed_tokens,lm_head",
         tasks=PRETRAINED,
     )
 
@@ -166,74 +175,74 @@ def _weighted(entry: str) -> tuple[str, float]:
 class DataConfig:
     path: str | None = setting(
         None,
-        "a UTF-8 text file or a folder of them; none: the Python language reference; of images a "
-        "folder in the format of MNIST or of CIFAR's binary version, or one with a folder a class; "
-        "for texts also tables, as .csv, .jsonl, .parquet or .xlsx, and what datasets has saved; "
-        "an ending such as #train[:500] takes these rows",
+        "A file, a folder, a pattern or a data set on the hub, with texts, tables or images. An "
+        "ending such as #train[:500] selects rows. Default: the Python language reference",
         per_machine=True,
         resumable=True,
     )
     format: str | None = setting(
         None,
-        "what files are read as; none: as what is in them",
+        "The format of the files. Default: detected from their content",
         ("text", "csv", "tsv", "json", "jsonl", "parquet", "arrow", "xlsx"),
         tasks=(LANGUAGE, *TEXTS),
     )
     text: str | None = setting(
         None,
-        "the column with the text or the conversation, or those of question and answer, as "
-        "question,answer; none: found by their names, and by what is in them",
+        "The column with the text or the conversation, or two columns such as question,answer. "
+        "Default: detected from names and content",
         tasks=TEXTS,
     )
     label: str | None = setting(
         None,
-        "the column with the class, or with the tags of words; none: found in the same way",
+        "The column with the class, or with the tags of words. Default: detected from names and "
+        "content",
         tasks=(CLASSIFIER, TOKEN_CLASSIFIER, IMAGE_CLASSIFIER, VISION),
     )
     classes: tuple[str, ...] = setting(
         (),
-        "a class, to be given for each in the order of the model's outputs; none: those that the "
-        "model has been trained to tell, else those of the data",
+        "A class; repeat the option for each, in the order of the model's outputs. Default: the "
+        "model's own classes, else those in the data",
         tasks=(CLASSIFIER, TOKEN_CLASSIFIER),
     )
     loss: str = setting(
         "all",
-        "the tokens that count: all; those of the assistant's messages; or, in rows with a prompt "
-        "and a completion, those of the completion",
+        "The tokens that the loss counts: all, those of the assistant's messages, or those of the "
+        "completion in rows with a prompt and a completion",
         ("all", "assistant", "completion"),
         tasks=(CAUSAL,),
     )
     pack: bool = setting(
         True,
-        "texts that fit share a sample, without seeing each other; false: a sample for each text",
+        "Pack several texts into one sample, without attention between them. With false, each "
+        "text is a sample",
         tasks=(CAUSAL,),
     )
     validation: float | str = setting(
         0.05,
-        "fraction of what is trained on that is kept for validation, for pretrained text models "
-        "also 0; or a path to validate on, of pretrained models and pictures",
+        "The fraction of the training data to hold out for validation (also 0 for pretrained text "
+        "models), or a path to validation data (not for the built-in GPT)",
         bounds=FRACTION,
         per_machine=True,
     )
-    seed: int = setting(
-        0, "chooses which topics, files or images are kept for validation", bounds=NOT_NEGATIVE
-    )
+    seed: int = setting(0, "The seed that chooses the validation split", bounds=NOT_NEGATIVE)
     size: int | None = setting(
         None,
-        "images of a folder a class get so many pixels a side; none: all are of one size, or "
-        "get that which a pretrained model knows",
+        "Resize images to this many pixels a side. Default: their common size, or the size that a "
+        "pretrained model expects",
         tasks=(VISION, IMAGE_CLASSIFIER),
         bounds=Bounds(1, 4096),
     )
     augment: str = setting(
         "none",
-        "crop-flip: pad images by 4, crop at random, flip every other one",
+        "With crop-flip, images are padded by 4 pixels, cropped at random, and flipped half of "
+        "the time",
         ("none", "crop-flip"),
         tasks=(VISION,),
     )
     variants: int = setting(
         0,
-        "augmentations of an image that recur, one an epoch, as delta needs it; 0: always new ones",
+        "The number of augmentations of each image that recur, one in each epoch, which delta "
+        "needs. With 0 they are always new",
         tasks=(VISION,),
         bounds=Bounds(0, 1 << 20),
     )
@@ -245,28 +254,26 @@ class DataConfig:
     )
     rules: int = setting(
         RULES,
-        "the version of the rules by which files become samples; a stored run keeps its own",
+        "The version of the rules by which files become samples. A stored run keeps its own",
         bounds=Bounds(1, RULES),
     )
     mix: tuple[str, ...] = setting(
         (),
-        "a data set and its weight among the records of an epoch, as chats.jsonl:3; to be given "
-        "for each",
+        "A data set and its sampling weight, such as chats.jsonl:3; repeat the option for each",
         tasks=TEXTS,
         per_machine=True,
         resumable=True,
     )
     chat_template: str | None = setting(
         None,
-        "a file with a Jinja chat template, or the template itself, which replaces the "
-        "tokenizer's and is exported",
+        "A Jinja chat template, or a file with one. It replaces the tokenizer's, and is exported",
         tasks=TEXTS,
     )
 
     long_texts: str | None = setting(
         None,
-        "a text with more than model.context tokens loses its end, is split into several samples, "
-        "or is dropped; none: split with packing, else truncated",
+        "How to handle a text of more than model.context tokens. Default: split with packing, "
+        "otherwise truncate",
         ("truncate", "split", "drop"),
         tasks=(CAUSAL,),
     )
@@ -300,16 +307,21 @@ class LinkConfig:
         "emulated by default",
         otherwise={"address": "none"},
     )
-    latency: str = setting("5ms", "emulated one-way latency, if the rate is emulated")
+    latency: str = setting("5ms", "The emulated one-way latency, if link.rate is emulated")
     transport: str = setting(
-        "gloo", "what carries the bytes; memory: all stages in one process", ("gloo", "memory")
+        "gloo",
+        "The transport between stages. With memory, all stages run in one process",
+        ("gloo", "memory"),
     )
     interface: str | None = setting(
-        None, "this machine's, as wg0; none: by the route", per_machine=True
+        None,
+        "The network interface of this machine, such as wg0. Default: chosen by the route",
+        per_machine=True,
     )
     ports: str | None = setting(
         None,
-        "where start and join listen, as 29500-29510; none: start at 29500, ranks anywhere",
+        "The ports on which start and join listen, such as 29500-29510. Default: 29500 for start, "
+        "and any port for the ranks",
         per_machine=True,
     )
 
@@ -318,41 +330,51 @@ class LinkConfig:
 class PlanConfig:
     forward: str = setting(
         BY_EPOCHS,
-        "codec or scheme of the activations; auto: what the links need; default: delta(int4) from "
-        "3 epochs on, "
-        "or from 2 on where a frozen stage can rest; else tile, of text what tokens do not tell",
+        "The codec or scheme of the activations; auto chooses by the measured links. The default "
+        "is delta(int4) from 3 epochs on (from 2 if frozen stages can be skipped), and otherwise "
+        "tile, for the built-in GPT with a per-token prediction",
     )
-    backward: str = setting("int8", "codec or scheme of the gradients; auto: what the links need")
+    backward: str = setting(
+        "int8",
+        "The codec or scheme of the activations' gradients; auto chooses by the measured links",
+    )
     gradients: str = setting(
         BY_REPLICAS,
-        "what replicas average their parameters' gradients in, or with parallel.sync_every what "
-        "they have learned, as local(int4,every=20) does too; default: "
-        "int4:symmetric,round=stochastic, or ef(int4:symmetric); auto, auto:lgreco, auto:gravac, "
-        "auto:accordion: as little as training bears",
+        "The codec or exchange with which replicas average gradients, or their local steps; "
+        "local(int4,every=20) also sets parallel.sync_every. The default is "
+        "int4:symmetric,round=stochastic, or ef(int4:symmetric) for local steps. auto, "
+        "auto:lgreco, auto:gravac and auto:accordion adapt the compression during training",
     )
     edges: str | None = setting(
-        None, "other schemes for single edges, by the stage before them: 0: off; 1: int8 / int4"
+        None,
+        "Other schemes for single links, numbered by the stage before them, such as '0: off; 1: "
+        "int8 / int4'",
     )
     auto: str = setting(
         "",
-        "which of forward, backward and gradients are chosen by what links and stages take; "
-        "--forward auto, --backward auto and --gradients auto say so too",
+        "Which of forward, backward and gradients are chosen automatically; --forward auto and "
+        "the like set this too",
     )
     tied: str | None = setting(
         None,
-        "what processes that share a matrix, as a tied embedding, sum its gradient in; none: "
-        "ef(int4:symmetric), or where backward is raw, bf16 or fp16 the same",
+        "The codec in which processes sum the gradient of a tied weight. Default: "
+        "ef(int4:symmetric), or the backward codec if that is raw, bf16 or fp16",
     )
     dense_steps: int = setting(
-        0, "steps before compression begins, which fill what schemes keep", bounds=NOT_NEGATIVE
+        0,
+        "The number of uncompressed steps at the start, which initialize the state of the schemes",
+        bounds=NOT_NEGATIVE,
     )
     dense_epochs: int = setting(
-        0, "the same in epochs; the later of the two counts", bounds=NOT_NEGATIVE
+        0,
+        "The number of uncompressed epochs at the start; the later of this and plan.dense_steps "
+        "applies",
+        bounds=NOT_NEGATIVE,
     )
     merge: int = setting(
         0,
-        "tokens of a vision transformer that are merged away before each link, as --forward "
-        "merge:64+int4 says too",
+        "The number of tokens that a vision transformer merges away before each link; --forward "
+        "merge:64+int4 sets it too",
         tasks=(IMAGE_CLASSIFIER,),
         bounds=NOT_NEGATIVE,
     )
@@ -361,54 +383,68 @@ class PlanConfig:
 @dataclass(frozen=True)
 class ParallelConfig:
     inprocess: bool = setting(
-        False, "all stages in one process, as a debugger wants them: link.transport memory"
+        False, "Run all stages in one process, for a debugger; the same as --link.transport memory"
     )
     pipeline: int | None = setting(
         None,
-        "processes that hold one replica of the model; none: nproc / parallel.data",
+        "Pipeline parallelism: the number of processes that hold one replica. Default: nproc / "
+        "parallel.data",
         bounds=PROCESSES,
     )
-    data: int = setting(1, "replicas of the model, which share each batch", bounds=PROCESSES)
+    data: int = setting(
+        1,
+        "Data parallelism: the number of replicas of the model, which share each batch",
+        bounds=PROCESSES,
+    )
     shards: str = setting(
         "fixed",
-        "samples of a replica: the same ones in all epochs, as delta needs it, or any",
+        "Whether a replica has the same samples in every epoch, which delta needs, or they are "
+        "shuffled among the replicas",
         ("fixed", "shuffled"),
     )
     sync_every: int | None = setting(
         None,
-        "replicas train by themselves, and average what they have learned every so many steps "
-        "(DiLoCo); none: their gradients in every step",
+        "Take local steps (DiLoCo), and average the replicas after this many. Default: average "
+        "the gradients in every step",
     )
     outer_lr: float | None = setting(
         None,
-        "of that average, with sync_every: how far to go along it; none: 0.7, or as suits",
+        "The learning rate of the outer (DiLoCo) optimizer. Needs sync_every. Default: 0.7, or "
+        "1.4 with sparseloco",
         bounds=POSITIVE,
     )
     outer_momentum: float | None = setting(
         None,
-        "of the same, Nesterov's; none: 0.9, or as suits; 0 with outer_lr 1: local SGD",
+        "The Nesterov momentum of the outer optimizer; 0 with outer_lr 1 is local SGD. Needs "
+        "sync_every. Default: 0.9, unless the exchange has its own",
         bounds=FRACTION,
     )
     overlap: int = setting(
         0,
-        "with sync_every: steps that are taken while an exchange goes on, and don't wait for it",
+        "The number of local steps that overlap with an exchange. Needs sync_every",
         bounds=NOT_NEGATIVE,
     )
     fragments: int = setting(
-        1, "with sync_every: parts of the model that are exchanged in turn, so that none is large"
+        1,
+        "The number of fragments of the model that are exchanged in turn, as in Streaming DiLoCo. "
+        "Needs sync_every",
     )
     sync_seconds: float | str | None = setting(
         None,
-        "with sync_every, for machines of unequal speed: a replica leaves out the steps of a round "
-        "that it can't take in so many seconds, and counts for less; auto: as long as the fastest "
-        "one needs; none: all take every step",
+        "The time limit of a round of local steps, for machines of unequal speed. A slower "
+        "replica skips the remaining steps and gets less weight; auto is the time of the fastest. "
+        "Needs sync_every",
         bounds=SECONDS,
     )
     keep_going: bool = setting(
-        False, "in gossip, go on without a replica whose process ends, unless it is the first"
+        False,
+        "With gossip, continue without a replica whose process has ended, unless it is the first",
     )
     tensor: int = setting(
-        1, "processes that share the matrices of each stage", tasks=(LANGUAGE,), bounds=PROCESSES
+        1,
+        "Tensor parallelism: the number of processes that share the matrices of each stage",
+        tasks=(LANGUAGE,),
+        bounds=PROCESSES,
     )
 
 
@@ -416,12 +452,14 @@ class ParallelConfig:
 class RefConfig:
     budget: str | None = setting(
         None,
-        "RAM of a rank for references, as 2gb, the rest on disk; none: all in RAM",
+        "The RAM that a rank may use for references, such as 2gb; the rest goes to disk. Default: "
+        "all stay in RAM",
         per_machine=True,
     )
     disk: str | None = setting(
         None,
-        "disk of a rank for references, as 10gb; 0: in RAM alone; none: what they take",
+        "The disk space that a rank may use for references, such as 10gb; 0 keeps them in RAM "
+        "only. Default: no limit",
         per_machine=True,
     )
 
@@ -430,39 +468,42 @@ class RefConfig:
 class PipelineConfig:
     schedule: str = setting(
         BY_MODEL,
-        "the order of the micro-batches; default: Ahead1F1B, or V1F1B where less is sent if "
-        "the first stage and the last, which share a matrix, are in one process; 1F1B or LoopedBFS "
-        "if the micro-batches make no equal rounds",
+        "The pipeline schedule. The default is Ahead1F1B; V1F1B if that sends less of a tied "
+        "model; 1F1B or LoopedBFS if the micro-batches make no equal rounds",
         (BY_MODEL, *SCHEDULES),
     )
-    stages: int | None = setting(None, "stages of the model; none: nproc × stages_per_rank")
+    stages: int | None = setting(
+        None, "The number of pipeline stages. Default: nproc × stages_per_rank"
+    )
     cuts: str | None = setting(
         None,
-        "cut after so many blocks, as 3,5, or of a ResNet after these layers or blocks, as "
-        "layer1,layer2.0; none: into stages of equal compute",
+        "Cut the model after these numbers of blocks, such as 3,5, or a ResNet after these "
+        "modules, such as layer1,layer2.0. Default: balanced stages",
     )
     stages_per_rank: int | None = setting(
-        None, "stages in a process; none: 1, with ZBV and V1F1B 2"
+        None, "The number of stages in each process. Default: 1, or 2 with ZBV and V1F1B"
     )
     microbatches: int = setting(
-        8, "parts into which a batch is cut; unless it is given, fewer where the batch is small"
+        8, "The number of micro-batches in a step. Unless it is given, a small batch gets fewer"
     )
-    window: int = setting(8, "receives posted ahead on each link")
+    window: int = setting(8, "The number of receives that are posted ahead on each link")
     deadline: float = setting(
-        60.0, "seconds without a message after which a link is given up", bounds=SECONDS
+        60.0, "The timeout of a link, in seconds without a message", bounds=SECONDS
     )
-    first_deadline: float = setting(300.0, "the same for the first step", bounds=SECONDS)
+    first_deadline: float = setting(
+        300.0, "The timeout of a link in the first step, in seconds", bounds=SECONDS
+    )
     skip_frozen: bool = setting(
-        True, "frozen stages neither compute nor send what the next link's ends remember"
+        True, "Skip frozen stages for samples whose activations the next link has cached"
     )
     ahead: int | None = setting(
         None,
-        "with Ahead1F1B, forward passes that a stage runs ahead for each stage after it; none: as "
-        "links, compute and memory suggest",
+        "The depth of Ahead1F1B: how many forward passes a stage runs ahead for each later stage. "
+        "Default: chosen by bandwidth, compute time and memory",
     )
     coding: str = setting(
         "host",
-        "where a stage on a GPU codes its links and keeps references; device is used only on a "
+        "Where a stage on a GPU encodes its links and keeps references. device is used only on a "
         "CUDA device that gives the same bytes as the CPU",
         ("host", "device"),
         per_machine=True,
@@ -475,19 +516,21 @@ class PipelineConfig:
 class CheckpointConfig:
     every: int | None = setting(
         None,
-        "steps between two checkpoints; none: one when the run is stopped, one at its end; with "
-        f"several machines {STEPS_AT_RISK}, since a link may be lost",
+        "The number of steps between checkpoints. Default: 100 on several machines; otherwise "
+        "only when the run is stopped or ends",
     )
     dir: str | None = setting(
         None,
-        "where this machine keeps the parts of its ranks; none: the run folder",
+        "The folder for the checkpoint shards of this machine's ranks. Default: the run folder",
         per_machine=True,
     )
-    copy: bool = setting(True, "with start, copy the others' parts to the starting machine")
+    copy: bool = setting(
+        True, "With start, copy the checkpoint shards of the other machines to the starting machine"
+    )
     copy_references: str = setting(
         "auto",
-        "whether these copies include references; auto: while they take under a minute of the "
-        "link; always: even the copy at the end of a run is whole, not only its weights",
+        "Whether these copies include references. With auto they do while that takes under a "
+        "minute; with always, even the copy at the end of a run is a whole checkpoint",
         ("auto", "always", "never"),
     )
     #: Whether ``every`` was given, rather than left to its default; no setting.
@@ -511,58 +554,66 @@ class Config:
     checkpoint: CheckpointConfig = CheckpointConfig()
     nproc: int | None = setting(
         None,
-        "processes to start on each machine, each with its stages; none: 1 on each of several "
-        "machines, else 2 a pipeline, with pipeline.cuts as many as it takes, or 1 with "
-        "link.transport memory",
+        "The number of processes on each machine. Default: 1 on several machines or with "
+        "link.transport memory; otherwise 2 for each pipeline, or one for each stage of "
+        "pipeline.cuts",
         bounds=PROCESSES,
         resumable=True,
     )
     machines: int | None = setting(
         None,
-        "machines that train together; type the same line on each; none: 2 with address",
+        "The number of machines that train together; run the same command on each. Default: 2 "
+        "with address",
         bounds=PROCESSES,
         resumable=True,
     )
     address: str | None = setting(
         None,
-        "where they meet: the name or IP address of one of them, which shows the output, with a "
-        "port if it is not 29500, as office:29600",
+        "The name or IP address of the machine on which the others meet, and which shows the "
+        "output; add a port other than 29500 as in office:29600",
         per_machine=True,
         resumable=True,
     )
     threads: int | None = setting(
         None,
-        "torch's threads in a process; none: OMP_NUM_THREADS, else an equal share of the cores "
-        "that are idle when the run begins",
+        "The number of torch threads in each process. Default: OMP_NUM_THREADS, else an equal "
+        "share of the cores that are idle at the start",
         bounds=PROCESSES,
         per_machine=True,
         resumable=True,
     )
     device: str = setting(
         "cpu",
-        "where this machine's stages compute: cpu, cuda, cuda:N, mps or xpu; auto takes an "
+        "The device of this machine's stages: cpu, cuda, cuda:N, mps or xpu. auto takes an "
         "accelerator if there is one",
         per_machine=True,
         resumable=True,
     )
-    out: str | None = setting(None, "the run folder; none: a new one under runs/", per_machine=True)
+    out: str | None = setting(
+        None, "The run folder. Default: a new one under runs/", per_machine=True
+    )
     plugin: tuple[str, ...] = setting((), PLUGIN_HELP, per_machine=True, resumable=True)
-    compare: bool = setting(False, "run uncompressed fp32 and bf16 as well, and compare")
+    compare: bool = setting(
+        False, "Also train without compression, in fp32 and bf16, and compare the three runs"
+    )
     json: bool = setting(
-        False, "print the summary as one JSON document on stdout", per_machine=True, resumable=True
+        False, "Print the summary as one JSON document on stdout", per_machine=True, resumable=True
     )
     export_to: str | None = setting(
         None,
-        "a new folder for the trained model, or with lora its adapter, and a model card",
+        "A new folder into which the trained model, or its LoRA adapter, is exported with a model "
+        "card",
         resumable=True,
     )
     push: str | None = setting(None, PUSH_HELP, resumable=True)
     log: str | None = setting(
-        None, "also log to tensorboard, wandb or trackio, as tensorboard,wandb", resumable=True
+        None,
+        "Also log to tensorboard, wandb or trackio; separate several with commas",
+        resumable=True,
     )
     trace: int | None = setting(
         None,
-        "write so many steps of all ranks to trace.json, for Perfetto",
+        "Write a trace of this many steps of all ranks to trace.json, for Perfetto",
         bounds=Bounds(1, 1000),
         resumable=True,
     )

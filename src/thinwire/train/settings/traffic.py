@@ -31,18 +31,24 @@ _KEPT_IN = {
 
 @dataclass(frozen=True)
 class TrafficConfig:
-    preset: str | None = setting(None, "codecs for all traffic that has none", tuple(PRESETS))
-    pipeline_forward: str | None = setting(None, "the same as --forward")
-    pipeline_backward: str | None = setting(None, "the same as --backward")
+    preset: str | None = setting(
+        None, "A preset of codecs for all traffic that has no codec of its own", tuple(PRESETS)
+    )
+    pipeline_forward: str | None = setting(None, "The same as --forward")
+    pipeline_backward: str | None = setting(None, "The same as --backward")
     tensor_forward: str | None = setting(
         None,
-        "codec of the sums of parallel.tensor; none: int8, or where forward is raw, bf16 or fp16 "
-        "the same",
+        "The codec of the partial sums of tensor parallelism. Default: int8, or the forward codec "
+        "if that is raw, bf16 or fp16",
     )
-    tensor_backward: str | None = setting(None, "the same of their gradients, and backward")
-    gradients: str | None = setting(None, "the same as --gradients")
-    embeddings: str | None = setting(None, "the same as --plan.tied")
-    min_bytes: str = setting("0", "messages below this size, as 64kb, are not compressed")
+    tensor_backward: str | None = setting(
+        None,
+        "The codec of the gradients of these sums. Default: int8, or the backward codec if that "
+        "is raw, bf16 or fp16",
+    )
+    gradients: str | None = setting(None, "The same as --gradients")
+    embeddings: str | None = setting(None, "The same as --plan.tied")
+    min_bytes: str = setting("0", "Messages below this size, such as 64kb, are not compressed")
 
 
 def spelled_out(given: Mapping[str, Any]) -> dict[str, Any]:

@@ -16,58 +16,66 @@ from thinwire.train.settings.kinds import CAUSAL, PRETRAINED, TEXTS, VISION
 
 @dataclass(frozen=True)
 class TrainConfig:
-    epochs: int = setting(3, "passes over the training data", resumable=True)
-    steps: int | None = setting(None, "optimizer steps; replaces epochs", resumable=True)
-    samples: int | None = setting(
-        None, "train on so many samples only: a text's first, images spread evenly; none: all"
+    epochs: int = setting(3, "The number of passes over the training data", resumable=True)
+    steps: int | None = setting(
+        None, "The number of optimizer steps; it replaces train.epochs", resumable=True
     )
-    quick: bool = setting(False, "train on 256 samples only, validate on 64")
-    batch: int = setting(16, "samples in a step", otherwise={VISION: 128})
+    samples: int | None = setting(
+        None,
+        "Train on this many samples only: the first of a text, or evenly spread images. Default: "
+        "all",
+    )
+    quick: bool = setting(False, "Train on 256 samples only, and validate on 64")
+    batch: int = setting(
+        16,
+        "The batch size: the samples of one step in all replicas together",
+        otherwise={VISION: 128},
+    )
     shuffle: str = setting(
         "samples",
-        "what each epoch has in an order of its own: all samples, or batches that stay the same",
+        "Shuffle all samples in each epoch, or only the order of fixed batches",
         ("samples", "batches"),
     )
     optimizer: str = setting(
         "adamw",
-        "adamw, sgd with Nesterov momentum of 0.9, quantized-adam, onebit-adam, halp or your own, "
-        "with its options, as adamw(betas=0.9/0.999); default: that of the model's kind",
+        "The optimizer with its options, such as adamw(betas=0.9/0.999): adamw, sgd (with "
+        "Nesterov momentum 0.9), quantized-adam, onebit-adam, halp or a plugin's",
         otherwise={VISION: "sgd"},
     )
     lr: float = setting(
         1e-3,
-        "peak learning rate",
+        "The peak learning rate",
         otherwise={**dict.fromkeys(PRETRAINED, 5e-5), "sgd": 0.1, "halp": 0.05, "lora": 2e-4},
         bounds=POSITIVE,
     )
     schedule: str = setting(
         "cosine",
-        "how the learning rate decays after the warm-up, if at all",
+        "The decay of the learning rate after the warm-up",
         ("cosine", "linear", "constant"),
     )
     warmup: float = setting(
-        0.1, "fraction of the steps in which the learning rate rises", bounds=FRACTION
+        0.1, "The fraction of the steps in which the learning rate rises", bounds=FRACTION
     )
     weight_decay: float = setting(
         0.1,
-        "weight decay, on matrices and convolutions only",
+        "The weight decay, which applies to matrices and convolutions only",
         otherwise={**dict.fromkeys(PRETRAINED, 0.01), "sgd": 5e-4, "halp": 5e-4},
         bounds=NOT_NEGATIVE,
     )
     frozen: int = setting(
         0,
-        "so many blocks from the first on, and what is before them, are not trained",
+        "Freeze this many blocks from the first on, and the layers before them",
         bounds=NOT_NEGATIVE,
     )
     clip: float = setting(
         1.0,
-        "largest gradient norm over all stages; 0: no clipping",
+        "The maximum gradient norm over all stages; 0 turns clipping off",
         otherwise={VISION: 0.0, "halp": 0.0},
         bounds=NOT_NEGATIVE,
     )
     recompute: bool = setting(
         False,
-        "keep no activations within blocks, and compute them again in the backward pass",
+        "Use activation (gradient) checkpointing in each block",
         tasks=PRETRAINED,
     )
     precision: str = setting(
@@ -78,72 +86,84 @@ class TrainConfig:
         ("auto", "fp32", "tf32", "bf16", "fp16"),
     )
     compile: str | None = setting(
-        None, "compile stages with this backend of torch.compile, as inductor; none: run as written"
+        None, "Compile the stages with this backend of torch.compile, such as inductor"
     )
     seed: int = setting(
-        0, "of the weights, the order of the samples, dropout and augmentation", bounds=NOT_NEGATIVE
+        0,
+        "The seed of the weights, the order of the samples, dropout and augmentation",
+        bounds=NOT_NEGATIVE,
     )
     log_every: int | None = setting(
         None,
-        "steps between two progress lines; none: ten to twenty of them in a run",
+        "The number of steps between progress lines. Default: ten to twenty lines in a run",
         resumable=True,
     )
     measure_every: int = setting(
         50,
-        "steps between two measurements of what coding loses on each link, and the last; 0: none",
+        "The number of steps between measurements of the compression error on each link; the last "
+        "step is measured too, and 0 turns this off",
         bounds=NOT_NEGATIVE,
         resumable=True,
     )
-    accumulate: int = setting(1, "batches in a step: multiplies batch and pipeline.microbatches")
-    warmup_steps: int | None = setting(
-        None, "steps in which the learning rate rises; replaces warmup"
+    accumulate: int = setting(
+        1, "Gradient accumulation steps; this multiplies train.batch and pipeline.microbatches"
     )
-    adam_beta1: float | None = setting(None, "none: the optimizer's, of adamw 0.9", bounds=FRACTION)
+    warmup_steps: int | None = setting(
+        None, "The number of warm-up steps; it replaces train.warmup"
+    )
+    adam_beta1: float | None = setting(
+        None, "Adam's first beta. Default: the optimizer's, which is 0.9 for adamw", bounds=FRACTION
+    )
     adam_beta2: float | None = setting(
-        None, "none: the optimizer's, of adamw 0.95", bounds=FRACTION
+        None,
+        "Adam's second beta. Default: the optimizer's, which is 0.95 for adamw",
+        bounds=FRACTION,
     )
     adam_epsilon: float | None = setting(
-        None, "none: the optimizer's, of adamw 1e-8", bounds=POSITIVE
+        None, "Adam's epsilon. Default: the optimizer's, which is 1e-8 for adamw", bounds=POSITIVE
     )
     eval_steps: int | None = setting(
-        None, "steps between two validations; none: an epoch", resumable=True
+        None, "The number of steps between validations. Default: once an epoch", resumable=True
     )
     load_best_model_at_end: bool = setting(
-        False, "keep the checkpoint of the lowest validation loss, as the run's model"
+        False, "Keep the checkpoint with the lowest validation loss as the run's model"
     )
     early_stopping_patience: int | None = setting(
         None,
-        "end after so many validations in a row without a lower loss, and keep the best",
+        "Stop after this many validations in a row without a lower loss, and keep the best "
+        "checkpoint",
         resumable=True,
     )
     early_stopping_threshold: float = setting(
-        0.0, "by how much it has to be lower for that", bounds=NOT_NEGATIVE
+        0.0,
+        "The decrease of the validation loss that counts as an improvement",
+        bounds=NOT_NEGATIVE,
     )
     neftune_noise_alpha: float | None = setting(
         None,
-        "add noise of this strength to embeddings in training (NEFTune), as 5",
+        "The strength of the noise that NEFTune adds to embeddings in training, such as 5",
         tasks=TEXTS,
         bounds=NOT_NEGATIVE,
     )
     router_loss: float | None = setting(
         None,
-        "the weight of the load-balancing loss of a mixture of experts; 0: off; none: the model's "
-        "router_aux_loss_coef",
+        "The weight of the load-balancing loss of a mixture of experts; 0 turns it off. Default: "
+        "the model's router_aux_loss_coef",
         tasks=(CAUSAL,),
         bounds=NOT_NEGATIVE,
     )
     warmup_rule: str = setting(
         "thinwire",
-        "whose warm-up to follow; with transformers and axolotl the first step has a learning rate "
-        "of 0, and the fraction train.warmup is rounded up and down respectively",
+        "The tool whose warm-up is followed. With transformers and axolotl the first step has a "
+        "learning rate of 0, and train.warmup is rounded up and down respectively",
         ("thinwire", "transformers", "axolotl"),
     )
     warmup_limit: int | None = setting(
-        None, "the most steps that the fraction train.warmup may come to; none: no limit"
+        None, "The maximum number of steps that train.warmup may come to. Default: no limit"
     )
     min_lr_ratio: float = setting(
         0.0,
-        "the fraction of train.lr that the cosine or linear schedule decays to",
+        "The fraction of train.lr to which the cosine or linear schedule decays",
         bounds=Bounds(0, 1),
     )
     check_memory: bool = setting(
@@ -155,8 +175,7 @@ class TrainConfig:
     )
     offload: bool = setting(
         False,
-        "checkpoint activations as recompute does, and keep the inputs of blocks in RAM instead of "
-        "on the GPU",
+        "Use activation checkpointing, and keep the inputs of blocks in RAM instead of on the GPU",
         tasks=PRETRAINED,
         resumable=True,
     )
