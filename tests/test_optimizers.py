@@ -107,10 +107,6 @@ def test_a_function_is_an_optimizer_too_and_what_no_string_can_give_is_refused()
         (["--parallel.data=2", "--gradients=dgc:0.1"], "--train.optimizer 'sgd(momentum=0)'"),
         (["--parallel.data=2", "--gradients=local(every=0)"], "every=0 is not a number of steps"),
         (
-            ["--parallel.data=2", "--gradients=local(every=3)", "--checkpoint.every=4"],
-            "set --checkpoint.every 6",
-        ),
-        (
             ["--parallel.data=2", "--gradients=local(every=3)", "--parallel.sync-every=4"],
             "says when; leave --parallel.sync-every out",
         ),

@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 
 import thinwire as tw
 from thinwire.train.arguments import read_train
-from thinwire.train.feasibility import consistency
+from thinwire.train.feasibility.resolving import Launcher, resolve
 from thinwire.train.folder import checkpoint_part, metrics, weights
 from thinwire.train.loop import train
 from thinwire.train.machines.stop import Stop, Stopped
@@ -145,7 +145,7 @@ def _run(
 
 def _given(options: list[str], folder: Path, world_size: int, resumed: bool) -> tuple[Config, Data]:
     words = [*options, "--resume" if resumed else "--out", str(folder)]
-    config = consistency.resolved(read_train(words)[0], world_size)
+    config = resolve(read_train(words)[0], Launcher(world_size, world_size))
     data = task_of(config).load(config)
     return planned(config, data), data
 

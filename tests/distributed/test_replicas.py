@@ -81,7 +81,7 @@ def test_replicas_with_exact_gradients_learn_what_one_does(pool: Pool, tmp_path:
 @pytest.mark.parametrize(
     "replicas",
     [
-        [*ALONE, "--checkpoint.every=6"],
+        [*ALONE, "--checkpoint.every=4"],  # Saves after steps 6, 9 and 12.
         [*TWO, "--gradients=liec(sign,every=3)", "--checkpoint.every=4"],
     ],
     ids=["alone", "liec"],
@@ -114,6 +114,17 @@ def test_a_stop_does_not_change_what_gossip_learns(gradients, pool: Pool, tmp_pa
     assert len(set(digests(cut, ("model",)).values())) == 1  # the mean, for eval and export
     pool.run(run, [], str(cut), resumed=True, world_size=2)
     assert digests(cut, ("model", "optimizer")) == digests(whole, ("model", "optimizer"))
+
+
+def test_a_validation_between_two_exchanges_waits_for_the_next(pool: Pool, tmp_path: Path) -> None:
+    folder = tmp_path / "run"
+    options = [*TINY, "--data.path", text_in(tmp_path), *TWO, "--gradients=local(every=3)"]
+    options += ["--train.eval-steps=4", "--train.steps=14"]
+    found = pool.run(run, options, str(folder), world_size=4)
+    assert {one.how for one in found} == {"complete"}, found[0]
+    lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    steps = [line["step"] for line in lines if "val_loss_codec" in line]
+    assert [step for step in steps if step < 14] == [6, 9, 12]
 
 
 def unequal(rank: int, world_size: int, *args: Any, **options: Any) -> Any:

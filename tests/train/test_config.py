@@ -405,10 +405,6 @@ def test_a_plan_that_needs_what_the_data_do_not_have_is_refused() -> None:
         ("--parallel.data=3", "train.batch 16 can't be shared by 3 replicas alike; set it to 15"),
         ("--parallel.sync-every=4", "parallel.sync_every is 4, but there is one replica"),
         (
-            "--parallel.data=2 --parallel.sync-every=4 --checkpoint.every=6",
-            "set --checkpoint.every 8",
-        ),
-        (
             "--parallel.data=4 --pipeline.microbatches=8",
             "train.batch 16 can't be cut into 8 micro-batches for each of 4",
         ),

@@ -61,12 +61,6 @@ def test_several_machines_save_at_the_end_of_a_round(launcher):
 
 
 @launchers
-def test_local_steps_in_any_spelling_are_evaluated_at_the_end_of_a_round(launcher):
-    with pytest.raises(ConfigError, match="every 20 steps"):
-        resolved(f"{REPLICAS} --gradients local(int4,every=20) --train.eval-steps 7", launcher)
-
-
-@launchers
 def test_a_real_network_is_throttled_only_if_that_is_asked_for(launcher, tmp_path):
     (file := tmp_path / "run.toml").write_text('[link]\nrate = "100mbit"\n')
     usual, lines = "100mbit" if launcher == "train" else "none", []

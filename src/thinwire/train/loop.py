@@ -221,7 +221,10 @@ def fit(
 def _validate(run: Run, journal: Journal, step: int, epoch: int, ends_epoch: bool) -> None:
     """Validate if that is due; the last step has the closing evaluation, unless it may be best."""
     train = run.config.train
-    is_due = ends_epoch if train.eval_steps is None else step % train.eval_steps == 0
+    interval = train.eval_steps
+    if interval is None and train.keeps_best and run.config.parallel.sync_every:
+        interval = run.steps_per_epoch  # The best model must be that of all replicas.
+    is_due = ends_epoch if interval is None else run.is_due(step, interval)
     if len(run.samples.validation) and (train.keeps_best if step == run.steps else is_due):
         validated = evaluate(run, run.samples.validation, codec=True)
         journal.note_validation(step, epoch, validated)

@@ -190,12 +190,6 @@ def _check_numbers(config: Config, task: Task) -> None:
 
 
 def _check_result(config: Config) -> None:
-    every, train = config.parallel.sync_every, config.train
-    if every and (train.keeps_best or train.eval_steps) and (train.eval_steps or 1) % every:
-        raise ConfigError(
-            f"replicas have one model every {every} steps only; set --train.eval-steps to a "
-            "multiple"
-        )
     if config.push is not None and config.export_to is None:
         raise ConfigError("--push uploads the folder of --export-to; name one")
 

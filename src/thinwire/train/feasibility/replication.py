@@ -51,13 +51,6 @@ def check_replicas(config: Config) -> None:
         )
     if sync_every is not None:
         _check_tied(config, "--parallel.sync-every")
-    save_every = config.checkpoint.every
-    if sync_every is not None and save_every is not None and save_every % sync_every:
-        raise ConfigError(
-            f"checkpoint.every {save_every} is no multiple of parallel.sync_every {sync_every}: "
-            "replicas are the same only then; set --checkpoint.every "
-            f"{-(-save_every // sync_every) * sync_every}"
-        )
 
 
 def unused_settings(config: Config) -> list[str]:

@@ -175,6 +175,14 @@ class Run:
     def steps_per_epoch(self) -> int:
         return self.course.steps_per_epoch
 
+    def is_due(self, step: int, interval: int) -> bool:
+        """Return whether something that happens every ``interval`` steps is due after ``step``.
+
+        With local steps it waits for the end of the round, when the replicas are equal.
+        """
+        round_ = self.config.parallel.sync_every or 1
+        return step % round_ == 0 and step // interval > (step - round_) // interval
+
     def sized(self, batch: Batch, samples: Samples) -> Batch:
         """``batch`` as it goes into the pipeline: full size where edges are torch's own.
 

@@ -81,7 +81,7 @@ class Checkpoints:
     def due(self, step: int) -> bool:
         """Return whether a checkpoint is due after ``step`` steps."""
         interval = self._run.config.checkpoint.every
-        return interval is not None and step % interval == 0
+        return interval is not None and self._run.is_due(step, interval)
 
     def save(self, step: int, references: bool) -> None:
         """Save the state after ``step`` steps (collective); ``references``: those of links too.

@@ -122,7 +122,7 @@ class ModelConfig:
     )
     revision: str | None = setting(
         None,
-        "the branch, tag or commit of a model on the hub; none: its main branch",
+        "The branch, tag or commit of a model on the hub. Default: its main branch",
         tasks=PRETRAINED,
     )
 
