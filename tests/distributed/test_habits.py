@@ -71,7 +71,7 @@ def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path
         rows = (json.dumps({"text": f"{name} {i}"}) for i in range(count))
         (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
         words.append(f"--data.mix={tmp_path / name}.jsonl:{weight}")
-    found = texts._records(read_arguments(words), None, None)
+    found = texts.read(read_arguments(words))
     trained = [record.content for record in found.train]
     assert [sum(text[0] == name for text in trained) for name in "ab"] == [86, 28]
     assert len(found.validation) == 6

@@ -58,7 +58,7 @@ def batch():
 @pytest.mark.parametrize("schedule", ["Interleaved1F1B", "InterleavedZeroBubble"])
 @pytest.mark.parametrize("case", CASES)
 def test_a_step_is_that_of_transformers(case, schedule, monkeypatch):
-    monkeypatch.setattr(chunked_head, "_LOGITS_A_CHUNK", CHUNK * VOCABULARY)
+    monkeypatch.setattr(chunked_head, "LOGITS_A_CHUNK", CHUNK * VOCABULARY)
     whole, model, (x, labels, target) = model_of(*CASES[case]), model_of(*CASES[case]), batch()
     (expected := whole(x, labels=labels).loss).backward()
     stages = tw.split(model, 2)
