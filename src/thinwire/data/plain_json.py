@@ -39,13 +39,20 @@ def copy(reader: RowReader, sample: Sample, writer: Writer) -> int | None:
             rows = json.read_json(pyarrow.BufferReader(block)).combine_chunks()
             rows.validate(full=True)
             is_known = all(map(sample.has_values, rows.column_names))
-            if not is_known or len(rows) != block.count(b"\n", 0, len(block.rstrip())) + 1:
+            if not is_known or len(rows) != _lines(block):
                 return count
             _copy(rows.to_batches()[0], count + 1, reader, writer)
             count += len(rows)
     except (pyarrow.ArrowException, KeyError, _Unusual):
         return count
     return None
+
+
+def _lines(block: bytes) -> int:
+    """Count the lines of a block, except a few empty ones at its end, without copying it."""
+    tail = block[-1024:]
+    filled = np.frombuffer(block, np.uint8, len(block) - len(tail) + len(tail.rstrip()))
+    return int(np.count_nonzero(filled == ord("\n"))) + 1
 
 
 def _copy(rows: Any, first: int, reader: RowReader, writer: Writer) -> None:
