@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tarfile
+import time
 from pathlib import Path, PureWindowsPath
 from types import SimpleNamespace
 from unittest import mock
@@ -106,7 +107,9 @@ def test_start_and_join_train_on_sent_data_and_save_at_ctrl_c(starts, joins, tmp
             cluster.enter_context(on(joins, tmp_path / "second", "join", address)),
         ]
         cluster.until(cluster.losses, 100)
-        cluster.started[1].send_signal(signal.SIGINT)
+        for _ in range(2):  # A wrapper such as uv passes on what the terminal has sent already.
+            cluster.started[starts == "win32"].send_signal(signal.SIGINT)
+            time.sleep(0.02)
         assert [machine.wait(60) for machine in cluster.started] == [130, 130], cluster.shown()
         assert "Traceback" not in cluster.shown()
         assert [*cluster.run.glob("copy/rank-1/step-*/manifest.json")], cluster.shown()
