@@ -38,9 +38,15 @@ from thinwire.network import Transport
 
 
 class CompressedDDP(Averages):
-    """The state of one model's hook.
+    """The state of the communication hook that :func:`compress_ddp` registers on one model.
 
-    ``skipped``: whether the last step's gradients were not finite on some rank.
+    Do not create it directly. Use the instance that :func:`compress_ddp` returns to save and load
+    this rank's residuals (``state_dict``, ``load_state_dict``), to read its traffic (``report``),
+    and to release the transport (``close``).
+
+    Attributes:
+        skipped: Whether a gradient of the last step was not finite on some rank. All gradients of
+            that step are then NaN on all ranks, and the residuals are unchanged.
     """
 
     def __init__(
@@ -126,12 +132,37 @@ def compress_ddp(
     deadline: float = 300.0,
     transport: Transport | None = None,
 ) -> CompressedDDP:
-    """Make ``ddp`` average gradients in compressed form, over the ranks of its process group.
+    """Make a ``DistributedDataParallel`` model average its gradients in compressed form.
 
-    spec: the exchange, see docs/data-parallel.md. scaler: the one that scales the loss, if any;
-    residuals are then kept unscaled. The other arguments are those of ``GradientReducer``. Save the
-    returned state's ``state_dict`` on each rank beside the model's. Collective. Raises ValueError
-    if a hook is registered already, and on all ranks if their models differ.
+    This function registers a communication hook that averages over the ranks of the model's
+    process group. It is collective: all ranks of that group must call it. Save the ``state_dict``
+    of the returned state on each rank, beside that of the model.
+
+    Args:
+        ddp: The wrapped model. It must not have a communication hook yet.
+        spec: The exchange that averages the gradients; see docs/data-parallel.md.
+            Default: ``"int4:symmetric,round=stochastic"``.
+        scaler: The gradient scaler that scales the loss, if there is one. Residuals are then kept
+            unscaled.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        deadline: The timeout in seconds for each message, and for the ranks to connect.
+        transport: A transport whose endpoints are the ranks. If None, a gloo group is created.
+
+    Returns:
+        The state of the hook.
+
+    Raises:
+        ValueError: If ``ddp`` is not a ``DistributedDataParallel`` or already has a hook. It is
+            also raised on all ranks if their models differ.
+        SpecError: If ``spec`` is invalid or does not average gradients.
+
+    Example::
+
+        ddp = DistributedDataParallel(model)
+        state = tw.compress_ddp(ddp, "ef(int4:symmetric)")
+        ddp(inputs).sum().backward()
+        if not state.skipped:
+            optimizer.step()
     """
     if not isinstance(ddp, DistributedDataParallel):
         raise ValueError(

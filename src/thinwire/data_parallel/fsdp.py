@@ -32,10 +32,13 @@ from thinwire.network import Transport
 
 
 class CompressedFSDP:
-    """The state of one model's reduce-scatters.
+    """The state of the compressed reduce-scatters that :func:`compress_fsdp` sets on one model.
 
-    ``skipped``: whether gradients of the last backward pass were not finite on some rank. All
-    gradients of the modules concerned are NaN then, on all ranks.
+    Do not create it directly; :func:`compress_fsdp` returns it.
+
+    Attributes:
+        skipped: Whether a gradient of the last backward pass was not finite on some rank. All
+            gradients of the affected modules are then NaN on all ranks.
     """
 
     def __init__(
@@ -77,10 +80,11 @@ class CompressedFSDP:
         return total
 
     def settle(self) -> None:
-        """End the backward pass: commit its residuals, or discard them if it was not finite.
+        """End the backward pass, and commit its residuals or discard them if it was not finite.
 
-        This happens automatically when the next pass begins, which is when a module comes up again.
-        Call it yourself if backward passes alternate between modules.
+        This happens automatically when the next backward pass begins, which is detected when a
+        module is reduced a second time. Call this method yourself if backward passes alternate
+        between modules.
         """
         for scatter in self._scatters.values():
             if scatter.residual is None:
@@ -92,7 +96,13 @@ class CompressedFSDP:
         self._done = set()
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return this rank's residuals, and the number of calls, on which rounding depends."""
+        """Return this rank's state, after ending the backward pass with :meth:`settle`.
+
+        Returns:
+            The number of reduce-scatters so far under ``"calls"``, on which stochastic rounding
+            depends. With error feedback, ``"worker.N"`` holds the residual of FSDP2 module N, with
+            one row for each rank.
+        """
         self.settle()
         state = {"calls": torch.tensor(self._calls)}
         for number, scatter in self._scatters.items():
@@ -101,7 +111,15 @@ class CompressedFSDP:
         return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""
+        """Restore this rank's state.
+
+        Args:
+            state: The result of :meth:`state_dict` on the same rank.
+
+        Raises:
+            ValueError: If the state does not match the spec, the number of modules or the world
+                size, or if a residual is not finite.
+        """
         calls = counted(state, "calls")
         rows = {name: x for name, x in state.items() if name != "calls"}
         for name, x in rows.items():
@@ -121,11 +139,11 @@ class CompressedFSDP:
             self._scatters[module] = scatter
 
     def report(self) -> dict[str, Any]:
-        """What this rank has sent, as plain numbers; see docs/data-parallel.md."""
+        """Return this rank's traffic statistics as plain numbers; see docs/data-parallel.md."""
         return self.peers.counters.report()
 
     def close(self) -> None:
-        """Release the transport; the model cannot be trained on afterwards."""
+        """Release the transport. The model cannot be trained afterwards."""
         self.peers.close()
 
 
@@ -206,11 +224,36 @@ def compress_fsdp(
 ) -> CompressedFSDP:
     """Make every FSDP2 module within ``module`` reduce its gradients in compressed form.
 
-    spec: a codec, or ``ef(codec)`` with a residual of 4 or 2 bytes a value of the whole model on
-    each rank. group: that of the mesh over which the modules are sharded; None: the default one.
-    params: a codec for the all-gather of parameters, such as ``bf16``; None leaves it to torch. The
-    other arguments are those of ``GradientReducer``. Collective. Raises ValueError if no module is
-    FSDP2's, and SpecError on an exchange that needs whole matrices or the whole model.
+    This function is collective: all ranks of ``group`` must call it.
+
+    Args:
+        module: A model to which ``fully_shard`` has been applied, as a whole or to submodules.
+        spec: The codec of the gradients, or ``ef(codec)`` for error feedback. Error feedback keeps
+            a residual of 4 bytes (2 with ``residual=bf16``) for each value of the unsharded model
+            on every rank. Default: ``"int4:symmetric,round=stochastic"``.
+        group: The process group of the mesh over which the modules are sharded. If None, the
+            default process group is used.
+        params: The codec for the all-gather of parameters, such as ``"bf16"``. If None, PyTorch's
+            own all-gather is used.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        deadline: The timeout in seconds for each message, and for the ranks to connect.
+        transport: A transport whose endpoints are the ranks. If None, a gloo group is created.
+
+    Returns:
+        The state of the reduce-scatters.
+
+    Raises:
+        ValueError: If ``module`` contains no FSDP2 module.
+        SpecError: If a spec is invalid, or if the exchange needs whole matrices or the whole model
+            and therefore cannot scatter gradients.
+
+    Example::
+
+        fully_shard(model, mesh=mesh)
+        state = tw.compress_fsdp(model, group=mesh.get_group(), params="bf16")
+        model(inputs).sum().backward()
+        if not state.skipped:
+            optimizer.step()
     """
     modules = [sharded for sharded in module.modules() if isinstance(sharded, FSDPModule)]
     if not modules:

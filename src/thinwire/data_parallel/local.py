@@ -45,24 +45,64 @@ _END_S = 2.0  # for an exchange in the background, once the run ends
 
 
 class LocalSteps(Averages):
-    """Call ``step`` after each step of the inner optimizer; every ``every``-th call exchanges.
+    """Lets replicas take several optimizer steps locally before they average their progress.
 
-    params: preferably the module itself, whose buffers, such as running statistics, are then
-    synchronized too: to the mean, or to the first rank's if they are no floating-point numbers.
-    This also works with ``module.parameters()`` and ``module.named_parameters()``, but not with a
-    list. lr, momentum, nesterov: of the outer step (the defaults are DiLoCo's); ``lr=1,
-    momentum=0`` is local SGD, and the right choice for a small ``every``. overlap: how many steps
-    are taken while an exchange goes on, which none of them then waits for; buffers are synchronized
-    by ``step(now=True)`` alone. fragments: into how many parts the parameters are divided, which
-    are exchanged in turn, so that no message is large; each ``every`` steps. seconds: a round ends
-    after so long, if it hasn't after ``every`` steps: a slow machine takes fewer. weighted: average
-    by the samples that each rank tells ``step`` of. Takes two copies of the parameters, in float32
-    or float64, beside the exchange's memory; three with ``overlap``. They are where the exchange is
-    coded, which is mostly the host. The other arguments are those
-    of ``GradientReducer``.
+    This class implements DiLoCo (Douillard et al. 2023, algorithm 1). Call :meth:`step` after each
+    step of the inner optimizer. Every ``every``-th call runs an exchange, and the outer optimizer,
+    SGD with momentum, applies the averaged progress.
 
-    All ranks start from the parameters with which the inner optimizer takes its first step, or from
-    those of ``load_state_dict``; if ranks differ, from the first rank's. Collective.
+    Creating an instance is collective. All ranks start from the parameters with which the inner
+    optimizer takes its first step, or from those of :meth:`load_state_dict`. If these differ
+    between ranks, all ranks start from those of the first rank.
+
+    In addition to the memory of the exchange, it keeps two copies of the parameters in float32 or
+    float64, or three with ``overlap``. The copies are on the device where the exchange is encoded,
+    which is usually the host.
+
+    Args:
+        params: The model, or its parameters. If you pass the module, ``module.parameters()`` or
+            ``module.named_parameters()``, buffers such as running statistics are synchronized too;
+            with a list they are not. Floating-point buffers are averaged, and other buffers are
+            copied from the first rank.
+        every: The number of inner steps in a round, that is, between two exchanges.
+        group: The process group of the replicas. If None, the default process group is used.
+        spec: The exchange that averages the progress; see docs/data-parallel.md.
+            Default: ``"ef(int4:symmetric)"``.
+        lr: The learning rate of the outer optimizer. ``lr=1, momentum=0`` is local SGD, which is
+            the right choice for a small ``every``. Default: DiLoCo's 0.7, or 1.4 with
+            ``sparseloco``.
+        momentum: The momentum of the outer optimizer, in [0, 1). Default: DiLoCo's 0.9, or 0.5
+            with ``sparseloco``.
+        nesterov: Whether the outer optimizer uses Nesterov momentum, as DiLoCo does.
+        overlap: The number of inner steps that are taken, without waiting, while an exchange runs
+            in the background. It must be less than ``every // fragments``. If it is not 0, only
+            ``step(now=True)`` synchronizes buffers.
+        fragments: The number of fragments into which the parameters are divided, so that no
+            message is large. The fragments are exchanged in turn, each once in ``every`` steps.
+            It must divide ``every``.
+        seconds: If given, a round ends after this many seconds unless it has already ended after
+            ``every`` steps, so that a slow machine takes fewer steps.
+        weighted: Whether to weight each rank's progress by the ``samples`` passed to :meth:`step`.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        deadline: The timeout in seconds for each message, and for the ranks to connect.
+        transport: A transport whose endpoints are the ranks. If None, a gloo group is created.
+
+    Attributes:
+        skipped: Whether the last exchange was discarded because parameters were not finite.
+
+    Raises:
+        ValueError: If ``every``, ``lr``, ``momentum`` or ``seconds`` is out of range.
+        SpecError: If ``spec`` is invalid or leaves the replicas with different values, or if
+            ``overlap`` or ``fragments`` does not fit ``every``.
+
+    Example::
+
+        local_steps = tw.LocalSteps(model, every=100)
+        for step, inputs in enumerate(batches, 1):
+            optimizer.zero_grad()
+            model(inputs).sum().backward()
+            optimizer.step()
+            local_steps.step(now=step == len(batches))
     """
 
     def __init__(
@@ -164,9 +204,12 @@ class LocalSteps(Averages):
         return {} if module is None else dict(module.named_buffers())
 
     def restart(self, done: int = 0) -> None:
-        """Start over, without momentum, from the parameters at the inner optimizer's next step.
+        """Reset the outer momentum, and start over from the inner optimizer's next step.
 
-        ``done``: the number of steps taken so far.
+        The parameters with which that step is taken become the new starting point.
+
+        Args:
+            done: The number of inner steps taken so far.
         """
         self._receive()
         self._starts = {}
@@ -197,7 +240,14 @@ class LocalSteps(Averages):
         return self.step(now=last)
 
     def leave_out(self, steps: int) -> None:
-        """Count steps that other ranks may take and this one doesn't; none may end a round."""
+        """Count steps that other ranks may take but this rank does not.
+
+        Args:
+            steps: The number of steps to count. None of them may end a round.
+
+        Raises:
+            ValueError: If ``steps`` is negative or reaches the end of the round.
+        """
         if not 0 <= steps < self._interval - self._since:
             raise ValueError(f"{steps} steps can't be left out: the round ends before")
         self._steps += steps
@@ -205,12 +255,20 @@ class LocalSteps(Averages):
 
     @torch.no_grad()
     def step(self, now: bool = False, samples: float = 1.0) -> bool:
-        """Count a step of the inner optimizer on so many ``samples``; returns whether there was an
-        exchange.
+        """Count a step of the inner optimizer, and run an exchange if one is due.
 
-        ``now``, equal on all ranks, forces an exchange, such as after the last step. If parameters
-        of any rank are not finite, all ranks return to those of the last exchange, and ``skipped``
-        is set.
+        An exchange is collective. If the parameters of any rank are not finite, all ranks return
+        to the parameters of the last exchange, and ``skipped`` is set.
+
+        Args:
+            now: Whether to force an exchange of all parameters, for example after the last step.
+                It must be equal on all ranks.
+            samples: The number of samples that this rank used in the step. It has an effect only
+                with ``weighted=True``.
+
+        Returns:
+            Whether an exchange was completed in this call. With ``overlap``, this is the call that
+            applies the result, not the one that starts the exchange.
         """
         self._steps += 1
         self._since += 1
@@ -370,7 +428,12 @@ class LocalSteps(Averages):
         self._last_buffers = {name: x.clone() for name, x in buffers.items()}
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return this rank's state, as plain tensors by name."""
+        """Return this rank's state, after waiting for an exchange that runs in the background.
+
+        Returns:
+            Plain tensors by name. They include the parameters of the last exchange, the outer
+            momentum, the number of steps, and the state of the exchange, such as residuals.
+        """
         self._receive()
         state = {f"exchange.{k}": v for k, v in self._averager.state_dict().items()}
         for name, anchor, momentum in zip(self._names, self._anchors, self._momenta, strict=True):
@@ -382,8 +445,15 @@ class LocalSteps(Averages):
         return state | {"steps": torch.tensor(self._steps)}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Continue from this rank's ``state_dict``; raises ValueError, with nothing changed, if it
-        does not fit."""
+        """Restore this rank's state.
+
+        Args:
+            state: The result of :meth:`state_dict` on the same rank.
+
+        Raises:
+            ValueError: If the state does not match the parameters or the exchange. Nothing is
+                changed in that case.
+        """
         steps = counted(state, "steps")
         expected = {"steps", "samples"}
         for name, anchor in zip(self._names, self._anchors, strict=True):
@@ -419,8 +489,13 @@ class LocalSteps(Averages):
         WAITING.discard(self)
 
     def take_timers(self) -> dict[str, float]:
-        """Return seconds spent averaging since the last call: wall time and CPU time of this
-        thread, and ``hidden_s``, wall time beside the steps."""
+        """Return the time spent averaging since the last call, and reset the timers.
+
+        Returns:
+            The wall time as ``wall_s`` and this thread's CPU time as ``cpu_s``, in seconds. With
+            ``overlap``, ``wall_s`` counts only the time spent waiting, ``cpu_s`` is 0, and
+            ``hidden_s`` is the wall time that overlapped with the inner steps.
+        """
         spent = super().take_timers()
         if not self._overlap:
             return spent

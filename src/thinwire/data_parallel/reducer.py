@@ -31,17 +31,39 @@ Params = nn.Module | Iterable[nn.Parameter] | Iterable[tuple[str, nn.Parameter]]
 
 
 class GradientReducer(Averages):
-    """Averages the gradients of ``params`` over the ranks of ``group``, in compressed form.
+    """Averages gradients over the ranks of a process group in compressed form.
 
-    params: a module, parameters, or pairs as ``named_parameters`` gives them (names make
-    checkpoints readable), the same on all ranks. If their values differ, all ranks get the first
-    one's, as in torch's DDP. group: None for the default one. spec: the exchange, see
-    docs/data-parallel.md. seed: for stochastic rounding. bucket: how many values to average at a
-    time. deadline: seconds that a message may take, and that ranks may take to connect. transport:
-    whose endpoints are the ranks; None creates a gloo group.
+    Call :meth:`reduce` after the backward passes of a step and before the optimizer's step.
+    Creating a reducer is collective: all ranks of ``group`` must do it. If the parameter values
+    differ between ranks, all ranks receive those of the first rank, as with PyTorch's DDP.
 
-    Creating one is collective in the group. Raises ValueError on all ranks if their tensors differ,
-    and SpecError on an invalid spec.
+    Args:
+        params: A module, its parameters, or (name, parameter) pairs as ``named_parameters`` yields
+            them. They must be the same on all ranks. Names make checkpoints readable.
+        group: The process group of the replicas. If None, the default process group is used.
+        spec: The exchange that averages the gradients; see docs/data-parallel.md.
+            Default: ``"int4:symmetric,round=stochastic"``.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        bucket: The maximum number of values that are averaged at a time, unless a single tensor
+            has more. Default: 2^20.
+        deadline: The timeout in seconds for each message, and for the ranks to connect.
+        transport: A transport whose endpoints are the ranks. If None, a gloo group is created.
+
+    Attributes:
+        skipped: Whether the last step had to be skipped, as :meth:`reduce` returned it.
+
+    Raises:
+        ValueError: On all ranks, if their tensors do not match.
+        SpecError: If ``spec`` is invalid or does not average gradients.
+
+    Example::
+
+        reducer = tw.GradientReducer(model.named_parameters())
+        for inputs in batches:
+            optimizer.zero_grad()
+            model(inputs).sum().backward()
+            if not reducer.reduce():
+                optimizer.step()
     """
 
     def __init__(
@@ -77,27 +99,50 @@ class GradientReducer(Averages):
         return self.peers.size
 
     def abort(self, kind: str, why: str) -> None:
-        """Tell the other ranks that this one aborts, with the name and text of its error."""
+        """Notify the other ranks that this rank is aborting.
+
+        Args:
+            kind: The class name of the error.
+            why: The message of the error.
+        """
         self.peers.abort(kind, why)
 
     def reduce(self, scale: float = 1.0) -> bool:
-        """Replace every gradient by its mean over the ranks; returns whether the step must be
-        skipped.
+        """Replace every gradient with its mean over the ranks.
 
-        It must if a gradient of any rank is not finite, or outside the codec's range: all ranks
-        then have NaN in every gradient of that bucket, and residuals are unchanged; skip the
-        optimizer's step (``torch.amp.GradScaler`` does). ``scale``: the factor by which the loss
-        was multiplied, equal on all ranks; residuals are kept unscaled. A gradient that no rank has
-        stays None; one that only some ranks have counts as zero on the others. Raises LinkError if
-        a rank is gone, and PeerAborted with the reason if one aborted.
+        This method is collective. A gradient that is None on all ranks stays None. A gradient that
+        only some ranks have counts as zero on the others.
+
+        If a gradient on any rank is not finite or is outside the codec's range, every gradient of
+        that bucket becomes NaN on all ranks, and the residuals are unchanged. The optimizer's step
+        must then be skipped, which ``torch.amp.GradScaler`` does by itself.
+
+        Args:
+            scale: The factor by which the loss was multiplied. It must be equal on all ranks.
+                Residuals are kept unscaled, and the averaged gradients remain scaled.
+
+        Returns:
+            True if the optimizer's step must be skipped. The result is the same on all ranks.
+
+        Raises:
+            ValueError: If ``scale`` is not a positive, finite number.
+            LinkError: If another rank can no longer be reached.
+            PeerAborted: If another rank has aborted. The message gives its reason.
         """
         self.settle(self._averaged(scale, None).finite)
         return self.skipped
 
     def average(self, scale: float, told: Any) -> list[Any]:
-        """Run ``reduce`` but leave the residuals to ``settle``, for a pipeline.
+        """Average gradients as :meth:`reduce` does, but leave the residuals to :meth:`settle`.
 
-        ``told``: a JSON value for the other ranks; returns those of all ranks, in rank order.
+        A pipeline calls this method instead of :meth:`reduce`.
+
+        Args:
+            scale: The factor by which the loss was multiplied. It must be equal on all ranks.
+            told: A JSON-serializable value to send to the other ranks.
+
+        Returns:
+            The ``told`` values of all ranks, in rank order.
         """
         return self._averaged(scale, told).messages
 
@@ -119,7 +164,12 @@ class GradientReducer(Averages):
         return [scale] * len(self._parameters)
 
     def settle(self, counts: bool) -> None:
-        """Commit the residuals of the step if it ``counts``, else restore those before it."""
+        """End a step that :meth:`average` began.
+
+        Args:
+            counts: If True, the residuals of the step are committed. If False, those from before
+                the step are restored, and ``skipped`` is set.
+        """
         self._averager.settle(counts)
         self.skipped = not counts
 

@@ -50,12 +50,31 @@ def stateless(spec: str | Codec) -> Codec:
 
 
 class Collective:
-    """This rank among those of ``group`` (None: all), which make the same calls in the same order.
+    """Runs compressed all-to-all, all-gather and all-reduce operations in a process group.
 
-    min_bytes: smaller tensors are sent as they are; so are those that a codec cannot take, as
-    integers, or the overflowing gradients that a loss scaler looks for. deadline: seconds that a
-    message may take. transport: whose endpoints are the ranks; None creates a gloo group,
-    or in a plain process leaves this rank alone.
+    Pass an instance as ``group`` to :func:`all_to_all` or :class:`ShardedEmbedding`, or as
+    ``collective`` to a tensor-parallel style. All ranks must create it, and must then make the same
+    calls in the same order.
+
+    Tensors that a codec cannot encode are sent uncompressed. These include integers, and the
+    overflowing gradients that a loss scaler looks for. A message can hold at most 4 GiB.
+
+    Args:
+        group: The process group. If None, the default process group is used.
+        min_bytes: Tensors smaller than this many bytes are sent uncompressed.
+        deadline: The timeout in seconds for each message.
+        transport: A transport whose endpoints are the ranks. If None, a gloo group is created; in
+            a process that is not distributed, this rank is the only one.
+
+    Attributes:
+        rank: The rank of this process within the group.
+        size: The number of ranks in the group.
+
+    Example::
+
+        collective = tw.Collective(min_bytes=1024)
+        total = collective.all_reduce(torch.randn(64, 128), tw.codec("int8"), "sums")
+        sent_bytes = collective.report()["sums"]["sent_bytes"]
     """
 
     def __init__(
@@ -77,7 +96,18 @@ class Collective:
 
     @staticmethod
     def of(group: dist.ProcessGroup | Collective | None = None) -> Collective:
-        """Return the one that all calls with ``group`` share; the first time it is collective."""
+        """Return the instance that all calls with ``group`` share.
+
+        The first call for a process group creates the instance, and is therefore collective.
+
+        Args:
+            group: A process group, or None for the default one. A ``Collective`` is returned
+                unchanged.
+
+        Returns:
+            The shared instance. If ``group`` is None in a process that is not distributed, each
+            call returns a new instance with a single rank.
+        """
         if isinstance(group, Collective):
             return group
         key = dist.group.WORLD if group is None else group
@@ -92,11 +122,24 @@ class Collective:
         return self
 
     def reseed(self, *numbers: int) -> None:
-        """Make stochastic rounding from here on depend on ``numbers`` alone, such as a step's."""
+        """Reset the seed of stochastic rounding, so that it does not depend on earlier calls.
+
+        Args:
+            *numbers: Integers, such as the step number, from which this rank derives its seed.
+        """
         self._seed, self._encoded = seed_of(self.rank, *numbers), 0
 
     def encode(self, x: Tensor, coder: Codec) -> Section:
-        """Code a tensor for ``swap``."""
+        """Encode a tensor for :meth:`swap`.
+
+        Args:
+            x: The tensor. It stays uncompressed if it is smaller than ``min_bytes`` or if the codec
+                cannot encode it.
+            coder: The codec.
+
+        Returns:
+            A section whose payload is on the CPU.
+        """
         began, seed = time.thread_time(), seed_of(self._seed, self._encoded) >> 1
         self._encoded += 1
         if x.nbytes < self.min_bytes or not (x.is_floating_point() or coder.name == "raw"):
@@ -118,10 +161,23 @@ class Collective:
         fault: str = "",
         shape: Sequence[int] | None = None,
     ) -> Arrived:
-        """Send ``sections[r]`` to each rank r, and decode on the CPU what all have sent.
+        """Send ``sections[r]`` to each rank r, and decode what all ranks have sent to this one.
 
-        ``kind`` names the traffic in ``report``. If a rank has a ``fault``, all raise it as a
-        ValueError, and may go on with the next call; so they do if they name another ``shape``.
+        Args:
+            sections: For each rank, including this one, the results of :meth:`encode` to send.
+            coder: The codec with which the sections were encoded.
+            kind: The name of this traffic in :meth:`report`.
+            needs_grad: Whether this rank needs gradients for the tensors that it sends.
+            fault: An error message to raise on all ranks, or an empty string if there is no error.
+            shape: If given, a shape that must be equal on all ranks.
+
+        Returns:
+            A named tuple. ``tensors[r]`` is the list of CPU tensors from rank r, and ``needs_grad``
+            is True if any rank needs gradients.
+
+        Raises:
+            ValueError: On all ranks, if any rank passes a ``fault``, or if ``kind``, ``coder`` or
+                ``shape`` differs between ranks. The ranks may continue with the next call.
         """
         self.peers.counters = self.counter(kind, coder)
         coding = str(coder) if shape is None else f"{coder} of shape {tuple(shape)}"
@@ -141,16 +197,50 @@ class Collective:
         return Arrived(tensors, any(note[2] for note in notes))
 
     def refuse(self, fault: str, coder: Codec, kind: str) -> None:
-        """In place of a ``swap``, raise ``fault`` as a ValueError on all ranks."""
+        """Raise an error on all ranks, instead of the :meth:`swap` that the other ranks call.
+
+        Args:
+            fault: The error message. It must not be empty.
+            coder: The codec of the call that this one replaces.
+            kind: The traffic name of the call that this one replaces.
+
+        Raises:
+            ValueError: On all ranks, with ``fault`` in its message.
+        """
         self.swap([[]] * self.size, coder, kind, fault=fault)
 
     def all_gather(self, x: Tensor, coder: Codec, kind: str) -> list[Tensor]:
-        """Return the tensors of all ranks, in their order."""
+        """Gather a tensor from every rank. Autograd does not record this operation.
+
+        Args:
+            x: This rank's tensor. Its shape may differ between ranks.
+            coder: The codec, which must be the same on all ranks.
+            kind: The name of this traffic in :meth:`report`.
+
+        Returns:
+            The decoded tensors of all ranks, including this one, in rank order and on the device
+            of ``x``.
+        """
         arrived = self.swap([[self.encode(x, coder)]] * self.size, coder, kind)
         return [part.to(x.device) for (part,) in arrived.tensors]
 
     def all_reduce(self, x: Tensor, coder: Codec, kind: str) -> Tensor:
-        """Return the sum over the ranks. It is coded twice, unless two swap all that they have."""
+        """Sum a tensor over the ranks. Autograd does not record this operation.
+
+        Two ranks send each other their whole tensors, so values are encoded once. With more ranks,
+        values are encoded twice: for a reduce-scatter, and then for an all-gather.
+
+        Args:
+            x: This rank's tensor. It is not modified.
+            coder: The codec, which must be the same on all ranks.
+            kind: The name of this traffic in :meth:`report`.
+
+        Returns:
+            The sum, with the shape, dtype and device of ``x``.
+
+        Raises:
+            ValueError: On all ranks, if the shape, ``coder`` or ``kind`` differs between ranks.
+        """
         rows = x.flatten(0, -2) if x.dim() > 1 else x.reshape(1, -1)
         if self.size <= 2:
             parts = [[self.encode(rows, coder)]] * self.size
@@ -169,7 +259,7 @@ class Collective:
         return self.counters[kind]
 
     def report(self) -> dict[str, dict[str, Any]]:
-        """Return what this rank has sent, by kind of traffic, as plain numbers."""
+        """Return this rank's traffic statistics as plain numbers, for each kind of traffic."""
         return {kind: counters.report() for kind, counters in self.counters.items()}
 
     def close(self) -> None:

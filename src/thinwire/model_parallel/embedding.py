@@ -38,16 +38,45 @@ class _Table(nn.Module):
 
 
 class ShardedEmbedding(nn.Module):
-    """Tables of vectors of ``dim`` values, spread over the ranks of ``group``.
+    """Embedding tables that are distributed over ranks and send their vectors in compressed form.
 
-    tables: the number of rows of each, by name or in a list. forward, backward: the codecs of
-    vectors and of their gradients; after ``eval()`` vectors are exact. adapt_every: iterations
-    between two choices of each table's bound; 0: never. decay_steps, decay: bounds begin twice as
-    large, and shrink within so many iterations. average: whether gradients are the mean over the
-    ranks, as those of DDP, or the sum. sparse: as in ``nn.Embedding``. seed: of the first weights,
-    which do not depend on the number of ranks.
+    Each table is stored on one rank, which looks up the ids of all ranks. Creating the module,
+    calling it and its backward pass are collective. Keep the module out of DDP and of gradient
+    reducers, because each rank holds different tables.
 
-    Creating one, calling it and the backward pass are collective.
+    Args:
+        tables: The number of rows of each table, as a mapping by name or as a list. The tables of
+            a list are named by their index.
+        dim: The number of values in each embedding vector.
+        group: A process group or a :class:`Collective`. If None, the default process group is
+            used.
+        forward: The codec of the vectors. After ``eval()``, vectors are sent losslessly.
+        backward: The codec of the gradients of the vectors.
+        adapt_every: The number of iterations between two choices of each table's error bound. If
+            0, the bounds are never adapted. Needs a ``bound`` codec as ``forward``.
+        decay_steps: If not 0, the error bounds start twice as large and shrink within this many
+            iterations. Needs a ``bound`` codec as ``forward``.
+        decay: The schedule by which the bounds shrink: ``"step"``, ``"linear"``, ``"log"`` or
+            ``"constant"``.
+        average: If True, gradients are averaged over the ranks, as with DDP. If False, they are
+            summed.
+        sparse: Whether the gradients of the tables are sparse, as in ``nn.Embedding``.
+        seed: The seed of stochastic rounding and of the initial weights. The initial weights do
+            not depend on the number of ranks.
+
+    Attributes:
+        owners: The rank that stores each table, by table name.
+
+    Raises:
+        ValueError: If an argument is invalid, or on all ranks if ``tables`` or ``dim`` differs
+            between them.
+        SpecError: If a codec is invalid or works only on the links of a pipeline.
+
+    Example::
+
+        tables = tw.ShardedEmbedding({"user": 50_000, "item": 4_000}, dim=32)
+        vectors = tables(torch.tensor([[7, 3], [9, 3], [0, 1]]))  # shape (3, 2, 32)
+        vectors.sum().backward()
     """
 
     iteration: Tensor
@@ -102,27 +131,41 @@ class ShardedEmbedding(nn.Module):
 
     @property
     def weights(self) -> dict[Any, nn.Parameter]:
-        """The tables of this rank, [rows, dim] by name."""
+        """The weights of this rank's tables by name, each of shape ``(rows, dim)``."""
         return {name: table.weight for name, table in self._own.items()}
 
     @property
     def bounds(self) -> dict[Any, float]:
-        """The error bounds of this rank's tables as they are now; empty with another codec."""
+        """The current error bounds of this rank's tables by name; empty without a bound codec."""
         coder = self._route.forward
         if not isinstance(coder, ErrorBound):
             return {}
         return {name: coder.error * self._factor(table) for name, table in self._own.items()}
 
     def report(self) -> dict[str, dict[str, Any]]:
-        """Return what this rank has sent of ``ids``, ``forward``, ``backward`` and
-        ``evaluation``."""
+        """Return this rank's traffic statistics.
+
+        Returns:
+            Plain numbers for each kind of traffic that has occurred so far: ``"ids"``,
+            ``"forward"``, ``"backward"`` and ``"evaluation"``.
+        """
         return self.collective.report()
 
     def forward(self, ids: Tensor | Mapping[Any, Tensor]) -> Any:
-        """Look up this rank's ids: integers […, tables] give vectors […, tables, dim].
+        """Look up the vectors of this rank's ids. All ranks must call this method.
 
-        Ids of any shape by name give the vectors by name, without rows for tables that were left
-        out. Raises ValueError on all ranks, with the table's name, if an id of any is beyond it.
+        Args:
+            ids: An integer tensor of shape ``(*, tables)`` with one id for each table, or a mapping
+                from table names to integer tensors of any shape.
+
+        Returns:
+            For a tensor, the vectors with shape ``(*, tables, dim)``. For a mapping, a dictionary
+            with a tensor of shape ``(*, dim)`` for each table. A table that was left out has a
+            tensor with no rows.
+
+        Raises:
+            ValueError: On all ranks, if the ids of any rank are invalid. If an id is out of range,
+                the message names the table.
         """
         try:
             wanted = self._checked(ids)

@@ -27,14 +27,37 @@ def all_to_all(
     forward: str | Codec = "bound:0.01",
     backward: str | Codec = "raw",
 ) -> Any:
-    """Send ``tensors[r]`` to each rank r of ``group``, and return the list of those from each rank.
+    """Send a compressed tensor to each rank, and receive one from each rank.
 
-    Parts may have any shape, or be empty; ``sizes``, if given, are the rows or shapes expected from
-    each rank. A single tensor is cut into ``sizes[r]`` rows for rank r (None: evenly), and what
-    arrives is concatenated. The range of ``bound`` is that of all parts of a sender.
+    The operation is differentiable, and autograd treats the codec as the identity. Both the call
+    and its backward pass are collective.
 
-    Collective, and so is the backward pass. Raises ValueError on all ranks if the parts of one do
-    not fit the group.
+    Args:
+        tensors: One tensor for each rank, where ``tensors[r]`` is sent to rank r. The tensors may
+            have any shape, and may be empty. A single tensor is instead split along dimension 0.
+        sizes: For a list of tensors, the number of rows or the shape that is expected from each
+            rank; if None, nothing is checked. For a single tensor, the number of rows to send to
+            each rank; if None, the tensor is split evenly.
+        group: A process group or a :class:`Collective`. If None, the default process group is
+            used.
+        forward: The codec of the tensors. The error of a ``bound`` codec is relative to the range
+            of all tensors that a rank sends.
+        backward: The codec of the gradients.
+
+    Returns:
+        The list of tensors received from each rank, in rank order. If ``tensors`` is a single
+        tensor, they are concatenated along dimension 0.
+
+    Raises:
+        ValueError: On all ranks, if the ``tensors`` or ``sizes`` of any rank do not fit the group.
+            It is raised on this rank only if a received tensor does not match ``sizes``.
+        SpecError: If a codec is invalid or works only on the links of a pipeline.
+
+    Example::
+
+        tensors = [torch.randn(4, 8, requires_grad=True) for _ in range(world_size)]
+        received = tw.all_to_all(tensors, forward="int8")
+        torch.cat(received).sum().backward()
     """
     route = Route(Collective.of(group), stateless(forward), stateless(backward))
     try:

@@ -82,7 +82,34 @@ class _CodedStyle(ParallelStyle):
 
 
 class ColwiseParallel(_CodedStyle):
-    """Each rank computes some output features of an ``nn.Linear``; input gradients are summed."""
+    """Shards an ``nn.Linear`` by output features, and compresses its communication.
+
+    Use it with ``parallelize_module`` in place of PyTorch's style of the same name. Each rank
+    computes some of the output features, and the gradients of the input are summed over the ranks.
+    The parameters become DTensors, and the layer returns a plain tensor.
+
+    Args:
+        forward: The codec of activations. It is used only for the all-gather that a sharded input
+            or a replicated output needs.
+        backward: The codec for the all-reduce of the input's gradient.
+        input_layouts: The layout of the input, ``Replicate()`` or ``Shard(-1)``.
+            Default: ``Replicate()``.
+        output_layouts: The layout of the output, ``Replicate()`` or ``Shard(-1)``.
+            Default: ``Shard(-1)``.
+        collective: The :class:`Collective` that sends the tensors. If None, the one that all
+            layers on the mesh share is used.
+
+    Raises:
+        ValueError: If a layout is not supported, or if the style is applied to a module that is
+            not an ``nn.Linear``.
+        SpecError: If a codec is invalid or works only on the links of a pipeline.
+
+    Example::
+
+        mlp = nn.Sequential(nn.Linear(128, 512), nn.GELU(), nn.Linear(512, 128))
+        plan = {"0": tw.ColwiseParallel(backward="int8"), "2": tw.RowwiseParallel()}
+        parallelize_module(mlp, mesh, plan)
+    """
 
     _parameters, _layouts = (Shard(0), Shard(0)), (_WHOLE, _SLICED)
 
@@ -93,7 +120,34 @@ class ColwiseParallel(_CodedStyle):
 
 
 class RowwiseParallel(_CodedStyle):
-    """Each rank takes some input features of an ``nn.Linear``; outputs are summed."""
+    """Shards an ``nn.Linear`` by input features, and compresses its communication.
+
+    Use it with ``parallelize_module`` in place of PyTorch's style of the same name. Each rank
+    takes some of the input features, and the outputs are summed over the ranks. The parameters
+    become DTensors, and the layer returns a plain tensor.
+
+    Args:
+        forward: The codec for the all-reduce of the output.
+        backward: The codec of gradients. It is used only for the all-gather that a replicated
+            input or a sharded output needs in the backward pass.
+        input_layouts: The layout of the input, ``Replicate()`` or ``Shard(-1)``.
+            Default: ``Shard(-1)``.
+        output_layouts: The layout of the output, ``Replicate()`` or ``Shard(-1)``.
+            Default: ``Replicate()``.
+        collective: The :class:`Collective` that sends the tensors. If None, the one that all
+            layers on the mesh share is used.
+
+    Raises:
+        ValueError: If a layout is not supported, or if the style is applied to a module that is
+            not an ``nn.Linear``.
+        SpecError: If a codec is invalid or works only on the links of a pipeline.
+
+    Example::
+
+        mlp = nn.Sequential(nn.Linear(128, 512), nn.GELU(), nn.Linear(512, 128))
+        plan = {"0": tw.ColwiseParallel(), "2": tw.RowwiseParallel(forward="int8")}
+        parallelize_module(mlp, mesh, plan)
+    """
 
     _parameters, _layouts = (Shard(1), _WHOLE), (_SLICED, _WHOLE)
 

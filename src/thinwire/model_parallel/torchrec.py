@@ -20,10 +20,31 @@ from thinwire.model_parallel.routing import Route
 def compress_torchrec(
     model: nn.Module, forward: str | Codec = "bound:0.01", backward: str | Codec = "raw"
 ) -> Collective:
-    """Code the table-wise and column-wise shards of every ``EmbeddingBagCollection`` in a
-    ``DistributedModelParallel``; the result's ``report`` tells what was sent.
+    """Compress the all-to-all of pooled embeddings in a TorchRec model.
 
-    Collective. Raises ValueError if the model has no such shards.
+    This function modifies the model in place. It applies to the table-wise and column-wise shards
+    of every ``EmbeddingBagCollection``, whose features must all have the same batch size. It is
+    collective: all ranks must call it.
+
+    Args:
+        model: A TorchRec ``DistributedModelParallel``.
+        forward: The codec of the pooled embeddings. After ``eval()``, they are sent uncompressed.
+        backward: The codec of their gradients.
+
+    Returns:
+        The :class:`Collective` that sends the tensors. Its ``report`` method returns this rank's
+        traffic statistics.
+
+    Raises:
+        ValueError: If the model has no table-wise or column-wise shards.
+        SpecError: If a codec is invalid or works only on the links of a pipeline.
+
+    Example::
+
+        model = DistributedModelParallel(module)
+        collective = tw.compress_torchrec(model, forward="bound:0.01")
+        model(batch).sum().backward()
+        print(collective.report())
     """
     coders = stateless(forward), stateless(backward)
     senders = [

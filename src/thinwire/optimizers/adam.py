@@ -36,16 +36,47 @@ _LEAST_VARIANCE = 0.01
 
 @register_optimizer("quantized-adam")
 class QuantizedAdam(Optimizer):
-    """AdamW over replicas, which must not average gradients in any other way.
+    """AdamW for data parallelism that averages its momentum in compressed form.
 
-    params: parameters, or groups of them, as torch's optimizers take them; the same on all ranks.
-    lr, betas, eps, weight_decay (decoupled): AdamW's. warmup: steps before compression; the
-    variance is frozen at their end, so they should outlast the learning rate's own warm-up. spec:
-    the exchange of the momentum. The other arguments are those of ``GradientReducer``. Collective.
+    During the first ``warmup`` steps, gradients are averaged exactly. Afterwards the variance is
+    frozen, and the replicas average the momentum instead (Tang et al. 2021, "1-bit Adam"). The
+    replicas must not average gradients in any other way, such as with DDP. Creating the optimizer
+    and each step are collective.
 
-    ``skipped`` says whether the last step was left out because a gradient was not finite on some
-    rank: parameters and all state are then unchanged. A parameter without a gradient on this rank
-    counts as having a zero one; one that is frozen on all ranks does not change.
+    A parameter that has no gradient on this rank counts as having a zero gradient. A parameter
+    that is frozen on all ranks does not change.
+
+    Args:
+        params: Parameters or parameter groups, as PyTorch's optimizers take them. They must be the
+            same on all ranks, and groups cannot be added later.
+        lr: The learning rate.
+        betas: The decay rates of the momentum and of the variance, each in [0, 1).
+        eps: A positive term that is added to the denominator for numerical stability.
+        weight_decay: The decoupled weight decay, as in AdamW.
+        warmup: The number of steps before compression starts, at least 1. The variance is frozen
+            at their end, so they should outlast the warm-up of the learning rate.
+        group: The process group of the replicas. If None, the default process group is used.
+        spec: The exchange that averages the momentum; see docs/data-parallel.md.
+            Default: ``"ef(int4:symmetric)"``.
+        seed: The seed for stochastic rounding, from 0 to 2^63 - 1.
+        deadline: The timeout in seconds for each message, and for the ranks to connect.
+        transport: A transport whose endpoints are the ranks. If None, a gloo group is created.
+
+    Attributes:
+        skipped: Whether the last step was skipped because a gradient was not finite on some rank.
+            The parameters and all state are then unchanged.
+
+    Raises:
+        ValueError: If a hyperparameter is out of range, or if no parameter requires a gradient.
+        SpecError: If ``spec`` is invalid or does not average gradients.
+
+    Example::
+
+        optimizer = tw.QuantizedAdam(model.parameters(), lr=1e-3, warmup=100)
+        for inputs in batches:
+            optimizer.zero_grad()
+            model(inputs).sum().backward()
+            optimizer.step()
     """
 
     def __init__(
@@ -94,14 +125,32 @@ class QuantizedAdam(Optimizer):
         self._complete = True
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refuse further parameters: the ranks have agreed on what they exchange."""
+        """Reject parameter groups that are added after the optimizer has been created.
+
+        Raises:
+            ValueError: Always after construction, because the ranks have already agreed on the
+                tensors that they exchange.
+        """
         if getattr(self, "_complete", False):
             raise ValueError("create a new optimizer with all parameters: groups cannot be added")
         super().add_param_group(param_group)
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Exchange, and update the parameters; collective."""
+        """Average gradients or momenta over the ranks, and update the parameters.
+
+        This method is collective. If a gradient is not finite on some rank, no parameter is
+        updated, and ``skipped`` is set.
+
+        Args:
+            closure: An optional function that evaluates the model and returns the loss.
+
+        Returns:
+            The result of ``closure``, or None if there is no closure.
+
+        Raises:
+            ValueError: If a parameter is frozen on this rank but not on all others.
+        """
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -209,8 +258,12 @@ class QuantizedAdam(Optimizer):
             )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return torch's state, with this rank's exchange state as plain tensors under
-        ``exchange``."""
+        """Return this rank's optimizer state.
+
+        Returns:
+            The usual state of a PyTorch optimizer, with an additional ``"exchange"`` entry that
+            holds the number of steps and this rank's exchange state as plain tensors.
+        """
         state = super().state_dict()
         state["exchange"] = {
             "steps": torch.tensor(self._steps),
@@ -220,7 +273,15 @@ class QuantizedAdam(Optimizer):
         return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""
+        """Restore this rank's optimizer state.
+
+        Args:
+            state_dict: The result of :meth:`state_dict` on the same rank.
+
+        Raises:
+            ValueError: If the state was saved by another kind of optimizer, or does not match the
+                parameters or the exchange.
+        """
         state = dict(state_dict)
         exchange_state = state.pop("exchange", None)
         if not isinstance(exchange_state, Mapping):
@@ -264,12 +325,15 @@ class QuantizedAdam(Optimizer):
         return checked
 
     def report(self) -> dict[str, Any]:
-        """Return what this rank has sent, as plain numbers; see docs/data-parallel.md."""
+        """Return this rank's traffic statistics as plain numbers; see docs/data-parallel.md."""
         return self._compressed.report()
 
     def take_timers(self) -> dict[str, float]:
-        """Return seconds spent averaging since the last call: wall time, and this thread's CPU
-        time."""
+        """Return the time spent averaging since the last call, and reset the timers.
+
+        Returns:
+            The wall time as ``wall_s`` and this thread's CPU time as ``cpu_s``, in seconds.
+        """
         exact, compressed = self._exact.take_timers(), self._compressed.take_timers()
         return {name: seconds + compressed[name] for name, seconds in exact.items()}
 
@@ -280,8 +344,23 @@ class QuantizedAdam(Optimizer):
 
 @register_optimizer("onebit-adam", spec="ef(sign)")
 class OneBitAdam(QuantizedAdam):
-    """``QuantizedAdam`` in one bit: the sign of each momentum value, and one scale for 128 of
-    them."""
+    """1-bit Adam (Tang et al. 2021), a :class:`QuantizedAdam` that sends signs.
+
+    After the warm-up, it sends the sign of each momentum value and one scale for every 128 values.
+
+    Args:
+        params: Parameters or parameter groups, as PyTorch's optimizers take them. They must be the
+            same on all ranks.
+        lr: The learning rate.
+        **options: The other arguments of :class:`QuantizedAdam`, by keyword. ``warmup`` is
+            required, and ``spec`` defaults to ``"ef(sign)"``.
+
+    Example::
+
+        optimizer = tw.OneBitAdam(model.parameters(), lr=1e-3, warmup=100)
+        model(inputs).sum().backward()
+        optimizer.step()
+    """
 
     def __init__(self, params: Iterable[Any], lr: float = 1e-3, **options: Any) -> None:
         options.setdefault("spec", "ef(sign)")

@@ -70,14 +70,35 @@ def optimizer(spec: str) -> OptimizerSpec:
 
 
 def register_optimizer(name: str, *, yields: bool = False, **defaults: Any) -> Callable[[T], T]:
-    """Make an optimizer reachable by ``name``, as a decorator of a class derived from
-    ``torch.optim.Optimizer`` or of a function that returns one.
+    """Return a decorator that registers an optimizer for use in spec strings.
 
-    It takes ``params`` and ``lr``. Further arguments become options of the spec string if they are
-    numbers, words, switches, tuples of numbers or codecs; ``defaults`` replace some of their
-    defaults. An optimizer that takes ``transport`` exchanges with other replicas by itself: see
-    docs/plugins.md. Raises ValueError on a name that is taken, and on a required argument that a
-    string cannot express. ``yields``: a later one may take the name.
+    Decorate a subclass of ``torch.optim.Optimizer``, or a function that returns an optimizer. It
+    must take ``params`` and ``lr``. Its other arguments become options of the spec string if they
+    are numbers, strings, booleans, tuples of numbers or codecs. The exceptions are those that the
+    training run supplies: ``weight_decay``, ``transport``, ``group``, ``seed``, ``deadline`` and
+    ``steps_of_epoch``. An optimizer that takes ``transport`` communicates with the other replicas
+    by itself; see docs/plugins.md.
+
+    Args:
+        name: The name in spec strings, of the form ``[a-z][a-z0-9_-]*``.
+        yields: Whether an optimizer that is registered later may take over the name.
+        **defaults: Values that replace the defaults of some options.
+
+    Returns:
+        A decorator that registers the class or function and returns it unchanged.
+
+    Raises:
+        ValueError: If the name is invalid, reserved or taken, if the optimizer does not take
+            ``lr``, if it has a required argument that a string cannot express, or if ``defaults``
+            names an unknown option.
+
+    Example::
+
+        @tw.register_optimizer("heavy-ball", momentum=0.95)
+        def heavy_ball(params, lr, momentum=0.9):
+            return torch.optim.SGD(params, lr=lr, momentum=momentum)
+
+        spec = tw.parse("heavy-ball(momentum=0.8)", "optimizer")
     """
 
     def add(make: T) -> T:

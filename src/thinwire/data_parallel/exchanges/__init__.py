@@ -74,10 +74,35 @@ def exchange_of_gradients(spec: str | Named) -> Exchange:
 
 
 def register_exchange(name: str, **preset: Any) -> Callable[[type[T]], type[T]]:
-    """Make a class of your own reachable by ``name``, as a class decorator.
+    """Return a class decorator that registers a custom exchange for use in spec strings.
 
-    The class is a frozen dataclass derived from ``thinwire.exchange.Exchange``, with ``averaging``;
-    its fields become the options of the spec string. ``preset`` fixes some of them.
+    The class must be a frozen dataclass that derives from ``thinwire.exchange.Exchange`` and
+    implements ``averaging``. Its fields become the options of the spec string. See
+    examples/plugins/ring.py for a complete exchange.
+
+    Args:
+        name: The name in spec strings, of the form ``[a-z][a-z0-9_-]*``.
+        **preset: Field values that the name fixes. These fields are not options.
+
+    Returns:
+        A decorator that registers the class and returns it unchanged.
+
+    Raises:
+        ValueError: If the name is invalid, reserved or taken by another class, or if the class
+            does not meet the requirements above.
+
+    Example::
+
+        @tw.register_exchange("ring")
+        @dataclasses.dataclass(frozen=True)
+        class Ring(thinwire.exchange.Exchange):
+            codec: tw.Codec
+
+            def averaging(self, members, dtype, device, peers):
+                # Neighbours is your subclass of thinwire.exchange.Averaging.
+                return Neighbours(self.codec, members, dtype, device, peers)
+
+        exchange = tw.parse("ring(int8)")
     """
     add = register("exchange", name, **preset)
 
