@@ -4,29 +4,41 @@ from __future__ import annotations
 
 
 class SpecError(ValueError):
-    """A codec, scheme or plan string that cannot be read; the text names the nearest match."""
+    """Raised when the spec string of a codec, a scheme or a plan is invalid.
+
+    For an unknown name or option, the message suggests the nearest match.
+    """
 
 
 class FrameError(ValueError):
-    """Bytes that are no intact frame of this version for this place."""
+    """Raised when bytes are not an intact frame of this version of the wire format.
+
+    It is also raised for a frame that belongs to another run, step, micro-batch, edge or direction.
+    """
 
 
 class NonFiniteError(ValueError):
-    """A NaN, an infinity, or a value that the codec's format cannot hold."""
+    """Raised for a NaN, an infinity, or a value that the codec's format cannot represent."""
 
 
 class LinkError(RuntimeError):
-    """A message that did not arrive, or arrived wrong; names stage, rank and micro-batch."""
+    """Raised when a message does not arrive, or arrives invalid.
+
+    The error message names the stage, the rank and the micro-batch.
+    """
 
 
 class EngineError(RuntimeError):
-    """This torch's pipelining engine is not one that our pipelines are written for."""
+    """Raised when the pipelining engine of the installed PyTorch release is not supported."""
 
 
 class PeerAborted(LinkError):
-    """Another stage gave up; the text is that stage's own reason.
+    """Raised when another stage has failed.
 
-    ``kind`` is the class name of the exception that was raised there.
+    Args:
+        message: The reason that the failed stage gave.
+        kind: The class name of the exception that was raised there. It is available as the
+            attribute ``kind``.
     """
 
     def __init__(self, message: str, kind: str = "LinkError") -> None:

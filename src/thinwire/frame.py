@@ -78,7 +78,11 @@ class Direction(enum.IntEnum):
 
 
 class Kind(enum.IntEnum):
-    """What a section holds, and what it does to the receiver's state."""
+    """The type of a ``Section``, which determines its contents and its effect on the receiver.
+
+    For example, a ``VALUE`` changes no state, a ``FIRST`` becomes the reference of its rows, and a
+    ``CHANGE`` is added to that reference. ``docs/wire-format.md`` lists all kinds.
+    """
 
     VALUE = 0  # a value; touches no state
     FIRST = 1  # a value that becomes the reference of its rows
@@ -122,12 +126,28 @@ _NOTHING = torch.empty(0, dtype=torch.uint8)
 
 @dataclasses.dataclass
 class Section:
-    """One tensor, or the rows of one tensor that travel in the same way.
+    """One tensor in a frame, or those rows of a tensor that are encoded in the same way.
 
-    ``shape`` is the whole tensor's; ``rows`` the indices of those present (None: all, as one
-    payload of the whole tensor). ``versions`` and ``keys`` name the state that the rows are coded
-    against: visits before this one, and a digest of the rows' keys. ``predicted``: a byte of gain
-    for each row comes first, and what both ends expect, times it, was left out.
+    Attributes:
+        kind: The type of the contents.
+        codec: The spec string of the codec that encoded the payload.
+        dtype: The dtype of the tensor.
+        shape: The shape of the whole tensor, even if only some rows are present.
+        payload: The encoded bytes, 1-D uint8.
+        rows: The indices of the rows that are present, or None if the payload holds the whole
+            tensor.
+        versions: The number of earlier visits of each row, or None. Together with ``keys``, it
+            identifies the state that the rows are encoded against.
+        keys: A 64-bit digest of the rows' keys. It is sent only with ``versions``.
+        tensor: The index of the tensor among those of the frame.
+        predicted: Whether a prediction was subtracted. The payload then starts with a one-byte gain
+            for each row, and the prediction of both ends, times that gain, was left out.
+
+    Example::
+
+        x = torch.randn(4, 64)
+        payload = tw.codec("int8").encode(x)
+        section = tw.Section(tw.Kind.VALUE, "int8", x.dtype, tuple(x.shape), payload)
     """
 
     kind: Kind
@@ -382,9 +402,26 @@ def _as_tensor(view: memoryview) -> Tensor:
 
 
 def pack(x: Tensor, spec: str | Codec) -> bytes:
-    """A self-describing frame of one tensor: shape, dtype, codec and checksum inside.
+    """Compress a tensor into a self-describing frame.
 
-    ``spec`` names a stateless codec. Raises SpecError, or NonFiniteError from the codec.
+    The frame includes the shape, the dtype, the codec and a checksum, so ``unpack`` needs no other
+    information.
+
+    Args:
+        x: The tensor to compress.
+        spec: A stateless codec, or its spec string.
+
+    Returns:
+        The bytes of the frame.
+
+    Raises:
+        SpecError: If ``spec`` does not name a codec.
+        NonFiniteError: If the codec cannot encode a value of ``x``.
+
+    Example::
+
+        frame = tw.pack(torch.randn(8, 256), "int4")
+        y = tw.unpack(frame)
     """
     coder = codec(spec) if isinstance(spec, str) else spec
     payload = coder.encode(x).cpu()
@@ -393,9 +430,22 @@ def pack(x: Tensor, spec: str | Codec) -> bytes:
 
 
 def unpack(frame: Buffer | Tensor) -> Tensor:
-    """The tensor (on the CPU) behind ``pack``'s bytes, or a 1-D uint8 tensor of them.
+    """Decompress a frame that ``pack`` has created.
 
-    Raises FrameError if they are damaged or bound to a place, an edge and its state.
+    Args:
+        frame: The bytes of the frame, or a 1-D uint8 tensor that holds them.
+
+    Returns:
+        The decoded tensor on the CPU, with its original shape and dtype.
+
+    Raises:
+        FrameError: If the frame is damaged, or if it belongs to a pipeline edge and cannot be
+            decoded without the state of that edge.
+
+    Example::
+
+        x = torch.randn(8, 256)
+        assert torch.equal(tw.unpack(tw.pack(x, "raw")), x)
     """
     if isinstance(frame, Tensor):
         if frame.dtype != torch.uint8 or frame.dim() != 1:

@@ -41,11 +41,11 @@ class Named:
 
     @property
     def name(self) -> str:
-        """The name that it is registered under."""
+        """The name under which the class is registered."""
         return _registered_as(self)[0]
 
     def of_spec(self) -> Named:
-        """What its spec string stands for: itself, unless it is only a part of that."""
+        """Return the object that the spec string stands for: this one, or a wrapper around it."""
         return self
 
     def __str__(self) -> str:
@@ -311,10 +311,23 @@ def nearest(word: str, known: Iterable[str]) -> str:
 
 
 def parse(text: str, kind: Literal["optimizer"] | None = None) -> Any:
-    """Read the string of a codec, a scheme or an exchange, or with ``kind`` an optimizer's, into
-    its frozen dataclass.
+    """Parse the spec string of a codec, a scheme, an exchange or an optimizer.
 
-    Raises SpecError with one line: what was found, where, and the nearest match.
+    Args:
+        text: The spec string, of at most 200 characters. Whitespace is ignored.
+        kind: ``"optimizer"`` to parse the spec of an optimizer, and None for all other specs.
+
+    Returns:
+        The frozen dataclass instance that the string names. ``str`` of it is the canonical spec.
+
+    Raises:
+        SpecError: If the string is invalid. The one-line message says what was found and where, and
+            suggests the nearest match.
+
+    Example::
+
+        scheme = tw.parse("delta( int4 )")
+        assert str(scheme) == "delta(int4)"
     """
     if not isinstance(text, str):
         raise SpecError(f"a spec is a string such as 'int4', not {type(text).__name__}")

@@ -31,10 +31,23 @@ T = TypeVar("T", bound=Codec | TensorCodec)
 
 
 def codec(spec: str) -> Codec:
-    """Return the codec that a string names, such as ``codec("int4:group=64")``.
+    """Return the codec that a spec string names.
 
-    Raises SpecError (a ValueError), with the nearest match, on an unknown name or option, and on
-    the name of a scheme.
+    Args:
+        spec: The name of a codec with its options, such as ``"int4:group=64"``.
+
+    Returns:
+        The codec, which is immutable and has no state.
+
+    Raises:
+        SpecError: If the string names a scheme, or has an unknown name or option. In the latter
+            case, the message suggests the nearest match. ``SpecError`` is a ``ValueError``.
+
+    Example::
+
+        codec = tw.codec("int4:group=64")
+        x = torch.randn(8, 256)
+        y = codec.decode(codec.encode(x), x.shape, x.dtype)
     """
     value = parse(spec)
     if not isinstance(value, Codec):
@@ -43,12 +56,35 @@ def codec(spec: str) -> Codec:
 
 
 def register_codec(name: str, **preset: Any) -> Callable[[type[T]], type[T]]:
-    """Make a codec of your own reachable by ``name``, as a class decorator.
+    """Return a class decorator that registers a custom codec for use in spec strings.
 
-    The class is a frozen dataclass derived from ``thinwire.TensorCodec``, with ``encode`` and
-    ``decode``, or from ``thinwire.Codec``, with ``row_nbytes``, ``_encode_rows`` and
-    ``_decode_rows``; its fields become the options of the spec string. ``preset`` fixes some of
-    them. Raises ValueError if the name is taken or the class derives from neither.
+    The class must be a frozen dataclass, whose fields become the options of the spec string. It
+    derives either from ``thinwire.TensorCodec`` and implements ``encode`` and ``decode``, or from
+    ``thinwire.Codec`` and implements ``row_nbytes``, ``_encode_rows`` and ``_decode_rows``.
+
+    Args:
+        name: The name of the codec in spec strings, of the form ``[a-z][a-z0-9_-]*``.
+        **preset: Fixed values for some of the fields, which are then not options.
+
+    Returns:
+        A decorator that registers the class and returns it.
+
+    Raises:
+        ValueError: If the name is invalid or taken, or if the class is not a frozen dataclass,
+            derives from neither base class, or lacks an abstract method.
+
+    Example::
+
+        @tw.register_codec("half")
+        @dataclasses.dataclass(frozen=True)
+        class Half(tw.TensorCodec):
+            def encode(self, x):
+                return {"values": x.to(torch.bfloat16)}
+
+            def decode(self, parts, n):
+                return parts["values"].float()
+
+        codec = tw.codec("half")
     """
     add = register("codec", name, **preset)
 

@@ -36,16 +36,24 @@ _CODED_IN_PLACE = ("cpu", "cuda", "meta")
 
 @dataclasses.dataclass(frozen=True)
 class Codec(Named):
-    """A stateless codec: tensor to 1-D uint8 payload, and back.
+    """Base class of stateless codecs, which encode a tensor as a 1-D uint8 payload and decode it.
 
-    A *row* is ``x[i]`` if the tensor has two or more dimensions, else the whole tensor, unless
-    ``rows`` gives their number. Each row is coded on its own, so that its bytes never depend on its
-    neighbours (except if a codec compresses all rows together, as ``int4:zstd`` does); the payload
-    is the rows' bytes, end to end. Only the first ``lengths[i]`` values (flattened) of a row are
-    coded; the rest decode to zero.
+    A *row* is ``x[i]`` if the tensor has two or more dimensions, and the whole tensor otherwise,
+    unless the argument ``rows`` gives the number of rows. The payload is the concatenation of the
+    rows' bytes. Each row is encoded independently of the others, unless the codec compresses all
+    rows together, as ``int4:zstd`` does. Only the first ``lengths[i]`` values of the flattened row
+    ``i`` are encoded, and the rest decode to zero.
 
-    A subclass defines ``row_nbytes`` and either ``_encode_rows`` and ``_decode_rows``, or
-    ``_encode_all`` and ``_decode_all`` to code rows of different lengths at once.
+    A subclass implements ``row_nbytes`` and either ``_encode_rows`` and ``_decode_rows``, or
+    ``_encode_all`` and ``_decode_all`` to process rows of different lengths at once. To write a
+    codec without laying out bytes, derive from ``TensorCodec`` instead.
+
+    Example::
+
+        codec = tw.codec("int8")
+        x = torch.randn(2, 128)
+        payload = codec.encode(x, lengths=[128, 64])
+        y = codec.decode(payload, x.shape, x.dtype, lengths=[128, 64])  # y[1, 64:] is zero
     """
 
     #: Describes the invalid contents of a payload of valid size, for the error message.
@@ -58,17 +66,21 @@ class Codec(Named):
 
     @property
     def sparse(self) -> bool:
-        """Whether it sets some values to zero and keeps the others."""
+        """Whether the codec sets some values to zero and keeps the others."""
         return False
 
     @property
     def alone(self) -> bool:
-        """Whether its payloads can be decoded without another link's frames."""
+        """Whether payloads can be decoded without the frames of another link."""
         return True
 
     def variants(self) -> Sequence[Codec]:
-        """The same codec at other widths or shares, itself included, from the most bytes to the
-        fewest; only itself where it has none."""
+        """Return this codec at all of its bit widths or sparsity levels.
+
+        Returns:
+            The variants, including this codec, ordered from the largest payload to the smallest.
+            By default, the list holds only this codec.
+        """
         return [self]
 
     @property
@@ -83,36 +95,68 @@ class Codec(Named):
 
     @property
     def keeps_non_finite(self) -> bool:
-        """Whether NaN and infinities are coded, where other codecs raise NonFiniteError."""
+        """Whether NaN and infinity are encoded instead of raising ``NonFiniteError``."""
         return False
 
     @abstractmethod
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
-        """Return the bytes of an encoded row of ``n`` values of ``dtype``; the maximum if not
-        fixed_size."""
+        """Return the size of one encoded row.
+
+        Args:
+            n: The number of values in the row.
+            dtype: The dtype of the values.
+
+        Returns:
+            The size in bytes. If ``fixed_size`` is False, this is the maximum size.
+        """
 
     def most_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
-        """Return the most bytes of a row of up to ``n`` values, as shorter rows may take more."""
+        """Return the maximum size in bytes of an encoded row of up to ``n`` values of ``dtype``.
+
+        The default is ``row_nbytes``. Override it if a shorter row can take more bytes.
+        """
         return self.row_nbytes(n, dtype)
 
     def _encode_rows(self, x: Tensor, seeds: Tensor, out: Tensor) -> bool:
-        """Encode ``x`` [rows, n] contiguous into ``out`` [rows, row_nbytes] uint8; False: not
-        codable."""
+        """Encode rows of equal length. Subclasses override this method.
+
+        Args:
+            x: The values, a contiguous tensor of shape [rows, n].
+            seeds: The seeds for stochastic rounding, int64 [rows]. They must not be modified.
+            out: The buffer to write to, uint8 [rows, row_nbytes].
+
+        Returns:
+            True on success, or False if a value cannot be encoded.
+        """
         raise NotImplementedError(f"{type(self).__name__} has no _encode_rows")
 
     def _decode_rows(self, payload: Tensor, n: int, dtype: torch.dtype) -> Tensor | None:
-        """Decode ``payload`` [rows, row_nbytes] uint8 to [rows, n]; None if its parameters are
-        invalid."""
+        """Decode rows of equal length. Subclasses override this method.
+
+        Args:
+            payload: The encoded rows, uint8 [rows, row_nbytes].
+            n: The number of values in each row.
+            dtype: The dtype of the tensor that is being decoded.
+
+        Returns:
+            The values, of shape [rows, n], or None if the payload holds invalid parameters.
+        """
         raise NotImplementedError(f"{type(self).__name__} has no _decode_rows")
 
     def _encode_all(
         self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
     ) -> int | None:
-        """Encode the first ``sizes[i]`` (None: all) values of each row of ``x2`` into ``out``.
+        """Encode rows of any lengths. By default, ``_encode_rows`` is called for each length.
 
-        ``x2`` [rows, n] has any strides; ``out`` is 1-D contiguous uint8 of the maximum size.
-        Returns the number of bytes written; if a value cannot be coded, -1 - (row * n + index), or
-        None if its index is not known.
+        Args:
+            x2: The values, of shape [rows, n], with any strides.
+            sizes: The number of leading values to encode in each row, or None for whole rows.
+            seeds: The seeds for stochastic rounding, int64 [rows]. They must not be modified.
+            out: The buffer to write to, a contiguous 1-D uint8 tensor of the maximum size.
+
+        Returns:
+            The number of bytes written. If a value cannot be encoded, the result is
+            ``-1 - (row * n + index)``, or None if the position of that value is unknown.
         """
         count, n = x2.shape
         for size, rows, spans in self._runs(count, n, sizes, x2.dtype):
@@ -125,10 +169,17 @@ class Codec(Named):
         return out.numel()
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
-        """Decode into ``y2`` [rows, n] with contiguous rows; zeros beyond each row's size.
+        """Decode rows of any lengths. By default, ``_decode_rows`` is called for each length.
 
-        ``payload`` is 1-D uint8 of exactly the rows' bytes, or at most these if not fixed_size.
-        Returns False, with ``y2`` undefined, if it cannot be decoded.
+        Args:
+            payload: The encoded rows, 1-D uint8. It has exactly the size that ``row_nbytes`` gives
+                for these rows, or at most that size if ``fixed_size`` is False.
+            y2: The tensor to write to, of shape [rows, n], with contiguous rows. Values beyond the
+                size of a row must be set to zero.
+            sizes: The number of encoded values in each row, or None for whole rows.
+
+        Returns:
+            True on success, or False if the payload cannot be decoded. ``y2`` is then undefined.
         """
         count, n = y2.shape
         if sizes is not None:
@@ -150,8 +201,16 @@ class Codec(Named):
             raise ValueError(f"codec {self} takes floating-point tensors, not {dtype}; use raw")
 
     def max_nbytes(self, shape: Sequence[int], dtype: torch.dtype, rows: int | None = None) -> int:
-        """Return the maximum size of ``encode``'s payload for whole rows of this shape and
-        dtype."""
+        """Return the maximum size of the payload that ``encode`` produces for whole rows.
+
+        Args:
+            shape: The shape of the tensor.
+            dtype: The dtype of the tensor.
+            rows: The number of rows, as in ``encode``.
+
+        Returns:
+            The size in bytes.
+        """
         count, n = layout(shape, rows)
         return count * self.row_nbytes(n, dtype)
 
@@ -163,12 +222,24 @@ class Codec(Named):
         seed: int | Tensor = 0,
         out: Tensor | None = None,
     ) -> Tensor:
-        """Encode ``x`` (any float dtype, any shape or strides; never changed).
+        """Encode a tensor as a payload of bytes.
 
-        ``seed`` feeds stochastic rounding: one int, or an int64 tensor with one a row. Returns the
-        payload, 1-D uint8 on ``x.device``; with ``out`` (1-D uint8, at least ``max_nbytes``) a view
-        of its start. Raises NonFiniteError naming the index of a value that cannot be coded, and
-        ValueError on a dtype, ``rows`` or ``lengths`` that does not fit.
+        Args:
+            x: A tensor of any floating-point dtype, shape and strides. It is not modified.
+            rows: The number of equal rows into which ``x`` is divided. Default: ``x.shape[0]``, or
+                1 if ``x`` has fewer than two dimensions.
+            lengths: The number of leading values to encode in each flattened row. Default: all.
+            seed: The seed of stochastic rounding, either one integer or an int64 tensor [rows].
+            out: An optional buffer for the payload, 1-D uint8 on ``x.device``, with at least
+                ``max_nbytes`` elements.
+
+        Returns:
+            The payload, 1-D uint8 on ``x.device``. With ``out``, it is a view of the start of
+            ``out``.
+
+        Raises:
+            NonFiniteError: If a value cannot be encoded. The message gives its index.
+            ValueError: If the dtype, ``rows``, ``lengths``, ``seed`` or ``out`` is invalid.
         """
         _check_tensor(self, x)
         self.check_dtype(x.dtype)
@@ -198,10 +269,22 @@ class Codec(Named):
         lengths: Lengths | None = None,
         out: Tensor | None = None,
     ) -> Tensor:
-        """Decode ``payload`` into a tensor of ``shape`` and ``dtype`` (into ``out``, if given).
+        """Decode a payload into a tensor.
 
-        ``shape``, ``rows`` and ``lengths`` are those of the encoded tensor; ``raw`` also needs its
-        dtype. Raises ValueError if the payload's size or its parameters do not fit.
+        Args:
+            payload: The result of ``encode``, 1-D uint8.
+            shape: The shape of the encoded tensor.
+            dtype: The dtype of the result. For ``raw``, it must be that of the encoded tensor.
+            rows: The value that was passed to ``encode``.
+            lengths: The value that was passed to ``encode``.
+            out: An optional tensor to write to, of ``shape`` and ``dtype`` on ``payload.device``.
+
+        Returns:
+            A tensor of ``shape`` and ``dtype`` on ``payload.device``, which is ``out`` if given.
+
+        Raises:
+            ValueError: If the payload has the wrong size or holds invalid parameters, or if another
+                argument is invalid.
         """
         _check_tensor(self, payload)
         self.check_dtype(dtype)
@@ -240,7 +323,13 @@ class Codec(Named):
         rows: int,
         lengths: Lengths | None,
     ) -> Tensor:
-        """Return which values a valid payload has transmitted, bool [rows, n]; all by default."""
+        """Return a mask of the values that a valid payload transmits.
+
+        The arguments are those of ``decode``.
+
+        Returns:
+            A bool tensor of shape [rows, n]. By default, all of its entries are True.
+        """
         return torch.ones((rows, math.prod(shape) // max(rows, 1)), dtype=torch.bool)
 
     @renamed(keeping="ref_format")
@@ -254,13 +343,27 @@ class Codec(Named):
         ref_format: ReferenceFormat,
         out: Tensor | None = None,
     ) -> tuple[Tensor, list[tuple[float, float]]]:
-        """Encode the change of ``x`` [rows, n] from its references, and update these (the AQ-SGD
-        step).
+        """Encode the difference between rows and their references, and update the references.
 
-        ``before`` and ``after`` hold one reference for each row, of its length, in ``ref_format``;
-        ``after`` becomes before + decode(payload), in that format. Returns the payload, and for
-        each row the energies (sums of squares, float32) of its change and its value. Raises
-        NonFiniteError, with ``after`` undefined, if a change cannot be coded or a sum not stored.
+        This is the sender's side of the AQ-SGD step.
+
+        Args:
+            x: The values, of shape [rows, n].
+            lengths: The number of leading values to encode in each row, or None for whole rows.
+            seed: The seed of stochastic rounding, as in ``encode``.
+            before: The current references in ``ref_format``, one for each row and of its length.
+            after: Tensors like ``before``, which are set to ``before + decode(payload)`` in
+                ``ref_format``.
+            ref_format: The storage format of the references.
+            out: An optional buffer for the payload, as in ``encode``.
+
+        Returns:
+            The payload, and a list with a pair for each row: the energy (the sum of squares, in
+            float32) of its difference and the energy of its value.
+
+        Raises:
+            NonFiniteError: If a difference cannot be encoded or a new reference cannot be stored.
+                ``after`` is then undefined.
         """
         rows, n = x.shape
         sizes = row_sizes(lengths, rows, n)
@@ -288,11 +391,20 @@ class Codec(Named):
         ref_format: ReferenceFormat,
         y: Tensor,
     ) -> None:
-        """Update references by ``payload``, as the receiver, and set ``y`` [rows, n] to their exact
-        values.
+        """Add a payload of ``encode_change`` to the references, on the receiver's side.
 
-        ``y`` has contiguous rows and any float dtype; it becomes zero beyond each row's length.
-        Raises ValueError, with ``after`` and ``y`` undefined, if the payload is invalid.
+        Args:
+            payload: The encoded differences, 1-D uint8.
+            lengths: The number of encoded values in each row, or None for whole rows.
+            before: The current references in ``ref_format``, one for each row and of its length.
+            after: Tensors like ``before``, which are set to the new references in ``ref_format``.
+            ref_format: The storage format of the references.
+            y: A tensor of shape [rows, n] with contiguous rows and any floating-point dtype. It is
+                set to the new references before they are rounded to ``ref_format``, and to zero
+                beyond the length of each row.
+
+        Raises:
+            ValueError: If the payload is invalid. ``after`` and ``y`` are then undefined.
         """
         rows, n = y.shape
         sizes = row_sizes(lengths, rows, n)
@@ -307,11 +419,18 @@ class Codec(Named):
     def bound(
         self, dtype: torch.dtype, rows: int, n: int, how: StorageFormat = torch.float32
     ) -> Bound | None:
-        """Return kernels for contiguous tensors [rows, n] on the CPU, with whole rows and without
-        noise.
+        """Return native kernels for contiguous CPU tensors of shape [rows, n].
 
-        ``storage`` is the format of references. None if there are no kernels, or payload sizes
-        vary.
+        The kernels process whole rows and do not use stochastic rounding.
+
+        Args:
+            dtype: The dtype of the tensors.
+            rows: The number of rows.
+            n: The number of values in each row.
+            how: The storage format of references.
+
+        Returns:
+            The kernels, or None if the codec has none or its payload size varies.
         """
         return None
 

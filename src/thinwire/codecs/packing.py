@@ -19,10 +19,20 @@ from thinwire.codecs import bits
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Bits:
-    """Integers in [0, 2**width) that are packed to ``width`` bits each, 1 to 63.
+    """A part of a ``TensorCodec`` payload whose integers are packed to a fixed number of bits.
 
-    ``tensor`` [rows, …] has any integer dtype, or bool if width is 1. It decodes to bool if width
-    is 1, else to int64.
+    ``TensorCodec.decode`` receives it as a bool tensor if ``width`` is 1, and as an int64 tensor
+    otherwise.
+
+    Attributes:
+        tensor: The values in ``[0, 2**width)``, of shape [rows, ...]. It may have any integer
+            dtype, or bool if ``width`` is 1.
+        width: The number of bits per value, from 1 to 63.
+
+    Example::
+
+        x = torch.randn(4, 64)
+        parts = {"negative": tw.Bits(x < 0, 1)}  # 8 bytes per row
     """
 
     tensor: Tensor
@@ -31,10 +41,20 @@ class Bits:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Ragged:
-    """A part whose number of entries differs from row to row.
+    """A part of a ``TensorCodec`` payload whose number of entries differs from row to row.
 
-    The first ``counts[i]`` entries of row i of ``values`` [rows, most, …] are sent. It decodes to
-    ``values``, a tensor with zeros beyond them, and ``counts``, int64 [rows].
+    Only the first ``counts[i]`` entries of row ``i`` are sent. ``TensorCodec.decode`` receives a
+    ``Ragged`` whose ``values`` is a tensor with zeros beyond these entries, and whose ``counts`` is
+    int64. The codec must declare the part in ``TensorCodec.max_counts``.
+
+    Attributes:
+        values: The entries, as a tensor or ``Bits`` of shape [rows, entries, ...].
+        counts: The number of entries to send for each row, an integer tensor of shape [rows].
+
+    Example::
+
+        x = torch.randn(4, 64)
+        parts = {"positive": tw.Ragged(x.sort(1, descending=True).values, (x > 0).sum(1))}
     """
 
     values: Tensor | Bits

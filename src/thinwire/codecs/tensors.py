@@ -32,31 +32,60 @@ _BAD_PARTS = (ValueError, ArithmeticError, LookupError, RuntimeError)
 
 
 class TensorCodec(Named, ABC):
-    """A codec written with torch operations on rows of one length; register it to use it.
+    """Base class of custom codecs that are written with PyTorch operations on rows of equal length.
 
-    A subclass is a frozen dataclass, whose fields are the options of its spec string, with
-    ``encode`` and ``decode``. The library handles rows, lengths, dtypes, padding, buffers and
-    sizes, rejects non-finite values and invalid payloads, and packs ``Bits``.
+    A subclass is a frozen dataclass that implements ``encode`` and ``decode``, and is registered
+    with ``register_codec``. Its fields are the options of its spec string. The library handles
+    rows, lengths, dtypes, padding, buffers and sizes, rejects non-finite values and invalid
+    payloads, and packs ``Bits``.
+
+    Example::
+
+        @tw.register_codec("sign")
+        @dataclasses.dataclass(frozen=True)
+        class Sign(tw.TensorCodec):
+            def encode(self, x):
+                return {"negative": tw.Bits(x < 0, 1), "scale": x.abs().mean(1)}
+
+            def decode(self, parts, n):
+                return torch.where(parts["negative"], -1.0, 1.0) * parts["scale"][:, None]
+
+        payload = tw.codec("sign").encode(torch.randn(4, 64))
     """
 
     @abstractmethod
     def encode(self, x: Tensor, *args: Any, **kwargs: Any) -> Mapping[str, Part]:
-        """Return named parts of ``x``, float32 [rows, n], finite, n >= 1, which must not be
-        changed.
+        """Encode rows as named parts.
 
-        If the method has a third argument, ``encode(self, x, seeds)``, it also gets int64 [rows],
-        for ``noise``. Each part is a tensor of any dtype, ``Bits`` or ``Ragged``, and has [rows,
-        …]; a row's contents depend on that row alone. Names, dtypes and shapes depend on n alone:
-        the library determines them by encoding one row of zeros.
+        Implement it as ``encode(self, x)``, or as ``encode(self, x, seeds)`` for a stochastic
+        codec. ``seeds`` is int64 [rows], to be passed to ``noise``.
+
+        The result for a row must depend only on that row. The names, dtypes and shapes of the parts
+        must depend only on ``n``, because the library determines them by encoding a row of zeros.
+
+        Args:
+            x: The finite values, float32 [rows, n] with ``n >= 1``. It must not be modified.
+
+        Returns:
+            The parts by name. Each is a tensor of any dtype, a ``Bits`` or a ``Ragged``, of shape
+            [rows, ...].
         """
 
     @abstractmethod
     def decode(self, parts: Mapping[str, Any], n: int) -> Tensor:
-        """Return floats [rows, n] from the parts as tensors, or ``Ragged`` of tensors.
+        """Reconstruct rows from their named parts.
 
-        ``Bits`` of width 1 have become bool, others int64. The parts may come from an invalid
-        payload: a ValueError, an IndexError, RuntimeError or the like from torch, or a non-finite
-        value reports it.
+        The parts may come from an invalid payload. To report this, raise ``ValueError`` or return a
+        non-finite value. An ``IndexError``, ``RuntimeError`` or similar error from PyTorch has the
+        same effect.
+
+        Args:
+            parts: The parts that ``encode`` returned, as tensors or ``Ragged`` of tensors. ``Bits``
+                arrive as bool tensors if their width is 1, and as int64 tensors otherwise.
+            n: The number of values in each row.
+
+        Returns:
+            A floating-point tensor of shape [rows, n].
         """
 
     @property
@@ -65,18 +94,28 @@ class TensorCodec(Named, ABC):
         return _takes_seeds(type(self))
 
     def max_counts(self, n: int) -> Mapping[str, int]:
-        """Return, for each ``Ragged`` part, the most entries of a row of ``n`` values.
+        """Return the maximum number of entries in a row for each ``Ragged`` part.
 
-        It must not decrease with n. By default no part is ragged.
+        Args:
+            n: The number of values in the row. The maximum must not decrease as ``n`` grows.
+
+        Returns:
+            The maximum by the name of the part. By default it is empty, and no part is ragged.
         """
         return {}
 
     @staticmethod
     def noise(seeds: Tensor, n: int) -> Tensor:
-        """Return uniform float32 in [0, 1), [rows, n], multiples of 2**-24.
+        """Return reproducible uniform noise for stochastic rounding.
 
-        It is a hash of a row's seed and the position, the same on every machine. Add different
-        constants to ``seeds`` for independent draws.
+        Each value is a hash of its row's seed and its position, so it is the same on every machine.
+
+        Args:
+            seeds: The seeds, int64 [rows]. Add different constants to them for independent draws.
+            n: The number of values in each row.
+
+        Returns:
+            A float32 tensor of shape [rows, n], with multiples of ``2**-24`` in [0, 1).
         """
         return noise.uniform(seeds, n)
 

@@ -105,9 +105,25 @@ def check_name(name: str) -> None:
 
 
 def stages_of_rank(schedule: str, rank: int, world_size: int, num_stages: int) -> list[int]:
-    """Return the stages that a rank holds: ``rank + k * world_size``, or one on each arm of a V.
+    """Return the indices of the stages that a rank holds under a schedule.
 
-    Raises ValueError if the schedule cannot distribute the stages over the ranks.
+    Args:
+        schedule: The name of the schedule, a key of ``SCHEDULES``.
+        rank: The rank within the pipeline.
+        world_size: The number of ranks in the pipeline.
+        num_stages: The total number of stages.
+
+    Returns:
+        The indices ``rank + k * world_size``. The V-shaped schedules ``ZBV`` and ``V1F1B`` place
+        one stage on each arm of the V instead: ``[rank, num_stages - 1 - rank]``.
+
+    Raises:
+        ValueError: If the schedule is unknown, or cannot distribute the stages over the ranks.
+
+    Example::
+
+        tw.stages_of_rank("Interleaved1F1B", 0, 2, 4)  # [0, 2]
+        tw.stages_of_rank("V1F1B", 0, 2, 4)  # [0, 3]
     """
     check_name(schedule)
     if num_stages % world_size or num_stages < world_size:
@@ -158,16 +174,32 @@ def build_schedule(
     loss_fn: Callable[..., torch.Tensor] | None,
     ahead: int | None = None,
 ) -> Any:
-    """Create torch's schedule of this name over the local ``stages``.
+    """Create a PyTorch pipeline schedule over the stages of this rank.
 
-    ``ahead``: for ``Ahead1F1B``, forward passes that a stage runs ahead for each stage after it.
+    The gradients are those of the batch's mean loss, regardless of ``n_microbatches``. With
+    ``TokenLoss``, or a loss with ``reduction="sum"``, the losses of the micro-batches are summed
+    instead.
 
-    Gradients are those of the batch's mean loss, whatever ``n_microbatches``, unless the losses of
-    micro-batches add up: ``TokenLoss``, or a loss with ``reduction="sum"``.
+    Args:
+        name: The name of the schedule, a key of ``SCHEDULES``.
+        stages: The stages of this rank, in the order given by ``stages_of_rank``.
+        n_microbatches: The number of micro-batches in a batch.
+        loss_fn: The loss function, called as ``loss_fn(output, target)``, or None.
+        ahead: The number of forward passes that a stage runs ahead for each stage after it. Only
+            ``Ahead1F1B`` accepts it. Default: 2.
 
-    Raises ValueError on an unknown name, on unsupported numbers of stages or micro-batches, and on
-    DDP or FSDP2 under a split backward pass (for which torch gives wrong gradients without an
-    error).
+    Returns:
+        The schedule, to be passed to ``Pipeline``.
+
+    Raises:
+        ValueError: If the name is unknown, or if the schedule does not support the stages, the
+            number of micro-batches or ``ahead``. Also if a stage uses DDP or FSDP2 and the schedule
+            splits the backward pass, because PyTorch then silently computes wrong gradients.
+
+    Example::
+
+        schedule = tw.build_schedule("1F1B", stages, n_microbatches=4, loss_fn=tw.TokenLoss())
+        pipeline = tw.Pipeline(schedule, stages)
     """
     check_name(name)
     stages = list(stages)

@@ -9,12 +9,21 @@ from thinwire.pipeline.chunked_head import ChunkedHead
 
 
 class TokenLoss:
-    """Cross-entropy, summed over each micro-batch and divided by the batch's number of valid
-    tokens.
+    """Cross-entropy loss, averaged over the valid tokens of the whole batch.
 
-    The micro-batches' losses add up to the mean over all valid tokens of the batch, whatever the
-    number of micro-batches and their padding. ``Pipeline`` sets the count before each step;
-    positions with target ``ignore_index`` do not count.
+    Each micro-batch's loss is the sum over its tokens, divided by ``count``, the number of valid
+    tokens in the batch. These losses add up to the mean over the batch, regardless of the number of
+    micro-batches and their padding. ``Pipeline`` sets ``count`` before each step.
+
+    Args:
+        ignore_index: The target value of positions that do not count.
+
+    Example::
+
+        loss_fn = tw.TokenLoss()
+        logits, target = torch.randn(2, 8, 100), torch.randint(100, (2, 8))
+        loss_fn.count = loss_fn.tokens(target)  # only needed outside a Pipeline
+        loss = loss_fn(logits, target)
     """
 
     #: Set by a ``Pipeline`` during a step in which the last stage returns hidden states.
@@ -29,7 +38,15 @@ class TokenLoss:
         return int((target != self.ignore_index).sum())
 
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:
-        """``output`` [rows, …, V] logits, ``target`` [rows, …] int64; returns a scalar."""
+        """Compute the loss of one micro-batch.
+
+        Args:
+            output: The logits, of shape [rows, ..., vocabulary].
+            target: The token ids, int64 [rows, ...].
+
+        Returns:
+            The summed cross-entropy divided by ``count``, as a scalar tensor.
+        """
         if self.head is not None:
             return self.head.cross_entropy(output, target, self.ignore_index) / (self.count or 1)
         wide = torch.promote_types(output.dtype, torch.float32)
@@ -51,23 +68,44 @@ def adds_up(loss_fn: object) -> bool:
 
 
 class ClassLoss(TokenLoss):
-    """``TokenLoss`` for one label in each row, which counts correct predictions in evaluation."""
+    """A ``TokenLoss`` for classification, with one label for each row.
+
+    While gradients are disabled, it also counts the correct predictions, which ``Pipeline.eval``
+    returns as ``EvalResult.correct``.
+
+    Args:
+        ignore_index: The label of rows that do not count.
+
+    Example::
+
+        schedule = tw.build_schedule("1F1B", stages, 4, tw.ClassLoss())
+        result = tw.Pipeline(schedule, stages).eval(images, target=labels)
+        accuracy = result.correct / result.tokens
+    """
 
     def __init__(self, ignore_index: int = -100) -> None:
         super().__init__(ignore_index)
         self.reset()
 
     def reset(self) -> None:
-        """Count anew."""
+        """Reset the counts to zero."""
         self.correct = 0
 
     @property
     def counts(self) -> list[int]:
-        """What evaluation has counted: right predictions, then what a subclass counts."""
+        """The number of correct predictions in evaluation, followed by any counts of a subclass."""
         return [self.correct]
 
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:
-        """``output`` [rows, classes] logits, ``target`` [rows] int64; returns a scalar."""
+        """Compute the loss of one micro-batch, and count correct predictions in evaluation.
+
+        Args:
+            output: The logits, of shape [rows, classes].
+            target: The labels, int64 [rows].
+
+        Returns:
+            The summed cross-entropy divided by ``count``, as a scalar tensor.
+        """
         if not torch.is_grad_enabled():
             # ignored rows have a target that is not a class, so they never match
             self.correct += int((output.argmax(-1) == target).sum())

@@ -69,35 +69,40 @@ class _RankReport(NamedTuple):
 
 
 class Pipeline:
-    """The stages of one rank, connected to the other ranks by compressed links.
+    """Runs the pipeline-parallel stages of one rank, connected to other ranks by compressed links.
 
-    Creating one is collective: the ranks check that their stages fit together.
+    Creating a pipeline is collective: the ranks check that their stages fit together. Every rank
+    must call the collective methods in the same order.
 
     Args:
-        schedule: One of torch's schedules over the same stages; see ``build_schedule``.
+        schedule: One of PyTorch's pipeline schedules over ``stages``. See ``build_schedule``.
         stages: The stages of this rank.
-        plan: The schemes of the links; None for the defaults.
-        transport: Carries the messages. None creates one over the stages' process group.
-        max_grad_norm: The global gradient norm is clipped to this; None only measures it.
+        plan: The schemes of the links. Default: ``Plan()``.
+        transport: The transport that carries the messages. By default, one is created over the
+            process group of the stages.
+        max_grad_norm: The value to which the global gradient norm is clipped. If None, the norm is
+            only measured.
         window: The number of receives that are posted ahead on each link.
         deadline: The timeout of a message, in seconds.
-        first_deadline: The same in the first step.
+        first_deadline: The timeout of a message in the first step, in seconds.
         tied: The parameters that several stages share, by name. Their gradients are summed over all
-            owners, so that equal copies stay equal. None takes those that the stages' modules name
-            in an attribute ``tied``, as ``tw.split`` creates them.
+            owners, so that equal copies stay equal. By default, they are read from the attribute
+            ``tied`` of the stages' modules, which ``tw.split`` sets.
         seed: The seed of stochastic rounding.
-        references: Where this rank stores the references of its links; None for RAM.
-        skip_frozen: Whether frozen stages, from the first on, are skipped for samples whose output
-            the next link has cached, if they provably compute the same again.
-        reducer: A ``tw.GradientReducer`` of this rank's parameters, over the ranks that hold the
-            same stages in other replicas. Norms and a step's ``overflow`` then refer to the
-            averaged gradient, which is the same in all replicas.
-        slices: With tensor parallelism, the ranks whose gradients also count in the norm.
-        coding: Where a stage on an accelerator codes and keeps references: "host", or "device" if
-            a CUDA device reproduces the golden bytes.
+        references: The storage for the references of this rank's links. Default: RAM, without a
+            limit.
+        skip_frozen: Whether to skip the leading frozen stages for samples whose output the next
+            link has cached. A stage is skipped only if it provably computes the same output again.
+        reducer: For data parallelism, a ``tw.GradientReducer`` of this rank's parameters, over the
+            ranks that hold the same stages in other replicas. Norms and a step's ``overflow`` then
+            refer to the averaged gradient, which is the same in all replicas.
+        slices: For tensor parallelism, the ranks whose gradients also count in the norm.
+        coding: Where a stage on an accelerator runs its codecs and stores its references. Either
+            ``"host"``, or ``"device"``, which needs a CUDA device that reproduces the golden bytes.
 
     Raises:
-        ValueError: The stages do not fit together, or do not fit the schedule.
+        ValueError: If an argument is invalid, or if the stages do not fit each other or the
+            schedule.
 
     Example::
 
@@ -278,10 +283,18 @@ class Pipeline:
     # Checkpoints.
 
     def checkpoint(self, folder: str | Path, references: bool = True) -> dict[str, Any]:
-        """Write this rank's part of the links' state to ``folder``, between two steps.
+        """Save this rank's share of the links' state. Call it between two steps.
 
-        Returns the rest of the state as JSON values, for ``restore``. Without ``references`` all
-        samples start with first visits afterwards. Raises OSError if it cannot write.
+        Args:
+            folder: The folder to write to. It is created if it does not exist.
+            references: Whether to save the references. If False, every sample starts with a first
+                visit after ``restore``.
+
+        Returns:
+            The rest of the state as JSON values, to be passed to ``restore``.
+
+        Raises:
+            OSError: If the files cannot be written.
         """
         folder = Path(folder)
         folder.mkdir(parents=True, exist_ok=True)
@@ -295,12 +308,21 @@ class Pipeline:
         }
 
     def restore(self, folder: str | Path, saved: Mapping[str, Any]) -> list[str]:
-        """Restore what ``checkpoint`` wrote and returned on this rank (collective).
+        """Restore the links' state from a checkpoint of this rank (collective).
 
-        The ends of each link compare their references; if these differ, both drop them. Returns a
-        line for each reason why links start without references, the same on all ranks. Raises
-        ValueError, with nothing changed, if ``saved`` is not a result of ``checkpoint``, and
-        PeerAborted on the other ranks.
+        The two ends of each link compare their references, and both drop those that differ.
+
+        Args:
+            folder: The folder that was passed to ``checkpoint``.
+            saved: The value that ``checkpoint`` returned on this rank.
+
+        Returns:
+            One message for each reason why links start without their saved state, such as their
+            references. The list is the same on all ranks.
+
+        Raises:
+            ValueError: If ``saved`` is not a result of ``checkpoint``. No state has changed.
+            PeerAborted: On the other ranks, in that case.
         """
         with self._failures.shared():
             state.check(saved)
@@ -339,11 +361,16 @@ class Pipeline:
         return lines
 
     def expect(self, parts: Mapping[Path, Mapping[str, Any]]) -> list[str]:
-        """Use the prediction tables of a checkpoint for evaluation, under the schemes'
-        ``evaluated()`` (collective).
+        """Load the prediction tables of a checkpoint for evaluation (collective).
 
-        ``parts``: the results of ``checkpoint`` by folder, from any ranks that held these links.
-        Returns a line for each link that has no predictions.
+        The schemes of this pipeline must be the ``evaluated()`` forms of those used in training.
+
+        Args:
+            parts: The results of ``checkpoint``, by folder. They may come from any ranks that held
+                these links.
+
+        Returns:
+            One message for each link that makes no predictions.
         """
         with self._failures.shared():
             missing = self._expectations.adopt(
@@ -358,7 +385,12 @@ class Pipeline:
         return lines
 
     def hold(self, folder: str | Path, saved: Mapping[str, Any]) -> None:
-        """Protect the files that another checkpoint of this rank needs, until it is released."""
+        """Protect the files that another checkpoint of this rank needs, until ``release``.
+
+        Args:
+            folder: The folder of that checkpoint.
+            saved: The value that ``checkpoint`` returned for it.
+        """
         state.hold_references(self._references, Path(folder), saved["references"])
 
     def release(self, folder: str | Path) -> None:
@@ -368,8 +400,12 @@ class Pipeline:
     # Reports.
 
     def take_timers(self) -> dict[str, float]:
-        """Return the seconds of compute, waiting, encoding and decoding on this rank since the last
-        call."""
+        """Return the time that this rank has spent since the last call, and reset the timers.
+
+        Returns:
+            The seconds of computing, waiting, encoding and decoding, under the keys ``compute_s``,
+            ``wait_s``, ``encode_s`` and ``decode_s``.
+        """
         self.take_link_timers()
         for stage in self.stages:
             stage.timers.compute_s += stage.stopwatch.take()
@@ -377,10 +413,13 @@ class Pipeline:
         return self.timers.take()
 
     def take_link_timers(self) -> dict[tuple[int, str], dict[str, float]]:
-        """Return the seconds that this rank's link ends took since the last call, by edge and
-        direction.
+        """Return the time that this rank's link ends have spent since the last call.
 
-        ``take_timers`` counts them too.
+        ``take_timers`` includes this time too.
+
+        Returns:
+            A mapping from ``(edge, direction)`` to seconds, with the keys of ``take_timers``. The
+            direction is ``"forward"`` or ``"backward"``.
         """
         by_link: dict[tuple[int, str], Timers] = {}
         for end in self._ends:
@@ -392,10 +431,11 @@ class Pipeline:
         return {name: timers.take() for name, timers in by_link.items()}
 
     def link_counters(self) -> list[LinkCounters]:
-        """Return the traffic that this rank has sent.
+        """Return the counters of the traffic that this rank has sent.
 
-        That is one counter for each outgoing link, including those that use torch's own operations,
-        one for the gradients of tied parameters, if any, and one for control messages.
+        Returns:
+            One counter for each outgoing link, including links that use PyTorch's own operations,
+            then one for the gradients of tied parameters, if any, and one for control messages.
         """
         links = [end.outgoing.counters for end in self._ends]
         links += [counters for stage in self.stages for counters in stage.left_to_torch]
@@ -407,18 +447,22 @@ class Pipeline:
         return reports.of_links(self._gathered([c.report() for c in self.link_counters()]))
 
     def fidelity_reports(self) -> list[dict[str, Any]]:
-        """Return the coding error of every link in the last step, which must have been measured
-        (collective).
+        """Return the compression error of every link in the last step (collective).
 
-        Entries have ``relative_error``, ``cosine`` and ``outlier_ratio``, with edge and direction.
+        That step must have run with ``measure=True``.
+
+        Returns:
+            One dictionary for each link, with ``edge``, ``direction``, ``relative_error``,
+            ``cosine`` and ``outlier_ratio``.
         """
         return reports.of_fidelity(self._gathered(reports.fidelity(self._ends)))
 
     def reference_reports(self) -> list[dict[str, Any]]:
-        """Return the numbers and sizes of all links' references, the same on all ranks
-        (collective).
+        """Return the number and size of the references of all links (collective).
 
-        See docs/run-folder.md.
+        Returns:
+            One dictionary for each reference store, with the fields that ``docs/run-folder.md``
+            describes. The list is the same on all ranks.
         """
         stores = [{"rank": self.rank, **store} for store in self._references.facts()]
         return [store for stores in self._gathered(stores) for store in stores]
@@ -441,10 +485,15 @@ class Pipeline:
         return digests
 
     def recode(self, plan: Plan) -> None:
-        """Continue with another plan, equal on all ranks, between two steps.
+        """Switch to another plan between two steps.
 
-        Only the codecs within the schemes may change, so that samples keep their references. Raises
-        ValueError, with nothing changed, if the new schemes store something else.
+        Only the codecs within the schemes may change, so that samples keep their references.
+
+        Args:
+            plan: The new plan. It must be equal on all ranks.
+
+        Raises:
+            ValueError: If the new schemes store different state. The pipeline is unchanged.
         """
         schemes = Schemes(self._placement.as_sent(plan), self.stages[0].num_stages - 1)
         for edge, (old, new) in enumerate(zip(self._schemes.pairs, schemes.pairs, strict=True)):
@@ -482,26 +531,44 @@ class Pipeline:
         context: Mapping[str, Tensor] | None = None,
         count: int | None = None,
     ) -> StepResult:
-        """Run the forward and backward pass of one batch; gradients are left in the parameters.
+        """Run the forward and backward passes of one batch (collective).
 
-        inputs [rows, …], sample_ids and lengths are needed on the first stage's rank, target on the
-        last stage's; if other ranks pass them too, they are compared. All may be on the host, which
-        spares an accelerator some waits. sample_ids: int64 [rows], to
-        identify rows over time; [rows, 2] with the seed of the augmentation as well. lengths: int64
-        [rows], their valid positions (default: all); [rows, texts] for packed rows, with the length
-        of each text and zeros after the last one. next_sample_ids: the next step's; without them
-        a step starts with an additional round trip. loss_scale: multiplies the loss for the
-        backward pass; gradients are divided by it at the end. If they are not finite, all ranks
-        drop this step's gradients and return ``overflow``. dense: send uncompressed values, and
-        store them like those of a lossless codec: a warm start. measure: measure the coding error,
-        for ``fidelity_reports``. context: tensors from which both ends of a link may predict, int64
-        [rows] or [rows, positions] by name, such as ``token`` and ``target``. These four are equal
-        on all ranks. count: the number of valid targets in all replicas' batches, by which the loss
-        is divided; by default each replica divides by its own.
+        The gradients are left in the parameters, and the caller runs the optimizer.
 
-        Raises ValueError on all ranks, with nothing sent, if the inputs are invalid; NonFiniteError
-        if an activation is not finite, or without loss_scale the gradient (parameters are
-        unchanged); LinkError (PeerAborted with the original reason) if another stage failed.
+        The rank of the first stage needs ``inputs``, ``sample_ids`` and ``lengths``, and the rank
+        of the last stage needs ``target``. If other ranks pass them too, they are compared. All of
+        them may be on the host, which saves an accelerator some synchronization. ``loss_scale``,
+        ``dense``, ``measure`` and ``context`` must be equal on all ranks.
+
+        Args:
+            *inputs: The inputs of the first stage, each of shape [rows, ...].
+            target: The target of the loss function, of shape [rows, ...].
+            sample_ids: The ids that identify rows across steps, int64 [rows]. With shape [rows, 2],
+                each row also has the seed of its augmentation.
+            lengths: The number of valid positions in each row, int64 [rows]. For packed rows, the
+                shape is [rows, texts], with the length of each text and zeros after the last one.
+                By default, all positions are valid.
+            next_sample_ids: The ``sample_ids`` of the next step. Without them, that step starts
+                with an additional round trip.
+            loss_scale: A factor that multiplies the loss for the backward pass. The gradients are
+                divided by it at the end. If they are not finite, all ranks drop the gradients of
+                this step and set ``overflow`` in the result.
+            dense: Whether to send uncompressed values, as a warm start. They are stored as if a
+                lossless codec had sent them.
+            measure: Whether to measure the compression error for ``fidelity_reports``.
+            context: The tensors from which both ends of a link may predict, by name, such as
+                ``token`` and ``target``. Each is int64 [rows] or [rows, positions].
+            count: The number of valid targets in the batches of all replicas, by which a
+                ``TokenLoss`` is divided. By default, each replica divides by its own number.
+
+        Returns:
+            A ``StepResult`` with the loss and the global gradient norm.
+
+        Raises:
+            ValueError: If the inputs are invalid. All ranks raise it before activations are sent.
+            NonFiniteError: If an activation is not finite, or if the gradient is not finite and
+                there is no ``loss_scale``. The parameters are unchanged.
+            LinkError: If another stage failed. A ``PeerAborted`` carries the original reason.
         """
         ids = sample_ids, lengths, next_sample_ids
         request = Request(
@@ -550,11 +617,20 @@ class Pipeline:
         codec: bool = True,
         context: Mapping[str, Tensor] | None = None,
     ) -> EvalResult:
-        """Run the forward pass of one batch without gradients; no scheme's state changes.
+        """Run the forward pass of one batch without gradients (collective).
 
-        ``codec=False`` sends exact values. With ``context``, as for ``step``, values are predicted
-        from the tables learned in training; nothing is learned. Modules are in evaluation mode
-        during the call.
+        The modules are in evaluation mode during the call. The state of the schemes is unchanged.
+
+        Args:
+            *inputs: The inputs of the first stage, each of shape [rows, ...].
+            target: The target of the loss function, of shape [rows, ...].
+            lengths: The number of valid positions in each row, as in ``step``.
+            codec: Whether to compress the activations. If False, exact values are sent.
+            context: The tensors to predict from, as in ``step``. Predictions use the tables that
+                were learned in training, and do not update them.
+
+        Returns:
+            An ``EvalResult``, which is the same on all ranks.
         """
         request = Request(False, inputs, target, None, lengths, codec=codec, context=context)
         plan = self._agreement.plan(request)
@@ -712,7 +788,10 @@ class Pipeline:
             end.incoming.deadline = self.deadline
 
     def ask_to_stop(self) -> None:
-        """Set ``StepResult.stop`` on all ranks after the same step; safe in a signal handler."""
+        """Request that ``StepResult.stop`` be set on all ranks after the same step.
+
+        It is safe to call this method from a signal handler.
+        """
         self._asked_to_stop = True
 
 

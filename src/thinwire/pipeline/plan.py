@@ -29,13 +29,26 @@ def exact_or(link: str, otherwise: str) -> str:
 
 
 def default_forward(epochs: float, *, resting: bool = False, tokens: bool = False) -> str:
-    """Return the scheme for the activations of a run with this number of epochs.
+    """Return the default scheme for the activations of a training run.
 
-    With fewer than three epochs most traffic is first visits, which ``delta`` sends in 8 bits,
-    while the stateless ``tile`` sends every visit in 4. With ``tokens``, if steps have them in
-    their context, only the difference from a prediction by token is sent. ``resting``: there are
-    frozen stages, which are skipped for samples with references; then ``delta`` pays off from two
-    epochs on.
+    With fewer than three epochs, most of the traffic consists of first visits. ``delta`` sends
+    those in 8 bits per value, while the stateless ``tile`` sends every visit in 4. ``delta`` is
+    therefore chosen from three epochs on.
+
+    Args:
+        epochs: The number of epochs of the run.
+        resting: Whether there are frozen stages, which are skipped for samples that have
+            references. If so, ``delta`` is chosen from two epochs on.
+        tokens: Whether steps have the tokens in their ``context``. If so, a short run sends only
+            the difference from a prediction by token.
+
+    Returns:
+        The spec string of a scheme, for ``Plan.forward``.
+
+    Example::
+
+        tw.default_forward(1)  # "tile"
+        plan = tw.Plan(forward=tw.default_forward(5))  # "delta(int4)"
     """
     if epochs >= (_RESTING_FROM if resting else _DELTA_FROM):
         return "delta(int4)"
@@ -44,13 +57,27 @@ def default_forward(epochs: float, *, resting: bool = False, tokens: bool = Fals
 
 @dataclasses.dataclass(frozen=True)
 class Plan:
-    """The schemes for the forward and backward links of every edge, as strings, with exceptions by
-    edge.
+    """The compression schemes for the forward and backward links of a pipeline.
 
-    ``off`` in both directions leaves an edge to torch's own operations. ``edges`` maps an edge (the
-    number of its upper stage) to a (forward, backward) pair. ``tied``: the exchange that sums
-    gradients of parameters which several ranks own, such as a tied embedding; None: one that
-    matches ``backward``, exact if that is. Raises SpecError on an invalid string.
+    Schemes are given as spec strings. ``"off"`` in both directions leaves an edge to PyTorch's own
+    send and receive operations.
+
+    Attributes:
+        forward: The scheme for activations.
+        backward: The scheme for the gradients of activations.
+        edges: Overrides for single edges, as a mapping from an edge to a ``(forward, backward)``
+            pair. An edge has the index of the stage before it.
+        tied: The exchange that sums the gradients of parameters that several ranks own, such as a
+            tied embedding. By default, it follows ``backward`` if that is exact or a cast, and is
+            ``"ef(int4:symmetric)"`` otherwise.
+
+    Raises:
+        SpecError: If a string is invalid, if the two schemes of an edge do not fit together, or if
+            ``tied`` is not suitable for summing gradients.
+
+    Example::
+
+        plan = tw.Plan("delta(int4)", "int8", edges={1: ("delta(int2)", "int4")})
     """
 
     forward: str = "delta(int4)"

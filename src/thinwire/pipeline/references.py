@@ -44,16 +44,29 @@ End = LinkSender | LinkReceiver
 
 @dataclasses.dataclass(frozen=True)
 class Storage:
-    """Where a rank stores the references of its links, and how many bytes.
+    """The location and size limits of the references that a rank stores for its links.
 
-    ``ram``: bytes in RAM, None for no limit. ``folder``: a folder only for this pipeline and rank,
-    for references that exceed the RAM, and for checkpoints. None: use RAM only; ``ram`` then limits
-    the number of samples with references, and the others are sent as values. ``disk``: bytes on
-    disk, None for no limit; it limits all references, including those in RAM. ``copies``: the
-    number of slots that a reference may take on disk, as checkpoints keep old ones. Limits count
-    slots, which are up to an eighth larger than their contents.
+    The limits count slots, which are up to an eighth larger than their contents. Both ends of a
+    link use the capacity of the smaller one.
 
-    Both ends of a link have the capacity of the smaller one.
+    Attributes:
+        ram: The limit in RAM, in bytes, or None for no limit. Without a ``folder``, it limits the
+            number of samples that have references, and the other samples are sent as plain values.
+        folder: The folder for references that exceed ``ram``, and for checkpoints. No other
+            pipeline or rank may use it. If None, only RAM is used.
+        disk: The limit on disk, in bytes, or None for no limit. It applies to all references,
+            including those in RAM.
+        copies: The number of slots that one reference may take on disk, since checkpoints keep old
+            versions.
+
+    Raises:
+        ValueError: If ``ram`` or ``disk`` is not a non-negative integer, ``copies`` is not a
+            positive integer, or ``folder`` is not a path.
+
+    Example::
+
+        storage = tw.Storage(ram=2 * 2**30, folder=Path(f"references/rank{rank}"))
+        pipeline = tw.Pipeline(schedule, stages, references=storage)
     """
 
     ram: int | None = None
@@ -74,7 +87,7 @@ class Storage:
 
     @property
     def capacity(self) -> int | None:
-        """The bytes of references that it can hold, None for no limit."""
+        """The number of bytes of references that can be stored, or None if there is no limit."""
         if self.folder is None:
             return self.ram
         if self.disk is None:

@@ -7,12 +7,17 @@ import dataclasses
 
 @dataclasses.dataclass(frozen=True)
 class StepResult:
-    """The result of a step: loss, valid tokens (0 without TokenLoss) and global gradient norm.
+    """The result of ``Pipeline.step``.
 
-    ``stop``: a rank was asked to stop (``Pipeline.ask_to_stop``) before this step ended.
-    ``overflow``: with a ``loss_scale``, the gradient was not finite, and was dropped.
-    ``aux_loss``: the load-balancing loss of a mixture of experts in this replica, without its
-    coefficient. It is not part of ``loss``.
+    Attributes:
+        loss: The loss of the batch.
+        tokens: The number of valid tokens, or 0 if the loss is not a ``TokenLoss``.
+        grad_norm: The global gradient norm, before clipping.
+        stop: Whether any rank called ``Pipeline.ask_to_stop`` before this step ended.
+        overflow: Whether the gradient was dropped because it was not finite. This happens only in
+            steps with a ``loss_scale``.
+        aux_loss: The load-balancing loss of a mixture of experts in this replica, without its
+            coefficient, or None if there is none. It is not included in ``loss``.
     """
 
     loss: float
@@ -25,10 +30,14 @@ class StepResult:
 
 @dataclasses.dataclass(frozen=True)
 class EvalResult:
-    """The sum of the loss over valid tokens, and their number; equal on all ranks.
+    """The result of ``Pipeline.eval``, which is the same on all ranks.
 
-    With another loss than TokenLoss: its mean over micro-batches, and 0. ``correct``: the number of
-    correct predictions, with a ClassLoss; ``counts``: what a subclass of it counts as well.
+    Attributes:
+        loss_sum: The sum of the loss over the valid tokens. For a loss other than ``TokenLoss``, it
+            is the mean over the micro-batches, or their sum if the loss has ``reduction="sum"``.
+        tokens: The number of valid tokens, or 0 if the loss is not a ``TokenLoss``.
+        correct: The number of correct predictions, or None if the loss is not a ``ClassLoss``.
+        counts: The additional counts of a subclass of ``ClassLoss``.
     """
 
     loss_sum: float
@@ -38,5 +47,5 @@ class EvalResult:
 
     @property
     def loss(self) -> float:
-        """The mean loss for each token."""
+        """The mean loss per token."""
         return self.loss_sum / max(self.tokens, 1)

@@ -27,20 +27,39 @@ from thinwire.pipeline.torch_internals import release_gradients, release_inputs
 
 
 class PipelineStage(pipelining.PipelineStage):
-    """A stage of a model, as ``torch.distributed.pipelining.PipelineStage``, always static.
+    """A ``torch.distributed.pipelining.PipelineStage`` whose links can be compressed.
 
-    ``input_args`` and ``output_args`` are example tensors (meta tensors do) of one micro-batch at
-    the declared maximum: its rows first, then, where sequences vary, their longest length. Float
-    tensors through which gradients flow have ``requires_grad=True``. Shorter sequences and smaller
-    micro-batches are fine; longer ones are refused before anything is sent.
+    The stage is always static: its shapes are declared by example tensors, which may be meta
+    tensors. They describe the largest micro-batch, with the rows first and then, if sequences vary
+    in length, the longest length. Float tensors through which gradients flow must have
+    ``requires_grad=True``. Shorter sequences and smaller micro-batches are accepted, and larger
+    ones are rejected before anything is sent.
 
-    A module that says so by an attribute ``takes_lengths`` is called with ``lengths=`` too: the
-    valid positions of each row, int64 [rows], or None where all are. Packed rows come with
-    int64 [rows, texts] on the host. Its ``layouts``, if it has some, are a ``Layout`` for each of
-    its inputs, and for each of its outputs.
+    If the module has a true attribute ``takes_lengths``, it is also called with ``lengths=``. This
+    is the number of valid positions in each row, int64 [rows], or None if all positions are valid.
+    For packed rows, it is int64 [rows, texts] on the host. If the module has an attribute
+    ``layouts``, that is a pair with a ``Layout`` for each input and a ``Layout`` for each output.
 
-    ``edge_groups`` maps the number of an edge that is ``off`` to the process group that carries its
-    tensors in place of ``group``, such as an NCCL group of its two ranks.
+    Args:
+        submodule: The module that this stage runs.
+        stage_index: The index of this stage, from 0.
+        num_stages: The total number of stages.
+        device: The device on which the stage runs.
+        input_args: Example inputs of one micro-batch. Required.
+        output_args: Example outputs of one micro-batch. Required.
+        group: The process group of the pipeline. Default: the default process group.
+        edge_groups: A mapping from the index of an edge that is ``off`` to the process group that
+            carries its tensors instead of ``group``, such as an NCCL group of its two ranks.
+        **kwargs: Further arguments of PyTorch's ``PipelineStage``.
+
+    Raises:
+        ValueError: If ``input_args`` or ``output_args`` is missing.
+        EngineError: If the installed release of PyTorch is not supported.
+
+    Example::
+
+        hidden = torch.empty(4, 128, 256, device="meta", requires_grad=True)
+        stage = tw.PipelineStage(nn.Linear(256, 256), 1, 3, input_args=hidden, output_args=hidden)
     """
 
     def __init__(
@@ -99,9 +118,12 @@ class PipelineStage(pipelining.PipelineStage):
         self._whole: set[int] = set()  # micro-batches whose weight gradients are done already
 
     def begin_step(self, plan: StepPlan, following: PipelineStage | None) -> None:
-        """Set the step's plan, which the edges have already.
+        """Prepare the stage for a step. ``Pipeline`` calls this method.
 
-        ``following``: the next stage if there is no edge to it; it must have begun the step.
+        Args:
+            plan: The plan of the step, which the stage's edges must already have received.
+            following: The next stage, if no edge leads to it, or None. It must already have begun
+                the step.
         """
         self._plan = plan
         self.stopwatch.begin_step(plan.train)

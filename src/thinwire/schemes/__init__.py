@@ -41,9 +41,22 @@ T = TypeVar("T", bound=Scheme)
 
 
 def scheme(spec: str) -> Scheme:
-    """Return the scheme that a string names: ``delta(int4)``, or a codec's name for plain values.
+    """Return the scheme that a spec string names.
 
-    Raises SpecError, with the nearest match, on an unknown name or option.
+    Args:
+        spec: A scheme such as ``"delta(int4)"``, or a codec such as ``"int8"`` to send plain values
+            through that codec.
+
+    Returns:
+        The scheme, an immutable configuration that creates senders and receivers.
+
+    Raises:
+        SpecError: If a name or an option is unknown. The message suggests the nearest match.
+
+    Example::
+
+        scheme = tw.scheme("delta(int4)")
+        sender, receiver = scheme.sender(), scheme.receiver()
     """
     value = parse(spec)
     if isinstance(value, TopK) and value.mask == "shared":
@@ -52,12 +65,43 @@ def scheme(spec: str) -> Scheme:
 
 
 def register_scheme(name: str, **preset: Any) -> Callable[[type[T]], type[T]]:
-    """Make a scheme of your own reachable by ``name``, as a class decorator.
+    """Return a class decorator that registers a custom scheme for use in spec strings.
 
-    The class is a frozen dataclass derived from ``thinwire.Scheme`` with ``sender``, ``receiver``,
-    ``stateless`` and ``row_nbytes``; its fields become the arguments of the spec string, where a
-    field of type ``thinwire.Codec`` takes a codec's spec. ``preset`` fixes some of them. Raises
-    ValueError if the name is taken or the class derives from another one.
+    The class must be a frozen dataclass that derives from ``thinwire.Scheme`` and implements
+    ``sender``, ``receiver``, ``stateless`` and ``row_nbytes``. Its fields become the arguments of
+    the spec string, and a field of type ``thinwire.Codec`` takes the spec of a codec.
+
+    Args:
+        name: The name of the scheme in spec strings, of the form ``[a-z][a-z0-9_-]*``.
+        **preset: Fixed values for some of the fields, which are then not arguments.
+
+    Returns:
+        A decorator that registers the class and returns it.
+
+    Raises:
+        ValueError: If the name is invalid or taken, or if the class is not a frozen dataclass, does
+            not derive from ``thinwire.Scheme``, or lacks an abstract method.
+
+    Example::
+
+        @tw.register_scheme("plain")
+        @dataclasses.dataclass(frozen=True)
+        class Plain(tw.Scheme):
+            codec: tw.Codec
+
+            def sender(self):
+                return tw.Value(self.codec).sender()
+
+            def receiver(self):
+                return tw.Value(self.codec).receiver()
+
+            def stateless(self):
+                return tw.Value(self.codec)
+
+            def row_nbytes(self, n, dtype):
+                return self.codec.most_row_nbytes(n, dtype)
+
+        scheme = tw.scheme("plain(int4)")
     """
     add = register("scheme", name, **preset)
 

@@ -36,12 +36,15 @@ NO_CONTEXT: Mapping[str, Tensor] = MappingProxyType({})
 
 
 class Visit(NamedTuple):
-    """What both ends know about a tensor's rows in one micro-batch before it is sent.
+    """The description of a micro-batch's rows that both ends of a link have before sending.
 
-    ``keys``: one sample id for each row, or None. ``lengths``: the number of values of each row
-    that are sent. ``seeds``: int64, one for each row, for stochastic rounding. ``context``: these
-    rows' part of the tensors that ``Pipeline.step`` was given as context. ``scale``: the factor
-    that the step applies to values, as a mean loss does to gradients.
+    Attributes:
+        keys: The sample id of each row, or None.
+        lengths: The number of values that are sent of each row.
+        seeds: The seeds for stochastic rounding, int64 [rows].
+        padded: Whether rows may have padding beyond their ``lengths``.
+        context: These rows of the tensors that were passed to ``Pipeline.step`` as ``context``.
+        scale: The factor by which the step multiplies the values, as a mean loss does to gradients.
     """
 
     keys: tuple[int, ...] | None
@@ -63,7 +66,7 @@ class Visit(NamedTuple):
 
     @property
     def valid(self) -> tuple[int, ...] | None:
-        """``lengths`` for a codec: None if every row is full."""
+        """The ``lengths`` argument for a codec, which is None if the rows have no padding."""
         return self.lengths if self.padded else None
 
 
@@ -145,7 +148,10 @@ class FastMessage(ABC):
 
 
 class End(ABC):  # noqa: B024  its two roles are abstract
-    """The state of one tensor at one end of a link; none by default."""
+    """Base class of ``Sender`` and ``Receiver``: the state of one tensor at one end of a link.
+
+    By default, an end has no state.
+    """
 
     #: The references of samples that both ends hold, if any.
     store: ReferenceStore | None = None
@@ -162,26 +168,37 @@ class End(ABC):  # noqa: B024  its two roles are abstract
     def begin_step(  # noqa: B027  stateless by default
         self, visits: Sequence[Visit], dense: bool = False
     ) -> None:
-        """Start a training step with the visits of all its micro-batches, equal at both ends.
+        """Start a training step.
 
-        ``dense``: all values are sent uncompressed, and leave the state that lossless codecs would
-        have left.
+        Args:
+            visits: The visit of each micro-batch of the step. They are equal at both ends.
+            dense: Whether all values of the step are sent uncompressed. They must then leave the
+                state that lossless codecs would have left.
         """
 
     def end_step(self) -> None:  # noqa: B027  as above
-        """Commit the state changes of the step, which all ranks have completed.
+        """Commit the state changes of a step that all ranks have completed.
 
-        If this is not called, the next ``begin_step`` discards them.
+        If this method is not called, the next ``begin_step`` discards the changes.
         """
 
     def succeed(self, other: End) -> None:  # noqa: B027  as above
-        """Take over the samples' state from the previous end, whose scheme stores the same."""
+        """Take over the per-sample state of ``other``, whose scheme stores the same state."""
 
     def foresee(
         self, microbatch: int, visit: Visit, shape: tuple[int, ...], dtype: torch.dtype
     ) -> FastMessage | None:
-        """Prepare the fast path for a micro-batch of the step, on the CPU; None if there is
-        none."""
+        """Prepare the fast path for one micro-batch of the step, on the CPU.
+
+        Args:
+            microbatch: The index of the micro-batch.
+            visit: The visit of the micro-batch.
+            shape: The shape of the tensor.
+            dtype: The dtype of the tensor.
+
+        Returns:
+            The prepared message, or None if there is no fast path, which is the default.
+        """
         return None
 
     def note_support(self, coder: Codec, section: Section, microbatch: int, visit: Visit) -> None:
@@ -193,17 +210,25 @@ class End(ABC):  # noqa: B024  its two roles are abstract
             )
 
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
-        """Return the values of a micro-batch sent in this step, as both ends hold them, float32
-        [rows, width].
+        """Return the values of a micro-batch that was sent in this step, as both ends hold them.
 
-        None if they do not hold all of it.
+        Args:
+            microbatch: The index of the micro-batch.
+            width: The number of values in each row.
+
+        Returns:
+            A float32 tensor of shape [rows, width], or None if the ends do not hold all values.
         """
         return None
 
     def transmitted_rows(
         self, microbatch: int, width: int
     ) -> tuple[Sequence[Tensor], StorageFormat] | None:
-        """Return the same on the CPU, one tensor for each row, and their storage format."""
+        """Return the result of ``transmitted`` as separate rows on the CPU.
+
+        Returns:
+            One tensor for each row and their storage format, or None if they are not available.
+        """
         values = self.transmitted(microbatch, width)
         if values is None or values.shape[1] != width:
             return None
@@ -214,11 +239,13 @@ class End(ABC):  # noqa: B024  its two roles are abstract
         return False
 
     def repair(self, keys: Sequence[int]) -> None:  # noqa: B027  as above
-        """Drop the references of ``keys``, which differ between the ends; their next visit starts
-        anew."""
+        """Drop the references of the samples ``keys``, because they differ between the two ends.
+
+        The next visit of these samples starts without a reference.
+        """
 
     def digest(self) -> int:
-        """Return a hash of the shared state, equal to the other end's."""
+        """Return a hash of the shared state, which must be equal at both ends."""
         return 0
 
     def state_dict(self) -> dict[str, Any]:
@@ -230,7 +257,12 @@ class End(ABC):  # noqa: B024  its two roles are abstract
 
 
 class Sender(End):
-    """The sending end of one tensor."""
+    """Base class of the sending end of one tensor on a link.
+
+    ``Scheme.sender`` creates it. A training step calls ``begin_step``, then ``encode`` once for
+    each micro-batch, in any order, and ``end_step`` if all ranks complete the step. A subclass must
+    implement ``encode``. See ``Scheme`` for an example.
+    """
 
     #: Whether ``encode`` must store in ``sent`` the tensor as the receiver will decode it.
     measuring: bool = False
@@ -238,12 +270,23 @@ class Sender(End):
 
     @functools.cached_property
     def gained(self) -> list[tuple[Kind, float, float]]:
-        """The gain of predictions, if measured: kind, energy to be coded without and with
-        prediction."""
+        """The measured gains of prediction.
+
+        Each entry holds a kind of section, and the energy to encode without and with prediction.
+        """
         return []
 
     def as_it_is(self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None) -> Section:
-        """Encode ``x`` uncompressed, as one section of a dense step; raises NonFiniteError."""
+        """Encode a tensor without compression, for a dense step.
+
+        The arguments are those of ``encode``.
+
+        Returns:
+            One section of kind ``Kind.DENSE``.
+
+        Raises:
+            NonFiniteError: If a value that is sent is not finite.
+        """
         check_finite(x, RAW, visit.valid)
         payload = RAW.encode(x, len(visit.lengths), visit.valid, out=out)
         section = Section(Kind.DENSE, str(RAW), x.dtype, tuple(x.shape), payload)
@@ -255,23 +298,55 @@ class Sender(End):
     def encode(
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
-        """Encode ``x`` [rows, …] as sections; raises NonFiniteError with all state unchanged.
+        """Encode the tensor of one micro-batch.
 
-        Payloads lie end to end in ``out`` (1-D uint8) if given, which has room for the scheme's
-        maximum size.
+        Args:
+            x: The tensor, of shape [rows, ...].
+            microbatch: The index of the micro-batch in the step.
+            visit: The visit of the micro-batch.
+            out: An optional 1-D uint8 buffer with room for the scheme's maximum size. If it is
+                given, the payloads must be written to it end to end.
+
+        Returns:
+            The sections to send.
+
+        Raises:
+            NonFiniteError: If a value cannot be encoded. All state must be left unchanged.
         """
 
 
 class Receiver(End):
-    """The receiving end of one tensor."""
+    """Base class of the receiving end of one tensor on a link.
+
+    ``Scheme.receiver`` creates it. A training step calls ``begin_step``, then ``decode`` once for
+    each micro-batch, in any order, and ``end_step`` if all ranks complete the step. A subclass must
+    implement ``decode``. See ``Scheme`` for an example.
+    """
 
     @abstractmethod
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
-        """Decode the sections of one tensor; raises FrameError if they are invalid."""
+        """Decode the tensor of one micro-batch.
+
+        Args:
+            sections: The sections that ``Sender.encode`` returned for this tensor.
+            microbatch: The index of the micro-batch in the step.
+            visit: The visit of the micro-batch.
+
+        Returns:
+            The decoded tensor, of shape [rows, ...].
+
+        Raises:
+            FrameError: If the sections are invalid.
+        """
 
     def recall(self, visit: Visit, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
-        """Return the stored values of rows for which ``remembers`` is true; the state does not
-        change."""
+        """Return the stored values of a micro-batch's rows, without changing the state.
+
+        Args:
+            visit: The visit of a micro-batch for which ``remembers`` returns True.
+            shape: The shape of the result.
+            dtype: The dtype of the result.
+        """
         raise NotImplementedError
 
 
@@ -293,16 +368,32 @@ LATER = 2
 
 @dataclasses.dataclass(frozen=True)
 class Scheme(Named):
-    """A frozen configuration that creates senders and receivers."""
+    """Base class of schemes, which decide what part of a tensor goes through a codec.
+
+    A scheme is a frozen configuration. Its state is kept in the ``Sender`` and the ``Receiver``
+    that it creates for each tensor of a link. A subclass implements ``sender``, ``receiver``,
+    ``stateless`` and ``row_nbytes``, and is registered with ``register_scheme``.
+
+    Example::
+
+        scheme = tw.scheme("delta(int4)")
+        sender, receiver = scheme.sender(), scheme.receiver()
+        visit = tw.Visit(keys=(0, 1), lengths=(64, 64), seeds=torch.arange(2), padded=False)
+        sender.begin_step([visit])
+        receiver.begin_step([visit])
+        y = receiver.decode(sender.encode(torch.randn(2, 64), 0, visit), 0, visit)
+        sender.end_step()
+        receiver.end_step()
+    """
 
     @property
     def keyed(self) -> Keyed | None:
-        """The state that it keeps for rows; None if stateless."""
+        """A description of the state that is kept for rows, or None if there is no such state."""
         return None
 
     @property
     def support(self) -> TopK | None:
-        """The codec whose frames say which values they transmit; None if there is none."""
+        """The codec whose frames identify the values that they transmit, or None."""
         return None
 
     @property
@@ -312,7 +403,7 @@ class Scheme(Named):
 
     @property
     def takes(self) -> frozenset[str]:
-        """The names of the tensors in ``Visit.context`` that it needs in training."""
+        """The names of the tensors in ``Visit.context`` that the scheme needs in training."""
         return frozenset()
 
     @property
@@ -322,8 +413,7 @@ class Scheme(Named):
 
     @property
     def tells(self) -> bool:
-        """Whether ``transmitted`` is the same at both ends, so that gradients may be predicted from
-        it."""
+        """Whether ``transmitted`` is equal at both ends, so gradients can be predicted from it."""
         return False
 
     @property
@@ -342,8 +432,7 @@ class Scheme(Named):
         return False
 
     def follows(self, other: Scheme) -> bool:
-        """Return whether a link can switch from ``other`` to this scheme and keep its samples'
-        state."""
+        """Return whether a link can switch from ``other`` to this scheme and keep its state."""
         return self == other or (self.keyed == other.keyed and not self.takes and not other.takes)
 
     @abstractmethod
@@ -359,10 +448,16 @@ class Scheme(Named):
         """Return the scheme for frames that must not change any state, as in evaluation."""
 
     def codec_at(self, visit: int) -> Codec | None:
-        """Return the codec of a sample's row at its ``visit``, from 0, since later visits may take
-        fewer bytes.
+        """Return the codec that encodes a sample's row at a given visit.
 
-        None if no single codec determines the size; ``row_nbytes`` then applies to all visits.
+        Later visits may take fewer bytes than the first one.
+
+        Args:
+            visit: The number of earlier visits of the sample, so 0 for the first visit.
+
+        Returns:
+            The codec, or None if no single codec determines the size. ``row_nbytes`` then applies
+            to all visits.
         """
         return None
 
@@ -372,41 +467,48 @@ class Scheme(Named):
         return self.codec_at(0) != self.codec_at(LATER)
 
     def with_first(self, codec: Codec) -> Scheme:
-        """Return the scheme with another codec for first visits, or itself if that cannot be
-        chosen."""
+        """Return a copy of the scheme that uses ``codec`` for first visits.
+
+        A scheme that does not offer this choice returns itself.
+        """
         return self
 
     def nbytes_at(self, visit: int, n: int) -> int:
-        """Return the payload bytes of a float32 row of ``n`` values at a visit."""
+        """Return the payload size in bytes of a float32 row of ``n`` values at a given visit."""
         codec = self.codec_at(visit) if self.has_first else None
         if codec is None:
             return self.row_nbytes(n, torch.float32)
         return codec.row_nbytes(n, torch.float32)
 
     def for_gradients(self) -> tuple[Codec, str] | None:
-        """Return what the scheme's string means for gradients of replicas: a codec, and the storage
-        format of the error feedback ("": none). None if the scheme is for links only."""
+        """Return the meaning of this scheme's spec string for gradients in data parallelism.
+
+        Returns:
+            A codec and the storage format of the error feedback, which is ``""`` if there is no
+            error feedback. The result is None if the scheme is only for pipeline links.
+        """
         return None
 
     @property
     def shared_mask(self) -> TopK | None:
-        """The codec, if the scheme sends gradients at the positions that the forward link has
-        chosen; else None."""
+        """The codec that sends gradients at the positions chosen by the forward link, or None."""
         return None
 
     def evaluated(self) -> Scheme:
-        """Return the scheme for evaluation when the step's context is known there.
+        """Return the scheme to use in evaluation when the step's context is available.
 
-        It predicts with what this one has learned; ``stateless()`` if it learns nothing.
+        Returns:
+            A scheme that predicts from the tables that this one has learned, or ``stateless()`` if
+            this one learns nothing.
         """
         return self.stateless()
 
     @abstractmethod
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
-        """Return the most payload bytes of a row of up to ``n`` values."""
+        """Return the maximum payload size in bytes of a row of up to ``n`` values of ``dtype``."""
 
     def told_nbytes(self, shape: Sequence[int]) -> int:
-        """Return the most payload bytes beside the rows of a tensor of ``shape``."""
+        """Return the maximum payload bytes in addition to the rows of a tensor of ``shape``."""
         return 0
 
 

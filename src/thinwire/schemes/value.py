@@ -32,7 +32,18 @@ from thinwire.schemes.rows import as_rows
 
 @dataclasses.dataclass(frozen=True)
 class Value(Scheme):
-    """A stateless scheme; prints like its codec."""
+    """A stateless scheme that sends each tensor through a codec, without prediction.
+
+    ``tw.scheme`` returns it for the spec of a codec, and its string is that of the codec.
+
+    Attributes:
+        codec: The codec that encodes the values.
+
+    Example::
+
+        scheme = tw.Value(tw.codec("int8"))
+        assert scheme == tw.scheme("int8")
+    """
 
     codec: Codec
 

@@ -27,16 +27,31 @@ OFF = "off"
 
 
 class Source(ABC):
-    """Computes an id for each position; ``takes`` names the tensors of ``context`` that it uses."""
+    """Base class of prediction sources, which assign an id to each position of a tensor.
+
+    Both ends of a link use the ids to index their prediction tables. A subclass implements ``ids``
+    and is registered with ``register_source``, which has an example.
+
+    Attributes:
+        takes: The names of the tensors in the step's ``context`` that the source uses.
+    """
 
     takes: tuple[str, ...] = ()
 
     @abstractmethod
     def ids(self, context: Context, rows: int, positions: int) -> Tensor:
-        """Return int64 [rows, positions], computed from integers only, so that both ends get the
-        same.
+        """Compute the id of each position.
 
-        Negative ids stand for none.
+        Use only integer arithmetic, so that both ends of a link get the same result.
+
+        Args:
+            context: The tensors of the step's context for these rows, by name. Each is int64, of
+                shape [rows] or [rows, at least ``positions``].
+            rows: The number of rows.
+            positions: The number of positions in each row.
+
+        Returns:
+            The ids, int64 [rows, positions]. A negative value means that the position has no id.
         """
 
 
@@ -44,7 +59,32 @@ _SOURCES: dict[str, Source] = {}
 
 
 def register_source(name: str) -> Callable[[type[Source]], type[Source]]:
-    """Make a source reachable by ``name`` in ``by=name+…``, as a class decorator."""
+    """Return a class decorator that registers a custom prediction source.
+
+    The class derives from ``thinwire.Source`` and is instantiated once, without arguments.
+
+    Args:
+        name: The name of the source in the ``by`` option of a scheme, as in ``by=name+token``.
+
+    Returns:
+        A decorator that registers the class and returns it.
+
+    Raises:
+        ValueError: If the name is ``off``, ``drift`` or ``activation``, which are reserved.
+        TypeError: If ``takes`` of the class is not a tuple of strings.
+
+    Example::
+
+        @tw.register_source("pair")
+        class Pair(tw.Source):
+            takes = ("token",)
+
+            def ids(self, context, rows, positions):
+                token = context["token"][:, :positions]
+                return (257 * token + token.roll(1, dims=1)) % 4096
+
+        scheme = tw.scheme("predicted(int2,by=pair)")
+    """
 
     def add(cls: type[Source]) -> type[Source]:
         if name in (OFF, *_VECTORS):
