@@ -28,10 +28,28 @@ _FORMATS: dict[str, _Format] = {}
 def register_format(
     name: str, *, begins: bytes | None = None, endings: tuple[str, ...] = ()
 ) -> Callable[[Reader], Reader]:
-    """Decorator of a function that yields the rows of a file, so that ``--data.path`` takes it.
+    """Return a decorator that registers the reader of a file format for ``--data.path``.
 
-    A file is of this format if it begins with the bytes ``begins``, or its name ends in one of
-    ``endings``, as ``.avro``, in small letters.
+    The reader receives the file as a seekable binary stream, and yields one mapping from column
+    names to values for each row. A file has this format if it matches ``begins`` or ``endings``.
+
+    Args:
+        name: The name of the format, which is shown in messages.
+        begins: The bytes with which files of this format begin.
+        endings: The file name extensions, in lowercase and with the dot, such as ``(".avro",)``.
+
+    Returns:
+        A decorator that registers the reader and returns it unchanged.
+
+    Raises:
+        TypeError: Neither ``begins`` nor ``endings`` is given.
+
+    Example::
+
+        @tw.register_format("lines", endings=(".lines",))
+        def read_lines(stream):
+            for line in stream:
+                yield {"text": line.decode().strip()}
     """
     if not begins and not endings:
         raise TypeError(f"say how {name} is recognised: begins=b'…' or endings=('.…',)")

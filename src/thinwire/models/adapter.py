@@ -40,7 +40,20 @@ class Part(NamedTuple):
 
 
 class Adapter(ABC):
-    """How models of one architecture are cut into stages."""
+    """Base class that describes how models of one architecture are split into pipeline stages.
+
+    An adapter views a model as a sequence of pieces, such as the blocks of a transformer, and a
+    stage is a range of consecutive pieces. Subclasses implement ``pieces`` and ``part``; ``Chain``
+    and ``Transformer`` cover the common cases. Pass an adapter to ``split`` or
+    ``register_adapter``.
+
+    Attributes:
+        takes_lengths: Whether the stages need the number of valid positions in each row.
+        limit: Text that explains why a model has only one piece. ``split`` appends it to its error
+            message.
+        crossing: The number of values that cross the cut after each piece but the last. Leave it
+            empty if the number is the same for all cuts.
+    """
 
     #: Whether a part wants to know the valid positions of each row.
     takes_lengths = False
@@ -51,35 +64,69 @@ class Adapter(ABC):
 
     @abstractmethod
     def pieces(self, model: nn.Module) -> int:
-        """A model can be cut between so many pieces."""
+        """Return the number of pieces in ``model``, which is its maximum number of stages."""
 
     @abstractmethod
     def part(self, model: nn.Module, first: int, stop: int) -> Part:
-        """The pieces ``first`` to before ``stop``: a copy of ``model`` that shares its modules, and
-        has only those that are needed, under their own names."""
+        """Build the part of ``model`` that runs the pieces in ``range(first, stop)``.
+
+        Args:
+            model: The whole model, which must not be modified.
+            first: The index of the first piece.
+            stop: The index after the last piece.
+
+        Returns:
+            A ``thinwire.models.Part`` with a module and the function that runs it. The module is a
+            copy of ``model`` that shares its submodules and keeps only those that the pieces need,
+            under their original names.
+        """
 
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """A piece of a ``Chain`` that is no module: ``run(model, *inputs)``, with the names of the
-    modules, parameters and buffers of the model that it needs."""
+    """A piece of a ``Chain`` that is a function instead of a module.
+
+    Attributes:
+        run: The function, called as ``run(model, *inputs)``. ``model`` is the stage that holds the
+            piece, and ``inputs`` are the outputs of the previous piece.
+        uses: The names of the model's modules, parameters and buffers that ``run`` needs.
+
+    Example::
+
+        pooled_head = tw.Step(lambda model, x: model.head(x.mean(1)), uses=("head",))
+        adapter = tw.Chain("embed", "blocks.*", pooled_head)
+    """
 
     run: Callable[..., Any]
     uses: tuple[str, ...] = ()
 
 
 class Chain(Adapter):
-    """Pieces that run one after the other, each on what the one before has returned.
+    """Adapter for models whose pieces run one after the other.
 
-    A piece is the name of a module (``layers.*``: all in a list, each a piece), a module that is no
-    part of the model, as ``nn.Flatten()``, or a ``Step``.
+    Each piece receives the output of the previous one. A tuple is unpacked into several arguments.
+
+    Args:
+        *pieces: The pieces in order of execution. Each is the name of a submodule, a module that is
+            not part of the model (such as ``nn.Flatten()``), or a ``Step``. A name that ends in
+            ``.*``, such as ``"layers.*"``, makes each module in that list a piece.
+
+    Example::
+
+        model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 4))
+        stages = tw.split(model, 2, adapter=tw.Chain("0", "1", "2"))
     """
 
     def __init__(self, *pieces: str | nn.Module | Step) -> None:
         self._pieces = pieces
 
     def steps(self, model: nn.Module) -> list[Step]:
-        """The pieces of ``model``; raises ValueError where it has no module of such a name."""
+        """Return the pieces of ``model`` as steps, with names that end in ``.*`` expanded.
+
+        Raises:
+            ValueError: The model has no module of a given name, or ``.*`` is not at the end of a
+                name.
+        """
         steps: list[Step] = []
         for piece in self._pieces:
             if isinstance(piece, Step):
@@ -149,13 +196,31 @@ def _call(name: str) -> Step:
 
 @dataclasses.dataclass(frozen=True)
 class Transformer(Adapter):
-    """Models of the transformers library, of which each stage runs the whole forward, with fewer
-    layers: so masks, positions and caches are those of the library.
+    """Adapter for models of the transformers library, with one piece for each block.
 
-    ``layers`` names the list of blocks. ``first``: modules that only the first stage has; in others
-    they hand on the hidden states. ``last``: the same for the last. ``added``: those of the first
-    whose output is added to the hidden states. ``once``: modules that belong to the first block.
-    ``masked``: the model makes itself a mask where it is given none.
+    Each stage runs the model's own ``forward`` with fewer blocks, so the library computes the
+    attention masks, positions and caches. All names are relative to the whole model.
+
+    Attributes:
+        layers: The name of the list of blocks.
+        first: The modules that only the first stage has, such as the token embedding. Other stages
+            replace them with modules that pass the hidden states through.
+        last: The modules that only the last stage has, such as the final norm and the head. Other
+            stages replace them in the same way.
+        added: The modules of the first stage whose output is added to the hidden states, such as a
+            position embedding. Other stages add nothing.
+        once: The modules that belong to the first block. Other stages do not have them.
+        masked: Whether the model creates an attention mask itself if it is given none. The stages
+            then always pass one.
+
+    Example::
+
+        adapter = tw.Transformer(
+            "transformer.h",
+            first=("transformer.word_embeddings",),
+            last=("transformer.ln_f", "lm_head"),
+        )
+        tw.register_adapter("transformers.FalconForCausalLM", adapter)
     """
 
     layers: str

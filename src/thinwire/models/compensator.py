@@ -55,11 +55,37 @@ class _Rungs(nn.Module):
 
 
 class Compensator(nn.Module):
-    """Corrects ``model`` in place, whose own parameters stay as they are until ``merge``.
+    """Adapt a model that was trained at one degree of compression for use at another.
 
-    degrees: any values, in the order of their strength. layers: patterns of the names of linear
-    layers, convolutions and norms; None: all that share no weight. rank: of a rung; 0: biases
-    alone. Raises ValueError, with its name, for a layer that cannot be corrected.
+    The compensator holds a low-rank correction, called a rung, between each two neighbouring
+    degrees (Token Compensator, arXiv 2408.06798). Learn the rungs with ``fit``, and apply them to
+    the model in place with ``set``. The model's own parameters do not change until ``merge`` is
+    called, and ``state_dict()`` contains only the corrections.
+
+    Args:
+        model: The model to correct.
+        degrees: Two or more distinct values of any type, ordered by the strength of compression.
+        layers: One or more ``fnmatch`` patterns for the names of the linear layers, convolutions
+            and norms to correct. For a norm, only the bias is corrected. Default: all supported
+            layers that do not share their weight.
+        rank: The rank of each rung. With 0, only biases are corrected.
+        seed: The seed for the initialization and for the pairs of degrees that ``fit`` samples.
+
+    Raises:
+        ValueError: ``degrees`` or ``rank`` is invalid, or a pattern matches no layer that can be
+            corrected. The message names the pattern.
+
+    Example::
+
+        model = nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 10))
+
+        def logits(x, degree):
+            return model[2](tw.unpack(tw.pack(model[:2](x), degree)))
+
+        compensator = tw.Compensator(model, ["raw", "topk:0.1"], layers="2")
+        compensator.fit(logits, torch.randn(256, 16).split(32), steps=100, trained="topk:0.1")
+        compensator.set(trained="topk:0.1", used="raw")
+        compensator.merge()
     """
 
     def __init__(
@@ -87,7 +113,21 @@ class Compensator(nn.Module):
         self._gate = torch.zeros(rungs)
 
     def gate(self, trained: Any, used: Any) -> Tensor:
-        """Return -1, 0 or 1 for each rung; gates add up along any way between two degrees."""
+        """Return the sign with which each rung is applied for a pair of degrees.
+
+        Gates add up along any path between two degrees: ``gate(a, b) + gate(b, c)`` equals
+        ``gate(a, c)``.
+
+        Args:
+            trained: The degree at which the model was trained.
+            used: The degree at which the model is used.
+
+        Returns:
+            A float32 tensor of shape ``[len(degrees) - 1]`` with the values -1, 0 and 1.
+
+        Raises:
+            ValueError: A degree is not in ``degrees``.
+        """
         for degree in (trained, used):
             if degree not in self.degrees:
                 raise ValueError(f"{degree!r} is none of the degrees {self.degrees}")
@@ -95,12 +135,23 @@ class Compensator(nn.Module):
         return (rungs < place(used)).float() - (rungs < place(trained)).float()
 
     def set(self, trained: Any, used: Any) -> None:
-        """Correct the model for this pair of degrees; equal ones leave it bare."""
+        """Apply the corrections for a pair of degrees. Equal degrees leave the model uncorrected.
+
+        Args:
+            trained: The degree at which the model was trained.
+            used: The degree at which the model is used.
+
+        Raises:
+            ValueError: A degree is not in ``degrees``.
+        """
         self._open(self.gate(trained, used))
 
     @torch.no_grad()
     def merge(self) -> None:
-        """Write the corrections that are set into the model, which then needs no compensator."""
+        """Add the corrections that ``set`` selected to the model's weights and biases.
+
+        The corrections are then switched off, and the model no longer needs the compensator.
+        """
         for layer, rungs in self._rungs.items():
             weight, bias = rungs.corrected(layer, self._gate)
             layer.weight.copy_(weight)
@@ -116,11 +167,29 @@ class Compensator(nn.Module):
         trained: Any = ...,
         lr: float = 3e-3,
     ) -> list[float]:
-        """Learn to answer at one degree as the bare model does at another; returns the losses.
+        """Learn the corrections by distillation from the uncorrected model, without labels.
 
-        ``logits(batch, degree)`` runs the model, with classes in the last dimension. ``batches``
-        are gone through as often as it takes. ``trained``: the only degree to learn from; by
-        default all pairs are learned.
+        Each step samples a pair of degrees, and minimizes the KL divergence between the uncorrected
+        model at one degree and the corrected model at the other. The model runs in evaluation mode.
+        Its previous mode and the selection of ``set`` are restored afterwards.
+
+        Args:
+            logits: A function ``logits(batch, degree)`` that runs the model and returns logits with
+                the classes in the last dimension.
+            batches: The batches, such as a list or a ``DataLoader``. They are iterated as often as
+                needed.
+            steps: The number of optimizer steps.
+            trained: The only degree at which the uncorrected model serves as the teacher. By
+                default, all pairs of degrees are learned.
+            lr: The initial learning rate of Adam, which decays on a cosine schedule.
+
+        Returns:
+            The loss of each step.
+
+        Raises:
+            ValueError: ``trained`` is not in ``degrees``, ``batches`` is empty or exhausted, or no
+                gradient reaches the corrected layers.
+            NonFiniteError: The loss is not finite.
         """
         teachers = self.degrees if trained is ... else [trained]
         pairs = [pair for pair in itertools.product(teachers, self.degrees) if pair[0] != pair[1]]

@@ -24,20 +24,40 @@ def split(
     example: Tensor | tuple[Tensor, ...] | Mapping[str, Any] | None = None,
     adapter: Adapter | None = None,
 ) -> list[ModelStage]:
-    """Cut ``model`` into ``n`` stages, which share its modules; the model itself stays as it is.
+    """Split a model into ``n`` stages for pipeline parallelism.
 
-    balance: what is to be alike in all stages: ``params``, their parameters; ``time``, their
-    operations; ``memory``, what they take in training with AdamW, the activations of one
-    micro-batch included; or the number of pieces (of a transformer: blocks) in each stage. All but
-    the last are found from shapes alone, so every rank cuts alike; of cuts that balance about as
-    well, those are taken across which less is sent.
-    example: one micro-batch as it enters the model, which ``time`` and ``memory`` need (on any
-    device; its values do not count), and any model that nobody has described: it is run once,
-    without weights, to see where it can be cut. For models of the transformers library there is a
-    default. A dict is a batch by keywords, as a tokenizer returns it.
-    adapter: where the model is of no architecture that is known; see ``register_adapter``.
+    The stages share their modules with ``model``, which is not modified. Costs are computed from
+    shapes alone, so every rank finds the same cuts. Among cuts that are about equally balanced,
+    those across which less data is sent are preferred.
 
-    Raises ValueError where the model has fewer pieces than ``n``, or is not known.
+    Args:
+        model: The model to split. It may have PEFT adapters inside its layers, such as LoRA.
+        n: The number of stages.
+        balance: The cost to balance across stages. ``"params"`` is the number of parameters,
+            ``"time"`` is the number of operations, and ``"memory"`` is the memory for training with
+            AdamW, including the activations of one micro-batch. Alternatively, a sequence gives the
+            number of pieces (for a transformer, blocks) in each stage.
+        example: One micro-batch of model inputs: a tensor, a tuple of tensors, or a dict of keyword
+            arguments as a tokenizer returns it. Its device and values do not matter. It is needed
+            for ``"time"`` and ``"memory"``, and for a model without an adapter, which is run once
+            without weights to find where it can be cut. Models of the transformers library have a
+            default.
+        adapter: The adapter for a model of an unknown architecture. By default, the registered one
+            is used; see ``register_adapter``.
+
+    Returns:
+        The ``n`` stages, in order.
+
+    Raises:
+        ValueError: The model has fewer than ``n`` pieces, its architecture is unknown and cannot be
+            traced, or ``balance`` is invalid.
+
+    Example::
+
+        model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 4))
+        first, last = tw.split(model, 2)
+        x = torch.randn(2, 8)
+        assert torch.equal(last(first(x)), model(x))
     """
     model = base_of(model)
     if isinstance(example, Mapping):

@@ -73,16 +73,40 @@ class _Message(NamedTuple):
 
 
 class TextGenerator:
-    """One rank's part; the ranks hold one stage each, in order.
+    """Generate text token by token with a model whose stages are on several ranks.
 
-    The rank of the first stage calls ``tokens``, all others ``serve``.
+    Each rank holds one stage, in order, and creates a generator for it. The rank of the first stage
+    calls ``tokens``, and all other ranks call ``serve``.
 
-    code: the codec of the hidden states, the same on all ranks. temperature: of sampling; 0
-    takes the most likely token. top_p: from the most likely ones that have this much together.
-    transport: its addresses are the stages' numbers; None makes one over all ranks (collective).
-    deadline: seconds that a message may take. processor_for: makes a logits processor, such as a
-    repetition penalty, from a prompt [1, positions] and the most tokens that follow it; all ranks
-    must have one, or none. Raises SpecError where there is no such codec.
+    Args:
+        stage: This rank's stage of a causal language model, from ``split`` or ``load``.
+        transport: A transport whose addresses are the stage indices. By default, one is created
+            over all ranks, which is a collective operation.
+        code: The spec of the codec for the hidden states. It must be the same on all ranks.
+        temperature: The sampling temperature. With 0, the most likely token is chosen.
+        top_p: The threshold for nucleus sampling, in (0, 1]. Only the most likely tokens whose
+            probabilities add up to ``top_p`` are sampled.
+        seed: The seed for sampling, which takes place on the rank of the last stage.
+        deadline: The timeout for a message, in seconds.
+        processor_for: A function that creates a logits processor, such as a repetition penalty,
+            from a prompt of shape ``[1, positions]`` and the maximum number of new tokens. The
+            processor maps the tokens so far, ``[1, positions]``, and the logits,
+            ``[1, vocabulary]``, to new logits. Pass it on all ranks or on none.
+
+    Raises:
+        ValueError: ``temperature`` is negative, or ``top_p`` is out of range.
+        SpecError: ``code`` does not name a codec.
+
+    Example::
+
+        # On every rank, after torch.distributed.init_process_group:
+        stage = tw.load("HuggingFaceTB/SmolLM2-135M", rank, world_size)
+        generator = tw.TextGenerator(stage.eval())
+        if rank == 0:
+            ids = [token.id for token in generator.tokens(prompt, 100)]
+        else:
+            generator.serve()
+        generator.close()
     """
 
     def __init__(
@@ -126,8 +150,22 @@ class TextGenerator:
     def tokens(
         self, prompt: Tensor, most: int, end: int | Collection[int] | None = None
     ) -> Iterator[Token]:
-        """Up to ``most`` tokens that follow ``prompt``, int64 [positions]; none after ``end``,
-        which is one token or several."""
+        """Generate the tokens that follow ``prompt``. Call it on the rank of the first stage.
+
+        Args:
+            prompt: The token ids of the prompt, int64 of shape ``[positions]``.
+            most: The maximum number of new tokens.
+            end: One or several token ids that end the text. The end token is yielded too.
+
+        Yields:
+            A ``Token`` for each new token, with its ``id``, the ``seconds`` since the previous
+            token, and the ``busy_seconds`` that the ranks spent computing.
+
+        Raises:
+            ValueError: ``prompt`` is empty or not one-dimensional.
+            LinkError: A message timed out, or a rank is gone.
+            FrameError: A message is corrupt.
+        """
         if prompt.dim() != 1 or not len(prompt):
             raise ValueError(f"a prompt has the shape [positions], not {tuple(prompt.shape)}")
         ends = {end} if end is None or isinstance(end, int) else {*end}
@@ -177,7 +215,14 @@ class TextGenerator:
     # The others.
 
     def serve(self) -> None:
-        """Take part in what the first rank continues, until that closes."""
+        """Run this stage for the first rank's texts, until that rank calls ``close``.
+
+        Call it on every rank but the first.
+
+        Raises:
+            LinkError: A message timed out, or a rank is gone.
+            FrameError: A message is corrupt.
+        """
         before = self._stage.stage_index - 1
         while True:
             size = _HEADER.size + _OPENING.size
@@ -307,7 +352,10 @@ class TextGenerator:
         return _parsed(data, source)
 
     def close(self) -> None:
-        """End: on the first rank for all others too, which return from ``serve``."""
+        """Flush pending messages, and close the transport if this generator created it.
+
+        On the first rank, this also makes ``serve`` return on all other ranks.
+        """
         if self._stage.stage_index == 0 and self._last:
             self._tell(_Kind.CLOSE)
         self._transport.flush(self._deadline)

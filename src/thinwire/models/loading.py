@@ -50,22 +50,43 @@ def load(
     revision: str | None = None,
     **changes: Any,
 ) -> ModelStage | list[ModelStage]:
-    """Stage ``stage`` of ``of`` of a model of the transformers library, with its weights.
+    """Load one or more pipeline stages of a pretrained model of the transformers library.
 
-    Of the weights only those of this stage take memory, and of a model on the hub only the files
-    that hold them are fetched. Several stages, given by a list, share what is tied between them.
+    Only the weights of the requested stages take memory. For a model on the Hugging Face Hub, only
+    the weight files that contain them are downloaded.
 
-    source: a folder with ``config.json`` and safetensors, or the id of a model on the hub.
-    dtype: None: as the weights are stored; "int8", "nf4": the linear layers and the experts of the
-    blocks are quantized and frozen, and the rest computes in float32; a frozen embedding and head
-    that are stored in bfloat16 stay so. auto_class: as
-    ``transformers.AutoModelForSequenceClassification``; None: the class that the configuration
-    names. prepare: is given the model without its weights, and returns what is to be split, as
-    ``lambda model: peft.get_peft_model(model, config)``; what it adds, and a new head, begins from
-    values that depend on ``seed`` and names alone. changes: of the configuration, as
-    ``num_labels=5``. The rest is as for ``split``.
+    Args:
+        source: A folder with ``config.json`` and safetensors files, or a model id on the Hub.
+        stage: The index of the stage, from 0, or a sequence of indices. Stages that are loaded
+            together share their tied parameters.
+        of: The total number of stages.
+        device: The device on which the weights are placed.
+        dtype: The dtype of the weights. By default, they keep their stored dtype. With ``"int8"``
+            or ``"nf4"``, the linear layers and experts of the blocks are quantized and frozen, and
+            the rest computes in float32. A frozen embedding and head that are stored in bfloat16
+            then stay in bfloat16.
+        balance: How the stages are balanced; see ``split``.
+        auto_class: The class that builds the model, such as
+            ``transformers.AutoModelForSequenceClassification``. Default: the class that the
+            configuration names.
+        prepare: A function that receives the model without its weights and returns the model to
+            split, such as ``lambda model: peft.get_peft_model(model, config)``. Of PEFT's adapters,
+            only plain LoRA is supported.
+        seed: The seed for a new head and for the parameters that ``prepare`` adds. Their initial
+            values depend only on the seed and their names.
+        revision: The branch, tag or commit of a model on the Hub.
+        **changes: Overrides for the model's configuration, such as ``num_labels=5``.
 
-    Raises ValueError where the source is no such model, OSError where it can't be fetched.
+    Returns:
+        The stage if ``stage`` is an integer, and otherwise a list of stages in the given order.
+
+    Raises:
+        ValueError: ``source`` is not such a model, or a stage index is out of range.
+        OSError: The model cannot be downloaded.
+
+    Example::
+
+        stage = tw.load("HuggingFaceTB/SmolLM2-135M", stage=0, of=2)
     """
     indices = [stage] if isinstance(stage, int) else stage
     if not all(0 <= index < of for index in indices):

@@ -15,10 +15,27 @@ _PREFIXES |= {"clip": 1, "siglip": 0, "ijepa": 0}
 
 
 def merge_tokens(x: Tensor, count: int, protected: int = 1) -> Tensor:
-    """Return ``x`` [rows, tokens, features] with ``count`` tokens less, the rest in their order.
+    """Shorten sequences by replacing similar tokens with their mean.
 
-    The first ``protected`` ones, as a class token, stay as they are. Raises ValueError unless one
-    of the others is left.
+    Tokens are paired by bipartite matching on their cosine similarity, as in Token Merging (Bolya
+    et al. 2023, arXiv 2210.09461). The remaining tokens keep their order.
+
+    Args:
+        x: The hidden states, of shape ``[rows, tokens, features]``.
+        count: The number of tokens to remove from each row.
+        protected: The number of leading tokens, such as a class token, that stay unchanged.
+
+    Returns:
+        A tensor of shape ``[rows, tokens - count, features]`` with the dtype of ``x``.
+
+    Raises:
+        ValueError: ``x`` is not three-dimensional, or ``count`` is not a non-negative integer that
+            leaves at least one unprotected token.
+
+    Example::
+
+        merged = tw.merge_tokens(torch.randn(2, 197, 64), 128)
+        assert merged.shape == (2, 69, 64)
     """
     if x.dim() != 3:
         raise ValueError(f"tokens are merged in [rows, tokens, features], not in {[*x.shape]}")

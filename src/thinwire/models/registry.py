@@ -16,10 +16,20 @@ _ADAPTERS: dict[str, Adapter | Maker] = {}
 
 
 def register_adapter(model: type[nn.Module] | str, adapter: Adapter | Maker) -> None:
-    """Let models of a class be split by ``adapter``, or by what it makes of a model.
+    """Register the adapter with which ``split`` and ``load`` cut the models of a class.
 
-    ``model``: the class, or its name after that of its package, as ``timm.VisionTransformer``.
-    Subclasses have the same adapter unless they are given another.
+    Subclasses use the same adapter unless another one is registered for them. A subclass that
+    overrides ``forward`` inherits only a ``Transformer`` adapter.
+
+    Args:
+        model: The model class, or its top-level package and class name as a string, such as
+            ``"timm.VisionTransformer"``.
+        adapter: The adapter, or a function that receives a model and returns its adapter.
+
+    Example::
+
+        tw.register_adapter(MyModel, tw.Chain("embed", "blocks.*", "norm", "head"))
+        stages = tw.split(MyModel(), 2)
     """
     name = model if isinstance(model, str) else _key(model)
     _ADAPTERS[name] = adapter

@@ -30,10 +30,22 @@ _CHECKPOINT = "_gradient_checkpointing_func"  # of the blocks of transformers
 
 
 class ModelStage(nn.Module):
-    """What ``split`` and ``load`` make: a module of the model's own class, with fewer modules.
+    """One pipeline stage of a model, as returned by ``split`` and ``load``.
 
-    Parameters and buffers have the names that they have in the whole model. It takes what the stage
-    before it returns, the first one what the model takes, and the last one returns the logits.
+    A stage is an instance of the model's own class with fewer modules. Its parameters and buffers
+    keep the names that they have in the whole model. The first stage takes the model's inputs,
+    every other stage takes the outputs of the previous one, and the last stage returns the logits.
+
+    Attributes:
+        stage_index: The index of this stage, from 0.
+        num_stages: The total number of stages.
+        takes_lengths: Whether ``forward`` uses ``lengths``. A ``Pipeline`` then passes them.
+
+    Example::
+
+        model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 4))
+        first, last = tw.split(model, 2)
+        logits = last(first(torch.randn(2, 8)))
     """
 
     stage_index: int
@@ -63,12 +75,17 @@ class ModelStage(nn.Module):
         """Run this stage.
 
         Args:
-            inputs: What the stage before it has returned, or the inputs of the model.
-            lengths: The valid positions of each row, int64 [rows]; by default all are valid. For
-                packed rows of a causal model, the length of each text, int64 [rows, texts], with
-                zeros after the last one. The texts of a row do not see each other.
+            *inputs: The outputs of the previous stage, or the model's inputs for the first stage.
+            lengths: The number of valid positions in each row, int64 of shape ``[rows]``. By
+                default, all positions are valid. For packed rows of a causal model, it is the
+                length of each text, int64 of shape ``[rows, texts]``, with zeros after the last
+                text. The texts in a row do not attend to each other.
             cache: The result of ``new_cache``, if the inputs continue earlier ones.
-            hidden: Whether to return the inputs of the head, after ``chunk_head``.
+            hidden: Whether to return the input of the head instead of the logits. It requires a
+                previous call of ``chunk_head``.
+
+        Returns:
+            The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._until_head if hidden else functools.partial(self._part.run, self)
         if lengths is not None and lengths.dim() == 2 and not self._part.packs:
@@ -85,19 +102,28 @@ class ModelStage(nn.Module):
         return taken[0].clone()  # schedules detach what a stage returns, and torch detaches no view
 
     def chunk_head(self) -> None:
-        """Let a ``Pipeline`` with a ``TokenLoss`` compute the head of a causal language model in
-        chunks, at the trained positions only, so that the whole logits never exist.
+        """Compute the head of a causal language model in chunks, to save memory.
 
-        Call it on the last stage, once that has its weights. Loss and gradients change by rounding.
+        A ``Pipeline`` with a ``TokenLoss`` then computes the head only at the trained positions,
+        and never materializes the full logits. The loss and the gradients change only by rounding.
+        Call it on the last stage, after its weights are loaded.
 
         Raises:
-            ValueError: The head cannot be taken apart from the model.
+            ValueError: The head cannot be separated from the model.
         """
         self.chunked_head = head_of(self, self._whole_config)
 
     def merge_tokens(self, count: int) -> None:
-        """Let ``count`` tokens less cross each cut of a vision transformer; call it on every stage,
-        before ``on_pipeline``. Raises ValueError for other models."""
+        """Merge similar tokens of a vision transformer before each cut.
+
+        Call it on every stage, before ``on_pipeline``.
+
+        Args:
+            count: The number of tokens to remove at each cut. With 0, merging is switched off.
+
+        Raises:
+            ValueError: The model is not a supported vision transformer.
+        """
         if count:
             prefix_tokens(self)
         for stage in (self, *self._twins):
@@ -118,39 +144,56 @@ class ModelStage(nn.Module):
         self.routers = routers_of(self, self._whole_config, coefficient)
 
     def new_cache(self) -> Any:
-        """What attention remembers of a text that is continued token by token; raises ValueError
-        where the model has nothing of the kind."""
+        """Create an empty key-value cache for generating one text token by token.
+
+        Returns:
+            The object to pass to ``forward`` as ``cache``.
+
+        Raises:
+            ValueError: The model has no such cache.
+        """
         if self._part.new_cache is None:
             raise ValueError(f"{self.whole_class.__name__} can't continue a text token by token")
         return self._part.new_cache(self)
 
     @property
     def whole_class(self) -> type[nn.Module]:
-        """The class of the model that this is a stage of."""
+        """The class of the model that this stage was split from."""
         return type(self).__mro__[2]
 
     def whole(self, *inputs: Any, **named: Any) -> Any:
-        """The forward that this class has."""
+        """Call the ``forward`` of the original model class on this stage's modules."""
         return super().forward(*inputs, **named)
 
     def named_tensors(self) -> dict[str, Tensor]:
-        """Parameters and persistent buffers by their names in the whole model; what is tied has one
-        name in all stages."""
+        """Return the parameters and persistent buffers by their names in the whole model.
+
+        A tied parameter appears once, under the same name in all stages.
+        """
         tensors = self.state_dict(keep_vars=True)
         return {self._names.get(name, name): tensor for name, tensor in tensors.items()}
 
     @property
     def tied(self) -> dict[str, nn.Parameter]:
-        """The parameters that learn here and in other stages too, by name: for ``Pipeline``, which
-        sums their gradients, so that they stay equal."""
+        """The trainable parameters that this stage shares with other stages, by name.
+
+        A ``Pipeline`` sums their gradients across the stages, so that the copies stay equal.
+        """
         parameters = {self._names.get(name, name): p for name, p in self.named_parameters()}
         return {
             name: p for name, p in parameters.items() if name in self._shared and p.requires_grad
         }
 
     def arguments(self, *example: Tensor) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
-        """What enters this stage and what leaves it, on the meta device, where ``example`` enters
-        the model: ``input_args`` and ``output_args`` of a ``PipelineStage``."""
+        """Infer the shapes and dtypes of this stage's inputs and outputs.
+
+        Args:
+            *example: One micro-batch of inputs to the whole model, on any device.
+
+        Returns:
+            Two tuples of tensors on the meta device, the inputs and the outputs. They are the
+            ``input_args`` and ``output_args`` of a ``PipelineStage``.
+        """
         entering = tuple(x.to("meta") for x in example)
         leaving = entering
         for twin in self._twins[: self.stage_index + 1]:
@@ -167,11 +210,17 @@ class ModelStage(nn.Module):
         return entering, leaving
 
     def save(self, folder: str | Path) -> None:
-        """Write this stage's part of an ordinary folder of safetensors, which ``from_pretrained``
-        and ``load`` read once the parts of all stages are in it; the first stage adds what they
-        have in common.
+        """Save this stage's weights as one shard of an ordinary safetensors checkpoint.
 
-        Raises ValueError for a model with adapters, which PEFT has to save.
+        The first stage also writes the index, and the configuration if the model has one.
+        ``from_pretrained`` and ``load`` can read the folder once it contains the shards of all
+        stages.
+
+        Args:
+            folder: The folder of the checkpoint. It is created if it does not exist.
+
+        Raises:
+            ValueError: The model has adapters, which PEFT has to save, or quantized weights.
         """
         folder = Path(folder)
         files: dict[str, str] = {}
@@ -197,8 +246,17 @@ class ModelStage(nn.Module):
     def on_pipeline(
         self, *example: Tensor, device: torch.device | str = "cpu", group: Any = None
     ) -> PipelineStage:
-        """This stage for a schedule; ``example`` is one micro-batch of the largest size, as it
-        enters the model (on any device, its values do not count)."""
+        """Move this stage to ``device``, and wrap it for use in a pipeline schedule.
+
+        Args:
+            *example: One micro-batch of the largest size, as input to the whole model. Its device
+                and values do not matter.
+            device: The device on which the stage runs.
+            group: The process group of the pipeline, which is passed to ``PipelineStage``.
+
+        Returns:
+            The ``PipelineStage`` to pass to ``build_schedule`` and ``Pipeline``.
+        """
         entering, leaving = self.arguments(*example)
         return PipelineStage(
             self.to(device), self.stage_index, self.num_stages, device, entering, leaving, group

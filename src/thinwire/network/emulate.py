@@ -30,10 +30,25 @@ _SEGMENT_HEADERS = 66
 
 
 class EmulatedTransport(Transport):
-    """Limits ``inner`` to a rate for each host (bit/s, both ways), with a one-way latency
-    (seconds).
+    """Emulate a slow link on top of a fast transport.
 
-    beside: another transport of this host, with which to share the rate.
+    Each endpoint acts as a host with its own upstream and downstream. All endpoints must be on one
+    machine, because arrival times are computed from its monotonic clock.
+
+    Args:
+        inner: The transport that carries the messages. It is closed together with this one.
+        rate: The bandwidth of each host in each direction, in bit/s. Ethernet, IP and TCP headers
+            count against it, which leaves about 95.6 % for data.
+        latency: The one-way latency, in seconds.
+        beside: Another emulated transport of this host, with which the bandwidth is shared.
+
+    Raises:
+        ValueError: ``rate`` is not positive, ``latency`` is negative, or either is not finite.
+
+    Example::
+
+        # 30 Mbit/s and 20 ms. Between processes, wrap a GlooTransport instead.
+        transport = tw.EmulatedTransport(tw.MemoryTransport(), rate=30e6, latency=0.02)
     """
 
     def __init__(
@@ -66,7 +81,7 @@ class EmulatedTransport(Transport):
 
     @property
     def busy_seconds(self) -> float:
-        """The time for which this host's upstream has been sending so far."""
+        """The total transmission time of the messages that this host has sent, in seconds."""
         return self._host.upstream_busy * 1e-9
 
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:

@@ -49,11 +49,27 @@ class _GlooHandle(Handle):
 
 
 class GlooTransport(Transport):
-    """Messages over a gloo process group; addresses are positions in ``ranks``.
+    """Transport over a gloo process group, for trusted or tunnelled networks.
 
-    ``group``: an existing gloo group; None creates one over ``ranks`` (default: all), which is
-    collective among these. Raises ValueError if this rank is not one of them, and TransportError
-    with the name of a rank that is gone, or does not call this within ``deadline`` seconds.
+    The address of an endpoint is its rank in the group, which is its position in ``ranks``.
+
+    Args:
+        group: An existing gloo group, which ``close`` leaves open. By default, a group is created
+            over ``ranks``, which is a collective operation among these ranks.
+        ranks: The global ranks of the new group. It is ignored if ``group`` is given. Default: all
+            ranks.
+        deadline: The timeout for creating the group, in seconds.
+
+    Raises:
+        ValueError: ``torch.distributed`` is not initialized, or this rank is not in ``ranks``.
+        TransportError: Another rank is gone, or does not create its transport within ``deadline``
+            seconds. The message names that rank.
+
+    Example::
+
+        # On every rank:
+        torch.distributed.init_process_group("gloo")
+        transport = tw.GlooTransport()
     """
 
     overhead_bytes = _LENGTH.size + 2 * _GLOO_HEADER

@@ -10,9 +10,22 @@ from thinwire.network.transport import Handle, Message, Transport, TransportErro
 
 
 class MemoryTransport(Transport):
-    """Endpoint 0 of ``size`` endpoints in this process; ``endpoint(i)`` returns the others.
+    """Transport whose endpoints are all in this process, for tests and simulations.
 
-    Each endpoint may be used by one thread.
+    The new object is endpoint 0, and ``endpoint(i)`` returns the others. Each endpoint may be used
+    by one thread.
+
+    Args:
+        size: The number of endpoints.
+
+    Example::
+
+        sender = tw.MemoryTransport(2)
+        receiver = sender.endpoint(1)
+        handle = receiver.post_receive(source=0, channel=0, max_bytes=16)
+        sender.send(target=1, channel=0, message=[b"hello"])
+        assert bytes(receiver.wait(handle, timeout=1.0)) == b"hello"
+        receiver.release(handle)
     """
 
     in_process = True

@@ -64,10 +64,25 @@ class Handle:
 
 
 class Transport(ABC):
-    """Moves messages between endpoints ``0 … size - 1``; see the module's docstring.
+    """Base class for moving messages of bytes between the endpoints ``0`` to ``size - 1``.
 
-    Not thread-safe: a single thread posts, sends and waits (apart from the transport's own sender
-    thread).
+    A message is addressed by its source, target and channel. The messages of one channel arrive in
+    order, and channels are independent. The receiver announces each message with ``post_receive``,
+    so that the transfer can overlap with computation, and collects it with ``wait``.
+
+    Subclasses call ``super().__init__()``, set ``address`` and ``size``, and implement
+    ``post_receive``, ``wait`` and ``_send``. See ``MemoryTransport`` for an example of use.
+
+    A transport is not thread-safe. Apart from its own sender thread, only one thread may post, send
+    and wait.
+
+    Attributes:
+        address: The number of this endpoint.
+        size: The number of endpoints.
+        overhead_bytes: The bytes that the transport adds to each message, from source to target.
+        notice_bytes: The bytes that posting a receive sends to the source.
+        in_process: Whether all endpoints are in this process.
+        headroom: The bytes that the transport needs in front of a ``Message`` for its headers.
     """
 
     #: This endpoint's number, and how many there are.
@@ -88,36 +103,67 @@ class Transport(ABC):
 
     @property
     def bytes_a_message(self) -> int:
-        """The overhead of a message on the socket, in both directions."""
+        """The overhead of one message on the socket, in bytes, summed over both directions."""
         return self.overhead_bytes + self.notice_bytes
 
     def endpoint(self, address: int) -> Transport:
-        """Return the transport of an endpoint; itself unless all endpoints are in this process."""
+        """Return the transport of an endpoint in this process.
+
+        Args:
+            address: The number of the endpoint. It must be this transport's own address, unless all
+                endpoints are in this process.
+
+        Raises:
+            ValueError: The endpoint is not in this process.
+        """
         if address != self.address:
             raise ValueError(f"endpoint {address} is not in this process ({self.address} is)")
         return self
 
     @abstractmethod
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
-        """Announce a receive of at most ``max_bytes``; returns at once."""
+        """Announce a receive, and return without blocking.
+
+        Args:
+            source: The address of the sender.
+            channel: The channel on which the message is sent.
+            max_bytes: The maximum size of the message, in bytes. The sender must not exceed it.
+
+        Returns:
+            A handle to pass to ``wait``, and then to ``release``.
+        """
 
     @abstractmethod
     def wait(self, handle: Handle, timeout: float) -> memoryview:
-        """Return the message's bytes, writable, after waiting for at most ``timeout`` seconds.
+        """Block until the message of a posted receive has arrived.
 
-        Raises TransportError if it does not arrive in time, is larger than announced, or its source
-        is gone.
+        Args:
+            handle: The result of ``post_receive``.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            A writable view of the message's bytes, which is valid until ``release`` is called.
+
+        Raises:
+            TransportError: The message does not arrive in time, it is larger than announced, or its
+                source is gone.
         """
 
     def release(self, handle: Handle) -> None:  # noqa: B027  not all transports reuse buffers
         """Free the bytes that ``wait`` returned for ``handle``."""
 
     def room(self, nbytes: int) -> Message:
-        """Return a buffer for a message of up to ``nbytes``, to be filled from ``headroom`` on, and
-        sent.
+        """Return a buffer in which a message can be written and then passed to ``send``.
 
-        Buffers are reused after sending; sizes are rounded up by at most an eighth, so that there
-        are few.
+        Buffers are reused after sending. To keep the number of distinct sizes small, the capacity
+        is rounded up by at most an eighth, or to a multiple of 64 bytes for small buffers.
+
+        Args:
+            nbytes: The maximum size of the message, in bytes.
+
+        Returns:
+            A ``Message``. Fill its buffer from the offset ``headroom`` on, and set its ``start``
+            and ``end`` to the range of the content.
         """
         capacity = self.headroom + nbytes
         step = 1 << max(6, capacity.bit_length() - 4)
@@ -128,12 +174,21 @@ class Transport(ABC):
             return Message(capacity)
 
     def recycle(self, message: Message) -> None:
-        """Reuse the buffer of a message that has been sent."""
+        """Make the buffer of a message that has been sent available to ``room`` again."""
         self._free.setdefault(message.buffer.numel(), []).append(message)
 
     @abstractmethod
     def _send(self, target: int, channel: int, message: Message) -> None:
-        """Send one message, and ``recycle`` it when its bytes are no longer needed."""
+        """Send one message without blocking on the link. Subclasses implement this for ``send``.
+
+        The implementation calls ``recycle`` once it no longer needs the message's bytes. It may be
+        called from the sender thread.
+
+        Args:
+            target: The address of the receiver.
+            channel: The channel on which to send.
+            message: The message, with ``headroom`` free bytes in front of it for headers.
+        """
 
     def send(
         self,
@@ -142,11 +197,19 @@ class Transport(ABC):
         message: Content,
         ready: Event | None = None,
     ) -> None:
-        """Send ``message``, or the concatenation of its parts; never blocks on the link.
+        """Send a message without blocking on the link.
 
-        A ``Message`` comes from ``room`` and belongs to the transport from here on. With ``ready``,
-        a device event, a sender thread waits for the event, then calls ``message`` if it is a
-        function (coding, checksums) and sends the result, while the calling thread continues.
+        Args:
+            target: The address of the receiver.
+            channel: The channel on which to send.
+            message: A ``Message`` from ``room``, a sequence of byte buffers to concatenate, or a
+                function that returns either. The transport takes ownership of a ``Message``.
+            ready: A device event after which the message's bytes are final. If it is given, the
+                calling thread continues, while a sender thread waits for the event, calls
+                ``message`` if it is a function (for encoding or checksums), and sends the result.
+
+        Raises:
+            TransportError: This message, or an earlier one in the sender thread, could not be sent.
         """
         if ready is None and self._sender is None:
             self._send_any(target, channel, message)
@@ -169,7 +232,7 @@ class Transport(ABC):
         return message
 
     def drain(self, timeout: float) -> None:
-        """Give pending messages up to ``timeout`` seconds, before this process aborts."""
+        """Give pending messages up to ``timeout`` seconds to leave, before this process aborts."""
         if self._sender is not None:
             with contextlib.suppress(TransportError):
                 self._sender.join(timeout)
@@ -177,8 +240,13 @@ class Transport(ABC):
     def flush(self, timeout: float) -> None:
         """Wait until all sends are complete, and free their buffers.
 
-        Call it once the other ends are known to have received everything. Raises TransportError if
-        a message was not sent within ``timeout`` seconds.
+        Call it once the other endpoints are known to have received everything.
+
+        Args:
+            timeout: The maximum time to wait, in seconds.
+
+        Raises:
+            TransportError: A message was not sent within ``timeout`` seconds.
         """
         if self._sender is not None:
             self._sender.join(timeout)

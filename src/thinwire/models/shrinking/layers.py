@@ -91,9 +91,24 @@ def _like(layer: Any, weight: Tensor, bias: Tensor | None, slides: bool = True) 
 
 
 def apply_layout(model: nn.Module, layout: Layout) -> None:
-    """Give a model the modules of its shrunk copy, whose state dict it then takes.
+    """Reshape the layers of a model in place, so that it can load its shrunk copy's state dict.
 
-    Raises ValueError where the layout is that of another model.
+    The new layers hold placeholder weights until the state dict is loaded.
+
+    Args:
+        model: A model with the original architecture.
+        layout: The ``layout`` of the result of ``collaborative_compress``. It maps the name of each
+            changed module to ``[inputs, outputs, rank]``, where a rank of 0 means that the module
+            is not decomposed.
+
+    Raises:
+        ValueError: The layout belongs to another model.
+
+    Example::
+
+        shrunk = tw.collaborative_compress(model, 0.5, loader)
+        tw.apply_layout(model, shrunk.layout)
+        model.load_state_dict(shrunk.model.state_dict())
     """
     for name, entry in layout.items():
         try:
