@@ -298,7 +298,7 @@ def test_memory_is_near_its_estimate_whatever_the_number_of_micro_batches(tmp_pa
     base = saved.save(
         tmp_path / "wide", hidden_size=128, intermediate_size=384, max_position_embeddings=64
     )
-    words = [f"--model.path={base}", f"--data.path={saved.chats(tmp_path / 'many.jsonl', 400)}"]
+    words = [f"--model.path={base}", f"--data.path={saved.chats(tmp_path / 'many.jsonl', 999)}"]
     words += ["--lora.rank=2", "--train.recompute", "--model.context=64", "--train.steps=1"]
     peaks = []
     for count in (4, 16):

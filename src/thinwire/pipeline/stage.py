@@ -23,7 +23,7 @@ from thinwire.pipeline.frozen import Watch
 from thinwire.pipeline.link import EdgeEnd
 from thinwire.pipeline.link.boundary import Boundary, Layout, StepPlan
 from thinwire.pipeline.router_loss import RouterLoss
-from thinwire.pipeline.torch_internals import release_gradients, release_inputs
+from thinwire.pipeline.torch_internals import release_forward, release_gradients, release_inputs
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -229,7 +229,10 @@ class PipelineStage(pipelining.PipelineStage):
 
     def _forward(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         rests = self._rests(fwd_chunk_id)
+        if self.next is not None:  # Our edges bring their own tensors.
+            release_gradients(self)
         if self.previous is not None:
+            release_inputs(self)
             # whatever comes is taken in, for the next visits
             received = self.previous.incoming.receive(fwd_chunk_id, wanted=not rests)
             if not rests:
@@ -244,10 +247,6 @@ class PipelineStage(pipelining.PipelineStage):
         watch = self.watch if self._plan.train else None
         with self.stopwatch.running(), watch.running() if watch else contextlib.nullcontext():
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
-        if self.previous is not None:  # Our edges bring their own tensors.
-            release_inputs(self)
-        if self.next is not None:
-            release_gradients(self)
         self._outputs[fwd_chunk_id] = _tuple(output)
         return output
 
@@ -276,6 +275,8 @@ class PipelineStage(pipelining.PipelineStage):
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> None:
         if not self.has_backward:  # evaluation: schedules ask all the same
+            self._outputs.pop(bwd_chunk_id, None)
+            release_forward(self, bwd_chunk_id)
             return
         outputs = self._outputs.pop(bwd_chunk_id)
         rests = self._rests(bwd_chunk_id)

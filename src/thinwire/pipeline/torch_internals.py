@@ -74,6 +74,12 @@ def release_gradients(of: Any) -> None:
     _release(getattr(of, "grad_recv_info", {}))
 
 
+def release_forward(of: object, microbatch: int) -> None:
+    """Free the inputs and outputs that a stage keeps for a backward pass that will not come."""
+    for name in ("fwd_cache", "_forward_chunk_states"):  # The name depends on torch's release.
+        getattr(of, name, {}).pop(microbatch, None)
+
+
 def _release(receives: Mapping[int, Sequence[Any]]) -> None:
     for receive in (one for of_microbatch in receives.values() for one in of_microbatch):
         if (buffer := getattr(receive, "buffer", None)) is not None and buffer.numel():
