@@ -95,7 +95,10 @@ class QuantizedAdam(Optimizer):
         transport: Transport | None = None,
     ) -> None:
         if not lr >= 0 or not eps > 0 or not weight_decay >= 0:
-            raise ValueError(f"lr={lr}, eps={eps}, weight_decay={weight_decay}: none is negative")
+            raise ValueError(
+                f"lr={lr} and weight_decay={weight_decay} must not be negative, and eps={eps} "
+                "must be positive"
+            )
         if len(betas) != 2 or not all(0 <= beta < 1 for beta in betas):
             raise ValueError(f"betas={betas} are not within 0 … 1, without 1")
         if not isinstance(warmup, int) or warmup < 1:

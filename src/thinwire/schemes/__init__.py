@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from thinwire.codecs import Codec
 from thinwire.codecs.topk import TopK
+from thinwire.errors import SpecError
 from thinwire.schemes.base import FastMessage, Receiver, Scheme, Sender, Visit
 from thinwire.schemes.delta import Delta
 from thinwire.schemes.ef21 import EF21
@@ -61,6 +62,8 @@ def scheme(spec: str) -> Scheme:
     value = parse(spec)
     if isinstance(value, TopK) and value.mask == "shared":
         return SharedMask(value)
+    if not isinstance(value, Codec | Scheme):
+        raise SpecError(f"{spec} is neither a codec nor a scheme; it is for gradients of replicas")
     return Value(value) if isinstance(value, Codec) else value
 
 
