@@ -156,7 +156,7 @@ def test_what_replicas_may_send_goes_with_when_they_exchange() -> None:
 
     assert last().startswith("local(sparseloco:")
     assert last("--parallel.sync-every=5").startswith("adaptive(")
-    assert last("--checkpoint.every=3").startswith("adaptive(")
+    assert last("--checkpoint.every=3") == last()  # A checkpoint waits for the next exchange.
     config = _with_gradients(read_arguments(["--parallel.data=2"]), last())
     assert (config.parallel.sync_every, config.plan.gradients) == (
         2,
