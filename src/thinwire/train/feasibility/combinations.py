@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from thinwire.train.feasibility.traffic import is_codec
 from thinwire.train.settings.config import BY_REPLICAS, Config, ConfigError
 
 _ALL_STEPS = "an automatic plan measures every replica in every step"
@@ -42,7 +43,7 @@ def check(config: Config) -> None:
 
 def _features(config: Config) -> dict[str, str]:
     """Return the features that a run uses, each as the user has asked for it."""
-    from thinwire.data_parallel.exchanges import Exchange, Requantized, exchange
+    from thinwire.data_parallel.exchanges import Exchange, exchange
     from thinwire.optimizers import optimizer
 
     parallel, plan, train = config.parallel, config.plan, config.train
@@ -59,7 +60,7 @@ def _features(config: Config) -> dict[str, str]:
         "sync-seconds": parallel.sync_seconds and "--parallel.sync-seconds",
         "keep-going": parallel.keep_going and "--parallel.keep-going",
         "gradients": has_replicas and is_named and gradients,
-        "exchange": type(averaged) is not Requantized and gradients,
+        "exchange": not is_codec(plan.gradients) and gradients,
         "all-reduce": type(averaged).cut_off is Exchange.cut_off and gradients,
         "no all-reduce": not (averaged.averages == "gradients" and averaged.agrees) and gradients,
         "optimizer": optimizer(train.optimizer).exchanges

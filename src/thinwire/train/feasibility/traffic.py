@@ -32,7 +32,7 @@ def tensor_codecs(config: Config) -> list[tw.Codec]:
     return codecs
 
 
-def _is_codec(gradients: str) -> bool:
+def is_codec(gradients: str) -> bool:
     """Whether replicas average all values by a codec, each tensor by itself."""
     from thinwire.data_parallel.exchanges import Requantized, exchange
 
@@ -50,7 +50,7 @@ def small_ones_raw(config: Config, model: Model, say: Callable[[str], None]) -> 
     plan = dataclasses.replace(plan, edges=write_edges(edges))
     averages = config.parallel.data > 1 and plan.gradients != BY_REPLICAS
     # a rank sends each replica an equal part of its gradients
-    if averages and _is_codec(plan.gradients) and model.parameters / config.processes < values:
+    if averages and is_codec(plan.gradients) and model.parameters / config.processes < values:
         plan = dataclasses.replace(plan, gradients="raw")
         small.append("gradients")
     if model.ties and all(math.prod(tie.shape) < values for tie in model.ties):
