@@ -17,7 +17,13 @@ if TYPE_CHECKING:
     import torch
 
 _ACCELERATORS = ("cuda", "mps", "xpu", "hpu", "mtia")
-_TRIAL = "import sys; from thinwire import devices; sys.exit(devices.fault_of(sys.argv[1]) or 0)"
+# The trial skips Python's shutdown, in which the thread of a backward pass may abort the process.
+_TRIAL = """
+import os, sys
+from thinwire import devices
+print(fault := devices.fault_of(sys.argv[1]) or "", file=sys.stderr, flush=True)
+os._exit(bool(fault))
+"""
 _TRIAL_S = 180
 
 
