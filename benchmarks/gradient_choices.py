@@ -25,9 +25,9 @@ from benchmarks.runs import document
 from thinwire.codecs import codec
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.exchanges.knapsack import fewest_bytes
-from thinwire.train.settings.config import DataConfig, ModelConfig
-from thinwire.train.tasks.gpt import model as gpt
-from thinwire.train.tasks.gpt import text
+from thinwire.settings.config import DataConfig, ModelConfig
+from thinwire.tasks.gpt import model as gpt
+from thinwire.tasks.gpt import text
 
 UNIFORM = ("int4:symmetric,round=stochastic", "ef(topk:0.01)")
 SHARES = ("0.1", "0.01", "0.001")

@@ -34,11 +34,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.settings.config import ModelConfig
-from thinwire.train.tasks.gpt.model import Block
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency
+from thinwire.settings.config import ModelConfig
+from thinwire.tasks.gpt.model import Block
+from thinwire.tasks.registry import task_of
 
 _OUT = Path("benchmarks/results/larger.jsonl")
 _FORWARD = "by=token+previous"

@@ -18,12 +18,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency
 from thinwire.schemes.prediction import Map, Tables, on_grid
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
+from thinwire.tasks.batches import IGNORED, Batch, Course
+from thinwire.tasks.registry import task_of
 from thinwire.train.loop import learning_rate
-from thinwire.train.tasks.batches import IGNORED, Batch, Course
-from thinwire.train.tasks.registry import task_of
 
 _TOKENS = 256
 _NONE = _TOKENS  # the token before the first

@@ -23,12 +23,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from thinwire.commands.arguments import read_arguments
 from thinwire.counters import Gained, add_gains, gain_db
 from thinwire.frame import Kind
+from thinwire.resolving import consistency
 from thinwire.schemes import Sender, Visit, scheme
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.tasks.registry import task_of
+from thinwire.tasks.registry import task_of
 
 _SCHEMES = {
     "forward, mean alone": "predicted(int4:group=64,by=mean)",

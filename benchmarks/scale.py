@@ -22,8 +22,7 @@ from typing import Any
 import torch
 
 import thinwire as tw
-from thinwire.schemes import Delta
-from thinwire.simulation import (
+from thinwire.planning.simulation import (
     Compute,
     Edge,
     Host,
@@ -33,6 +32,7 @@ from thinwire.simulation import (
     ReplicaExchange,
     simulate,
 )
+from thinwire.schemes import Delta
 
 STAGES, EPOCHS, LATENCY = 8, 10, 0.001
 RATES = (10e9, 1e9, 500e6, 300e6, 100e6)

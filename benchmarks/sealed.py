@@ -17,8 +17,8 @@ from typing import Any
 
 from benchmarks.runs import read_run
 from thinwire.bench.pipeline.shaped import Port, python, shaped_hosts
+from thinwire.checkpoint.metrics import read_metrics
 from thinwire.network.sealed.key import Key
-from thinwire.train.folder.metrics import read_metrics
 
 KEY = Key().text
 

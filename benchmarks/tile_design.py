@@ -46,10 +46,10 @@ from torch import Tensor
 from thinwire.bench import machine
 from thinwire.codecs import codec
 from thinwire.native import hadamard, planes
-from thinwire.train.settings.config import DataConfig, ModelConfig
-from thinwire.train.tasks.batches import Batch, Course
-from thinwire.train.tasks.gpt import model
-from thinwire.train.tasks.gpt import text as data
+from thinwire.settings.config import DataConfig, ModelConfig
+from thinwire.tasks.batches import Batch, Course
+from thinwire.tasks.gpt import model
+from thinwire.tasks.gpt import text as data
 
 ROWS, VALUES = 16, 16384
 OUTLIERS = (20.0, 30.0, 40.0, 60.0, 80.0, 100.0)

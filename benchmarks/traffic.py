@@ -28,10 +28,10 @@ import thinwire as tw
 from benchmarks.runs import document, place, train
 from thinwire.bench.hosts import limit
 from thinwire.bench.pipeline.shaped import heed_signals, python, shaped_hosts
-from thinwire.train.settings.config import Config
-from thinwire.train.settings.traffic import PRESETS
-from thinwire.train.tasks.gpt.model import build_stage
-from thinwire.train.tasks.registry import task_of
+from thinwire.settings.config import Config
+from thinwire.settings.traffic import PRESETS
+from thinwire.tasks.gpt.model import build_stage
+from thinwire.tasks.registry import task_of
 
 Rows = Iterator[dict[str, Any]]
 HERE = Path(__file__).parent

@@ -18,12 +18,12 @@ import urllib.request
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from thinwire.page import report
-from thinwire.page.history import Tail
-from thinwire.train.folder.metrics import SUMMARY
-from thinwire.train.report.loggers import Loggers
-from thinwire.train.run.run_folder import RunFolder
-from thinwire.train.settings.config import Config
+from thinwire.checkpoint.metrics import SUMMARY
+from thinwire.checkpoint.run_folder import RunFolder
+from thinwire.report.loggers import Loggers
+from thinwire.report.page import report
+from thinwire.report.page.history import Tail
+from thinwire.settings.config import Config
 
 THINWIRE = [sys.executable, "-m", "thinwire"]
 POLL_S = 3  # as the page asks

@@ -23,7 +23,7 @@ from pathlib import Path
 from tests import forks
 from tests.distributed.runs import TINY, digests, text_in
 from tests.network.proxy import Proxy
-from thinwire.train.folder.metrics import read_metrics
+from thinwire.checkpoint.metrics import read_metrics
 
 KEY = "a" * 24
 STEPS = 60

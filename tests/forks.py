@@ -20,7 +20,7 @@ from typing import Self
 from thinwire.cli import main
 
 CONTEXT = get_context("forkserver")
-CONTEXT.set_forkserver_preload(["thinwire.train.worker"])
+CONTEXT.set_forkserver_preload(["thinwire.launch.rank", "thinwire.commands.execute"])
 
 
 class Fork:

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from tests.chaos import Cluster
 from tests.models import saved
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency
+from thinwire.tasks.registry import task_of
 
 SIZES = {"hidden_size": 512, "intermediate_size": 2048, "num_hidden_layers": 4, "vocab_size": 8192}
 NF4 = ("--lora.rank=2", "--model.dtype=nf4")

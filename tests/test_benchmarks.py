@@ -9,9 +9,9 @@ from benchmarks import gradient_choices, replicas
 from benchmarks.quality import drift, measure
 from tests.forks import Fork
 from thinwire.bench.pipeline import shaped
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, spec_checks
-from thinwire.train.settings import by_name
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency, spec_checks
+from thinwire.settings import by_name
 
 
 def train_and_watch() -> None:

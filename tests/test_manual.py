@@ -19,9 +19,9 @@ from tests.blocks import ROOT, blocks
 from tests.distributed.pool import Pool
 from tests.forks import done
 from thinwire.cli import main
+from thinwire.commands.arguments import read_arguments
 from thinwire.plan import sites
 from thinwire.study import grid
-from thinwire.train.arguments import read_arguments
 
 MANUAL = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES = [*MANUAL, *sorted((ROOT / "benchmarks").rglob("*.md"))]

@@ -11,10 +11,10 @@ import torch
 import thinwire as tw
 from tests.blocks import PLUGINS
 from thinwire import plugins
+from thinwire.commands.arguments import read_arguments
 from thinwire.optimizers import optimizer
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.resolving import resolve
-from thinwire.train.settings.config import ConfigError
+from thinwire.resolving.resolve import resolve
+from thinwire.settings.config import ConfigError
 
 
 @pytest.mark.parametrize(

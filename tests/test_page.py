@@ -15,12 +15,12 @@ from rich.console import Console
 
 from tests import forks
 from tests.distributed.runs import TINY, text_in
+from thinwire.checkpoint.metrics import read_metrics
 from thinwire.cli import main
 from thinwire.console import bar
 from thinwire.console.screen import waiting
-from thinwire.page import watch
-from thinwire.page.content import Runs
-from thinwire.train.folder.metrics import read_metrics
+from thinwire.report.page import watch
+from thinwire.report.page.content import Runs
 
 NAME = "<img src=x onerror=alert(1)><!--<script>"
 

@@ -17,7 +17,7 @@ from thinwire.plan.report import commands, duration, verdict
 from thinwire.plan.search import OFF, Search
 from thinwire.plan.sites import Site, Sites
 from thinwire.plan.work import BlockWork, Work
-from thinwire.train.settings.config import ConfigError
+from thinwire.settings.config import ConfigError
 
 #: 60 ms a sample forward, 120 backward; 0.5 MB a sample across a cut; 10 million parameters.
 WORK = Work(

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from thinwire.pipeline.engine import SCHEDULES
-from thinwire.simulation import (
+from thinwire.planning.simulation import (
     Compute,
     Edge,
     Host,
@@ -17,7 +17,7 @@ from thinwire.simulation import (
     simulate,
     with_depth,
 )
-from thinwire.simulation.order import What, in_flight, order
+from thinwire.planning.simulation.order import What, in_flight, order
 
 MEGABYTE = 1 << 20
 MBIT = 1e6 * 1448 / 1514  # what Ethernet and TCP leave of it

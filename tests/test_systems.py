@@ -21,11 +21,11 @@ from tests.distributed import runs
 from tests.distributed.runs import TINY, text_in
 from thinwire import disk
 from thinwire.check import requirement
+from thinwire.checkpoint.metrics import read_metrics
 from thinwire.data import files, places
 from thinwire.data.record import Record
 from thinwire.data.stored import Writer
-from thinwire.train.folder.metrics import read_metrics
-from thinwire.train.joining import conversation
+from thinwire.launch import conversation
 
 TRAIN = (
     "train --model.layers 2 --model.dim 16 --model.heads 2 --model.context 16 --train.batch 8 "

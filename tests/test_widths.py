@@ -6,8 +6,15 @@ import itertools
 import random
 from collections.abc import Sequence
 
-from thinwire.simulation import Compute, Host, Job, Message, Network
-from thinwire.simulation.widths import CHANGES, GRADIENTS, GRADIENTS_FAR, LEFT, Widths, bits_of
+from thinwire.planning.simulation import Compute, Host, Job, Message, Network
+from thinwire.planning.simulation.widths import (
+    CHANGES,
+    GRADIENTS,
+    GRADIENTS_FAR,
+    LEFT,
+    Widths,
+    bits_of,
+)
 
 VALUES = 100_000
 FEWEST = "delta(int4,first=int4)"

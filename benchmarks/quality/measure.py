@@ -28,14 +28,13 @@ from rich.console import Console
 
 import thinwire as tw
 from benchmarks.quality.cases import Case
-from thinwire.train import loop
-from thinwire.train.feasibility import consistency, spec_checks
-from thinwire.train.folder import metrics
-from thinwire.train.machines.stop import Stop
-from thinwire.train.run import build, run_folder
-from thinwire.train.settings import by_name, config
-from thinwire.train.tasks.gpt import model
-from thinwire.train.tasks.gpt import text as data
+from thinwire.checkpoint import metrics, run_folder
+from thinwire.checkpoint.stop import Stop
+from thinwire.resolving import consistency, spec_checks
+from thinwire.settings import by_name, config
+from thinwire.tasks.gpt import model
+from thinwire.tasks.gpt import text as data
+from thinwire.train import build, loop
 
 _KEPT: tuple[str, ...] = (
     "val_loss",

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency
+from thinwire.tasks.batches import IGNORED, Course
+from thinwire.tasks.registry import task_of
 from thinwire.train.loop import learning_rate
-from thinwire.train.tasks.batches import IGNORED, Course
-from thinwire.train.tasks.registry import task_of
 
 _EVERY = 20
 Found = tuple[float, float, float]  # energy not sent forward, empty tokens, energy of those

@@ -22,9 +22,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command; returns its exit code."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] == ["_worker"]:
-        from thinwire.train.launch import worker_main
+        from thinwire.launch import workers
 
-        return worker_main(words[1:])
+        return workers.main(words[1:])
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the user's texts may have letters that it lacks
     with _leaving_at_once():
@@ -56,8 +56,8 @@ class Command(NamedTuple):
     is_run: bool = False  # which uses more of the system than codecs do
 
 
-_RUNS = "thinwire.train.arguments"
-_MEETING = "thinwire.train.meeting_arguments"
+_RUNS = "thinwire.commands.arguments"
+_MEETING = "thinwire.commands.start_join"
 COMMANDS = {
     "train": Command(
         "train a model in pipeline stages whose links are compressed", f"{_RUNS}:train", True
@@ -97,8 +97,8 @@ COMMANDS = {
     "inspect": Command(
         "show what a run folder tells: progress, checkpoints, traffic", f"{_RUNS}:inspect"
     ),
-    "report": Command("write one web page on runs", "thinwire.page.report:run"),
-    "watch": Command("show that page while they go on", "thinwire.page.watch:run"),
+    "report": Command("write one web page on runs", "thinwire.report.page.report:run"),
+    "watch": Command("show that page while they go on", "thinwire.report.page.watch:run"),
     "check": Command(
         "check codecs, schemes, exchanges and optimizers, your own too",
         "thinwire.check.check_command:run",

@@ -17,9 +17,9 @@ import torch
 import thinwire as tw
 from thinwire import devices, golden
 from thinwire.console.words import one_line
-from thinwire.doctor.coding import Through, product_loss
 from thinwire.native import triton_use
 from thinwire.pipeline.single_process import process_group
+from thinwire.planning.doctor.coding import Through, product_loss
 from thinwire.units import bytes_text
 
 #: The default plans' codecs and schemes that a CUDA device may be asked to code.

@@ -18,7 +18,7 @@ from thinwire.bench.pipeline import driver, shaped
 from thinwire.bench.pipeline.driver import PipelineBenchmark
 from thinwire.bench.pipeline.pipeline_command import run
 from thinwire.bench.pipeline.workload import Workload
-from thinwire.train.settings.config import ConfigError
+from thinwire.settings.config import ConfigError
 from thinwire.units import parse_latency, parse_rate
 
 SMALL = ["--compute", "2ms,4ms", "--schedule", "GPipe", "--rounds", "1", "--microbatches", "4"]

@@ -12,7 +12,7 @@ import torch
 
 from tests import forks
 from thinwire import devices
-from thinwire.train.folder.metrics import read_metrics
+from thinwire.checkpoint.metrics import read_metrics
 
 KIND = devices.kind_of("auto")
 DEVICES = [KIND, f"{KIND}:1"] if torch.accelerator.device_count() > 1 else [KIND]
@@ -35,7 +35,7 @@ def _forking(words):
     if not IS_SIMULATED:
         return forks.command(words)
     with mock.patch(
-        "thinwire.train.machines.processes.can_fork",
+        "thinwire.launch.processes.can_fork",
         side_effect=lambda: len(list(Path("/proc/self/task").iterdir())) == 1,
     ):
         return forks.command(words)

@@ -23,8 +23,9 @@ from tests.distributed.setup import Stage, batch, boundary
 from tests.distributed.test_pretrained import options as llama_on_chats
 from thinwire import devices, golden
 from thinwire.pipeline.link import LinkSender
-from thinwire.train.run.build import RankPlace, build
-from thinwire.train.run.step import take_step
+from thinwire.train.build import build
+from thinwire.train.place import RankPlace
+from thinwire.train.step import take_step
 
 pytestmark = on_an_accelerator
 

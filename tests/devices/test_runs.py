@@ -32,7 +32,7 @@ from tests.images import idx_in
 from tests.models import saved
 from tests.train.pretrained import test_seq2seq
 from thinwire import devices
-from thinwire.train.folder.metrics import read_metrics
+from thinwire.checkpoint.metrics import read_metrics
 
 pytestmark = [*on_an_accelerator, pytest.mark.timeout(400)]
 

@@ -13,10 +13,10 @@ from tests.distributed import runs
 from tests.forks import done
 from thinwire import golden
 from thinwire.pipeline.placement import Placement
-from thinwire.train.feasibility import storage
-from thinwire.train.run import data_ranks, fast_edges, out_of_memory
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.registry import task_of
+from thinwire.planning import storage
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.registry import task_of
+from thinwire.train import data_ranks, fast_edges, out_of_memory
 
 without_one = pytest.mark.skipif(KIND != "cpu", reason="this machine has an accelerator")
 

@@ -16,17 +16,19 @@ from rich.console import Console
 from safetensors.torch import load_file
 
 import thinwire as tw
-from thinwire.train.arguments import read_train
-from thinwire.train.feasibility.resolving import Launcher, resolve
-from thinwire.train.folder import checkpoint_part, metrics, weights
+from thinwire import ranks
+from thinwire.checkpoint import checkpoint_part, metrics, run_folder, weights
+from thinwire.checkpoint.resume import resume
+from thinwire.checkpoint.stop import Stop, Stopped
+from thinwire.commands.arguments import read_train
+from thinwire.planning.choosing import planned
+from thinwire.resolving.resolve import Launcher, resolve
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.base import Data
+from thinwire.tasks.registry import task_of
+from thinwire.train.build import build
 from thinwire.train.loop import train
-from thinwire.train.machines.stop import Stop, Stopped
-from thinwire.train.run import ranks, run_folder
-from thinwire.train.run.build import RankPlace, build, planned
-from thinwire.train.saved.resume import resume
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.tasks.base import Data
-from thinwire.train.tasks.registry import task_of
+from thinwire.train.place import RankPlace
 
 WORDS = [f"{a}{b}{c}" for a in "mnprt" for b in "aeiou" for c in ("k", "l", "sh")]
 TEXT = " ".join(WORDS[(7 * i * i + 3 * i) % len(WORDS)] for i in range(120))

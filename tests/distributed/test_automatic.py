@@ -18,14 +18,14 @@ import thinwire as tw
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, text_in
 from tests.distributed.setup import Case, batch, build
-from thinwire.simulation import Compute, Message, Route
-from thinwire.simulation.widths import LEFT, Widths, bits_of
+from thinwire.commands.arguments import read_train
+from thinwire.commands.inspect import describe
+from thinwire.planning.simulation import Compute, Message, Route
+from thinwire.planning.simulation.widths import LEFT, Widths, bits_of
+from thinwire.settings.resumed_settings import evaluated
 from thinwire.train import loop
-from thinwire.train.arguments import read_train
 from thinwire.train.auto import automatic
-from thinwire.train.commands.inspect import describe
-from thinwire.train.run.build import Run
-from thinwire.train.settings.resumed_settings import evaluated
+from thinwire.train.build import Run
 
 CASE = Case("Interleaved1F1B", 2, forward="delta(int4)", backward="int4", steps=6)
 
@@ -101,7 +101,9 @@ def measured_as(rate: float) -> Iterator[None]:
         return widths, routes
 
     with (
-        mock.patch.dict(vars(sys.modules["thinwire.doctor.coding"]), _STEPS=1),  # timed in vain
+        mock.patch.dict(
+            vars(sys.modules["thinwire.planning.doctor.coding"]), _STEPS=1
+        ),  # timed in vain
         mock.patch.object(automatic.measurements, "measure", measure),
         mock.patch.object(automatic.Automatic, "note_compute"),
     ):

@@ -10,12 +10,12 @@ from rich.console import Console
 
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, place_of
-from thinwire import doctor
-from thinwire.train.arguments import read_doctor
-from thinwire.train.commands.doctor import examine
-from thinwire.train.feasibility import consistency
-from thinwire.train.run.build import planned
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_doctor
+from thinwire.commands.doctor import examine
+from thinwire.planning import doctor
+from thinwire.planning.choosing import planned
+from thinwire.resolving import consistency
+from thinwire.tasks.registry import task_of
 
 
 def examined(rank: int, world_size: int, words: list[str]) -> dict[str, Any]:

@@ -14,10 +14,10 @@ from tests.distributed.test_pretrained import losses, options, summary_of
 from tests.distributed.test_scoring import scored
 from tests.models import families
 from thinwire.cli import main
-from thinwire.page.content import Runs
-from thinwire.train.arguments import read_arguments
-from thinwire.train.commands import publish
-from thinwire.train.tasks.pretrained import texts
+from thinwire.commands import publish
+from thinwire.commands.arguments import read_arguments
+from thinwire.report.page.content import Runs
+from thinwire.tasks.pretrained import texts
 
 
 def test_a_run_on_quantized_weights_resumes_to_the_bit_and_merges_as_peft(pool, tmp_path):
@@ -104,7 +104,7 @@ def test_a_run_is_exported_and_pushed_at_its_end(tmp_path, monkeypatch):
             self.wfile.write(json.dumps(answer | {"files": files, "commitOid": "1"}).encode())
 
         def do_GET(self):  # the repository has no files yet
-            self.send_response(200)
+            self.send_response(200 if "/tree/" in self.path else 404)
             self.end_headers()
             self.wfile.write(b"[]")
 

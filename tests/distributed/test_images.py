@@ -23,13 +23,13 @@ from tests.distributed.runs import (
     saved,
 )
 from tests.images import idx_in
-from thinwire.train.arguments import read_train
-from thinwire.train.feasibility import consistency
-from thinwire.train.folder import weights
+from thinwire.checkpoint import weights
+from thinwire.commands.arguments import read_train
+from thinwire.resolving import consistency
+from thinwire.tasks import batches
+from thinwire.tasks.registry import task_of
+from thinwire.train import build
 from thinwire.train.loop import learning_rate
-from thinwire.train.run import build
-from thinwire.train.tasks import batches
-from thinwire.train.tasks.registry import task_of
 
 #: Four steps an epoch, the last one of fewer images.
 TINY = [

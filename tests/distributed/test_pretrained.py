@@ -14,16 +14,17 @@ from safetensors.torch import load_file
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, assert_equal_runs, place_of, run, text_in
 from tests.models import saved
-from thinwire.train.arguments import read_arguments, read_train
-from thinwire.train.commands.export import export
-from thinwire.train.commands.generate import generate
-from thinwire.train.commands.requests import read_export, read_generate
-from thinwire.train.feasibility import consistency
+from thinwire.checkpoint import run_folder
+from thinwire.commands.arguments import read_arguments, read_train
+from thinwire.commands.export import export
+from thinwire.commands.generate import generate
+from thinwire.commands.requests import read_export, read_generate
+from thinwire.planning.choosing import course_of
+from thinwire.resolving import consistency
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.registry import task_of
+from thinwire.train.build import build_optimizer
 from thinwire.train.loop import learning_rate
-from thinwire.train.run import run_folder
-from thinwire.train.run.build import build_optimizer, course_of
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.registry import task_of
 
 SHORT = [
     *("--train.batch=8", "--pipeline.microbatches=4", "--link.rate=none", "--threads=1"),

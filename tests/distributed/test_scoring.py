@@ -16,16 +16,18 @@ from torch import nn
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, run, text_in
 from tests.images import idx_in
-from thinwire.train.commands.evaluate import score, warnings
-from thinwire.train.commands.requests import EvalRequest, read_eval, read_recalibrate
-from thinwire.train.feasibility import consistency
-from thinwire.train.run import run_folder
-from thinwire.train.run.build import RankPlace, build
-from thinwire.train.saved.latest import choose
-from thinwire.train.saved.resume import fetch_weights
-from thinwire.train.settings.config import ConfigError, PlanConfig
-from thinwire.train.tasks.batches import epoch_order
-from thinwire.train.tasks.registry import task_of
+from thinwire.checkpoint import run_folder
+from thinwire.checkpoint.latest import choose
+from thinwire.checkpoint.resume import fetch_weights
+from thinwire.commands.evaluate import score, warnings
+from thinwire.commands.requests import read_eval, read_recalibrate
+from thinwire.launch.requests import EvalRequest
+from thinwire.resolving import consistency
+from thinwire.settings.config import ConfigError, PlanConfig
+from thinwire.tasks.batches import epoch_order
+from thinwire.tasks.registry import task_of
+from thinwire.train.build import build
+from thinwire.train.place import RankPlace
 
 IMAGES = [
     *("--model.kind=resnet8", "--train.batch=12", "--train.epochs=4", "--train.lr=0.02"),

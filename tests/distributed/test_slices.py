@@ -5,9 +5,9 @@ import json
 import pytest
 
 from tests.distributed import runs
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, spec_checks
-from thinwire.train.settings.config import ConfigError
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency, spec_checks
+from thinwire.settings.config import ConfigError
 
 RAW = ["--forward=raw", "--backward=raw", "--gradients=raw"]
 SLICED = "--parallel.tensor=2"

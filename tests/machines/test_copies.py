@@ -10,13 +10,12 @@ import pytest
 from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, Ending, run, text_in
-from thinwire.train.folder import checkpoint_part
-from thinwire.train.folder.checkpoint_part import Content
-from thinwire.train.joining import copies
-from thinwire.train.joining.conversation import Conversation
-from thinwire.train.run import run_folder
-from thinwire.train.saved.latest import look
-from thinwire.train.settings import by_name
+from thinwire.checkpoint import checkpoint_part, run_folder
+from thinwire.checkpoint.checkpoint_part import Content
+from thinwire.checkpoint.latest import look
+from thinwire.launch import copies
+from thinwire.launch.conversation import Conversation
+from thinwire.settings import by_name
 
 WORDS = ("--steps=80", "--checkpoint.every=5", "--checkpoint.copy-references=never")
 NOT_EXACT = "no longer equals an undisturbed one to the bit"

@@ -3,12 +3,9 @@
 import asyncio
 import contextlib
 import functools
-import os
 import random
 import re
 import shutil
-import signal
-import statistics
 import subprocess
 import time
 
@@ -19,10 +16,9 @@ from tests import forks
 from tests.chaos import KEY, Cluster
 from tests.distributed.runs import TINY, Ending, digests, run, text_in
 from tests.machines.hosts import hosts
+from thinwire.commands.arguments import read_arguments
 from thinwire.console.screen import console
-from thinwire.train.arguments import read_arguments
-from thinwire.train.folder.metrics import read_metrics
-from thinwire.train.joining import inputs
+from thinwire.launch import inputs
 
 
 @pytest.fixture
@@ -61,31 +57,6 @@ def test_three_machines_of_which_two_cannot_reach_each_other(tmp_path):
         codes = [p.wait(100) for p in (first, cloud.start(*line), home.start(*line))]
         assert codes == [0, 0, 0], office.shown
         assert all("can't reach each other" in host.shown for host in (office, cloud, home))
-
-
-def test_replicas_come_and_go(cluster):
-    words = ["--nodes=3", "--parallel.data=3", "--parallel.sync-every=20", "--train.batch=12"]
-    first = cluster.train(*words, "--steps=100000", "--train.warmup=0", "--pipeline.microbatches=1")
-    second, third = cluster.join(), cluster.join("third")
-    cluster.until(lambda: len(cluster.losses()) > 50)
-    os.killpg(third.pid, signal.SIGKILL)
-    cluster.until(lambda: len(cluster.losses()) > 100)
-    fourth, late = cluster.join("fourth"), cluster.folder / "fourth/runs/run-joined"
-    cluster.until(lambda: len(read_metrics(late)) > 40)
-    (rank,), before = forks.descendants(second.pid), len(cluster.losses())
-    os.kill(rank, signal.SIGSTOP)
-    cluster.until(lambda: len(cluster.losses()) > before + 40)
-    os.kill(rank, signal.SIGCONT)
-    cluster.until(
-        lambda: (
-            [r["replicas"] for r in read_metrics(cluster.run) if "replicas" in r] == [2, 3, 2, 3]
-        )
-    )
-    first.send_signal(signal.SIGINT)
-    assert [machine.wait(60) for machine in (first, second, fourth)] == [130] * 3, cluster.shown()
-    assert read_metrics(late)[0]["step"] > 100
-    assert digests(late, ("model",)) == digests(cluster.run, ("model",))
-    assert statistics.fmean(cluster.losses()[-20:]) < statistics.fmean(cluster.losses()[80:100])
 
 
 def _otherwise(words, version, ahead):

@@ -18,16 +18,16 @@ from tests.models import saved
 from tests.models.test_dequantizing import in_fp8
 from tests.models.test_hub import Hub
 from tests.parity import save
+from thinwire.commands.arguments import read_arguments
 from thinwire.console.screen import console
+from thinwire.launch import packing, receiving
+from thinwire.launch.conversation import Conversation
 from thinwire.models.files import INDEX, PARTIAL, WHOLE, tensor_file
 from thinwire.models.stored_weights import HAS_OWN_HEAD
 from thinwire.network.sealed.link import RECORD_BYTES
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.joining import packing, receiving
-from thinwire.train.joining.conversation import Conversation
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.registry import task_of
+from thinwire.resolving import consistency
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.registry import task_of
 
 NF4 = ("--lora.rank=2", "--model.dtype=nf4")
 WIDE = {"hidden_size": 640, "intermediate_size": 64}  # two columns of outliers
@@ -50,7 +50,7 @@ def sent(config):
         if file.name != INDEX:
             (folder / file.name).write_bytes(file.read_bytes())
     (folder / PARTIAL).write_text(json.dumps(plan["partial"]))
-    for file, tensors in packing.packed(config, str(source), plan["seats"][1]):
+    for file, tensors in packing.packed(config, str(source), plan["slots"][1]):
         save_file(tensors, folder / file)
     return folder
 

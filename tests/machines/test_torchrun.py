@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from tests.machines.hosts import hosts
-from thinwire.train.machines.torchrun import Ranks
+from thinwire.launch.torchrun import Ranks
 
 
 def join() -> None:

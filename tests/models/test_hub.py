@@ -19,8 +19,8 @@ from tests.models import saved
 from thinwire.cli import main
 from thinwire.models.files import INDEX, WHOLE, Files
 from thinwire.models.hub import HubError
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained.tokens import Tokenizer
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.tokens import Tokenizer
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 #: What the hub answers for models of these names.

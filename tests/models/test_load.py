@@ -14,8 +14,8 @@ from huggingface_hub.errors import EntryNotFoundError
 import thinwire as tw
 from tests.models import saved
 from tests.models.families import CLASSES, FAMILIES, made, tokens
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained.tokens import Tokenizer
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.tokens import Tokenizer
 
 
 @pytest.mark.parametrize("name", FAMILIES)

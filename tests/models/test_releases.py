@@ -10,9 +10,9 @@ import pytest
 import thinwire as tw
 from tests.models import saved
 from thinwire.models.releases import OLDEST, outdated
-from thinwire.train.settings.by_name import build
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.registry import task_of
+from thinwire.settings.by_name import build
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.registry import task_of
 
 
 def test_installed_releases_will_do() -> None:

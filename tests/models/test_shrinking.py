@@ -9,7 +9,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import thinwire as tw
 from tests.models import families
-from thinwire.train.tasks.vision.resnet import ResNetStage
+from thinwire.tasks.vision.resnet import ResNetStage
 
 
 def cnn():

@@ -15,7 +15,7 @@ from tests.network.endpoints import NODES, sealed
 from tests.network.proxy import Proxy
 from thinwire.network.sealed import dialling
 from thinwire.network.sealed.key import Key
-from thinwire.train.tasks.memory import resident_memory
+from thinwire.tasks.memory import resident_memory
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from torch.distributed import pipelining
 import thinwire as tw
 from thinwire.cli import main
 from thinwire.pipeline import engine
-from thinwire.simulation.trial import check_engine
+from thinwire.planning.simulation.trial import check_engine
 
 
 def test_the_hooks_of_this_torch_are_those_that_we_override() -> None:

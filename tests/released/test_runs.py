@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.distributed import runs
-from thinwire.train.folder.metrics import read_metrics
+from thinwire.checkpoint.metrics import read_metrics
 
 CASES = [("69e97e5", "delta"), ("69e97e5", "local-steps")]
 CASES += [("126108d", "delta"), ("126108d", "local-steps"), ("126108d", "nf4")]

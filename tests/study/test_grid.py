@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from thinwire.resolving import consistency
+from thinwire.settings import by_name
+from thinwire.settings.config import ConfigError
 from thinwire.study.grid import Grid, read
 from thinwire.study.study_command import read_options
-from thinwire.train.feasibility import consistency
-from thinwire.train.settings import by_name
-from thinwire.train.settings.config import ConfigError
 
 
 def grid_of(tmp_path: Path, text: str, **options: object) -> Grid:

@@ -6,10 +6,14 @@ import dataclasses
 
 import pytest
 
+from thinwire.commands.arguments import read_arguments
 from thinwire.data_parallel.reducer import DEFAULT
-from thinwire.simulation import Compute, Job, Message, Route
-from thinwire.simulation.widths import LEFT, Widths, bits_of
-from thinwire.train.arguments import read_arguments
+from thinwire.planning.simulation import Compute, Job, Message, Route
+from thinwire.planning.simulation.widths import LEFT, Widths, bits_of
+from thinwire.resolving import consistency, spec_checks
+from thinwire.resolving.resolve import resolve
+from thinwire.settings.config import ConfigError
+from thinwire.settings.plans import plan_of, read_edges, write_edges
 from thinwire.train.auto.automatic import (
     _ADAPTED,
     Automatic,
@@ -18,10 +22,6 @@ from thinwire.train.auto.automatic import (
     ladders,
 )
 from thinwire.train.auto.measurements import finest, network_of, probe_seconds
-from thinwire.train.feasibility import consistency, spec_checks
-from thinwire.train.feasibility.resolving import resolve
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.settings.plans import plan_of, read_edges, write_edges
 
 
 def following(rate: float, pair: tuple[str, str], steps_s: float = 1.0) -> Automatic:

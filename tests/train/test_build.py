@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.report import overview
-from thinwire.train.run.build import planned
-from thinwire.train.settings.config import Config
-from thinwire.train.tasks import batches
-from thinwire.train.tasks.gpt import text as data
-from thinwire.train.tasks.gpt.model import Gpt
-from thinwire.train.tasks.gpt.text import Samples
+from thinwire.commands.arguments import read_arguments
+from thinwire.planning.choosing import planned
+from thinwire.report import overview
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config
+from thinwire.tasks import batches
+from thinwire.tasks.gpt import text as data
+from thinwire.tasks.gpt.model import Gpt
+from thinwire.tasks.gpt.text import Samples
 
 TEXT = data.Text(bytes(128 * 16 * 4), bytes(1024), "0" * 64, "a text")  # 4 steps an epoch
 TILE = "predicted(tile,by=token+previous)"

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, replication, spec_checks
-from thinwire.train.feasibility.resolving import resolve
-from thinwire.train.settings import by_name, config, quantities, spelling
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.settings.quantities import link_latency, link_rate
-from thinwire.train.tasks import memory
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency, replication, spec_checks
+from thinwire.resolving.resolve import resolve
+from thinwire.settings import by_name, config, quantities, spelling
+from thinwire.settings.config import Config, ConfigError
+from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks import memory
 
 
 def test_no_arguments_give_the_documented_defaults() -> None:

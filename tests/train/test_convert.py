@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from thinwire.cli import main
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving.consistency import resolved
+from thinwire.settings import foreign
+from thinwire.settings.config import ConfigError, TrainConfig
 from thinwire.train.loop import learning_rate
-from thinwire.train.settings import foreign
-from thinwire.train.settings.config import ConfigError, TrainConfig
 
 AXOLOTL = {"base_model": "a/model", "datasets": [{"path": "a/set", "type": "chat_template"}]}
 LORA = AXOLOTL | {"adapter": "lora"}

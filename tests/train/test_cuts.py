@@ -11,11 +11,11 @@ from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, results, run, text_in
 from tests.models import saved
 from tests.models.families import tokens
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.tasks import cuts
-from thinwire.train.tasks.pretrained.model import Pretrained
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks import cuts
+from thinwire.tasks.pretrained.model import Pretrained
 
 
 def resolved(*words: str) -> Config:

@@ -9,9 +9,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.train.settings.config import ConfigError, DataConfig
-from thinwire.train.tasks.batches import IGNORED
-from thinwire.train.tasks.gpt import text as data
+from thinwire.settings.config import ConfigError, DataConfig
+from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.gpt import text as data
 
 
 def test_the_embedded_text_splits_by_topic_and_always_the_same_way() -> None:

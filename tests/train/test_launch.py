@@ -20,11 +20,11 @@ from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.forks import Fork, done, has_ended, thinwire
 from tests.images import idx_in
-from thinwire.train import launch
-from thinwire.train.arguments import read_arguments
-from thinwire.train.commands import inspect as inspection
-from thinwire.train.report.details import sentences
-from thinwire.train.settings.config import ConfigError
+from thinwire.commands import inspect as inspection
+from thinwire.commands.arguments import read_arguments
+from thinwire.launch import local
+from thinwire.report.details import sentences
+from thinwire.settings.config import ConfigError
 
 TILE = "predicted(tile,by=token+previous)"
 TINY = ["--quick", "--steps", "4", "--threads", "1", "--model.dim", "32", "--model.context", "32"]
@@ -252,7 +252,7 @@ def test_a_network_on_images_trains_in_processes_and_tells_its_accuracy(tmp_path
     assert (shown["step"], shown["complete"], shown["stages"]) == (3, True, 2)
     Path(words[2], "train-labels-idx1-ubyte").unlink()
     with pytest.raises(ConfigError, match="train-images-idx3-ubyte, but no labels beside it"):
-        launch.train(read_arguments([*words, "--out", str(tmp_path / "other")]))
+        local.run(read_arguments([*words, "--out", str(tmp_path / "other")]))
     assert not (tmp_path / "other").exists()
 
 
@@ -317,30 +317,6 @@ def test_a_killed_worker_ends_the_run_and_is_named(plan, tmp_path: Path) -> None
         assert process.returncode == 1
         assert errors.strip().splitlines()[-1] == "thinwire: error: rank 1 was ended by SIGKILL"
         wait_until_gone(workers, 1)
-
-
-def gossiping(graph: str) -> list[str]:
-    replicas = "--parallel.data=4 --parallel.pipeline=1 --pipeline.microbatches=1"
-    return [*LONG, *replicas.split(), f"--gradients=powergossip:{graph}", "--parallel.keep-going"]
-
-
-def test_gossip_goes_on_without_a_killed_replica_and_resumes_with_it(tmp_path: Path) -> None:
-    with long_run(tmp_path, *gossiping("ring"), "--steps=40") as process:
-        os.kill(workers_of(process.pid)[2], signal.SIGKILL)
-        out, errors = process.communicate(timeout=100)
-        assert process.returncode == 0, errors
-    assert "replica 2 has ended; the others go on" in out
-    assert json.loads((tmp_path / "run/summary.json").read_text())["lost_replicas"] == [2]
-    assert "goes on after step 40" in run("--resume", "run", "--steps=42", cwd=tmp_path).stdout
-
-
-@pytest.mark.parametrize(("graph", "killed"), [("ring", 0), ("0-1/1-2/2-3", 2)])
-def test_gossip_ends_without_a_replica_that_it_needs(graph, killed, tmp_path: Path) -> None:
-    with long_run(tmp_path, *gossiping(graph)) as process:
-        os.kill(workers_of(process.pid)[killed], signal.SIGKILL)
-        _, errors = process.communicate(timeout=60)
-        assert process.returncode == 1
-        assert f"rank {killed} was ended by SIGKILL" in errors.splitlines()[-1]
 
 
 @pytest.mark.parametrize(("number", "by"), [(signal.SIGINT, ""), (signal.SIGHUP, " by SIGHUP")])

@@ -5,16 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.train.settings.config import Config, ModelConfig, PipelineConfig, TrainConfig
-from thinwire.train.tasks import cuts
-from thinwire.train.tasks.gpt.model import (
-    Gpt,
-    GptStage,
-    build_stage,
-    freeze,
-    parameter_count,
-    tie_local,
-)
+from thinwire.settings.config import Config, ModelConfig, PipelineConfig, TrainConfig
+from thinwire.tasks import cuts
+from thinwire.tasks.gpt.model import Gpt, GptStage, build_stage, freeze, parameter_count, tie_local
 
 SMALL = ModelConfig(layers=4, dim=32, heads=4, context=16)
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from thinwire.commands.arguments import read_train
 from thinwire.console.words import typed
-from thinwire.train.arguments import read_train
-from thinwire.train.settings import by_name, resumed_settings, spelling
-from thinwire.train.settings import config as configuration
-from thinwire.train.settings.config import Config, ConfigError
+from thinwire.settings import by_name, resumed_settings, spelling
+from thinwire.settings import config as configuration
+from thinwire.settings.config import Config, ConfigError
 
 
 def resumed(folder: Path, before: dict[str, Any], *words: str) -> Config:

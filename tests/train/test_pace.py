@@ -4,10 +4,11 @@ import pytest
 import torch
 
 import tests.schemes.later  # noqa: F401  registers it
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, step_time
-from thinwire.train.settings.config import Config
-from thinwire.train.tasks.gpt.model import Gpt
+from thinwire.commands.arguments import read_arguments
+from thinwire.planning import step_time
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config
+from thinwire.tasks.gpt.model import Gpt
 
 FIRST, CHANGE = 2144, 1120  # bytes of 2,048 values in int8 and int4
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.run.build import planned
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.gpt import text as data
+from thinwire.commands.arguments import read_arguments
+from thinwire.planning.choosing import planned
+from thinwire.resolving import consistency
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.gpt import text as data
 
 TEXT = data.Text(bytes(16 * 16 * 4), bytes(1024), "0" * 64, "a text")
 #: A step's activations are few beside the matrix that both ends share.

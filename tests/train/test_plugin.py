@@ -16,15 +16,15 @@ from tests.test_plugins import SIGN, written
 from tests.train.test_launch import run, summary_of
 from thinwire import plugins
 from thinwire.cli import main
-from thinwire.train.arguments import read_arguments, read_train
-from thinwire.train.commands.inspect import describe
-from thinwire.train.commands.requests import read_eval, read_recalibrate
-from thinwire.train.feasibility import consistency
-from thinwire.train.run import data_ranks
-from thinwire.train.settings import by_name, spelling
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.settings.spelling import to_toml
-from thinwire.train.tasks.gpt import text as data
+from thinwire.commands.arguments import read_arguments, read_train
+from thinwire.commands.inspect import describe
+from thinwire.commands.requests import read_eval, read_recalibrate
+from thinwire.resolving import consistency
+from thinwire.settings import by_name, spelling
+from thinwire.settings.config import ConfigError
+from thinwire.settings.spelling import to_toml
+from thinwire.tasks.gpt import text as data
+from thinwire.train import data_ranks
 
 
 def test_a_run_with_a_codec_of_ones_own_goes_on_from_where_its_file_is_by_then(
@@ -102,7 +102,7 @@ def test_ranks_whose_files_differ_refuse_to_train(
 
     monkeypatch.setattr("torch.distributed.get_world_size", lambda: 2)
     monkeypatch.setattr("torch.distributed.all_gather", gather)
-    monkeypatch.setattr("thinwire.train.run.ranks.gather_json", lambda value: [value, value])
+    monkeypatch.setattr("thinwire.ranks.gather_json", lambda value: [value, value])
     with pytest.raises(ConfigError, match="rank 1 has other plugins than rank 0"):
         data_ranks.agree(config, text)
 

@@ -1,5 +1,6 @@
 """Settings resolve alike under every launcher, however they are spelled."""
 
+import dataclasses
 import itertools
 import re
 import shlex
@@ -7,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import combinations
-from thinwire.train.feasibility.resolving import Launcher, resolve, why_not_elastic
-from thinwire.train.settings.config import ConfigError
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import combinations
+from thinwire.resolving.resolve import Launcher, resolve
+from thinwire.settings.config import ConfigError
 
 LAUNCHERS = {
     "train": ("", Launcher()),
@@ -73,9 +74,15 @@ def test_a_real_network_is_throttled_only_if_that_is_asked_for(launcher, tmp_pat
 def test_start_is_elastic_or_says_why_not():
     words, lines = "--parallel.data 4 --gradients local(int4,every=50)", []
     config = resolved(words, "start", lines)
-    assert (config.machines, why_not_elastic(config), lines) == (4, None, [])
-    assert resolved(f"{words} --parallel.overlap 2", "start", lines).machines == 2
-    assert "not elastic, because of --parallel.overlap" in lines[0]
+    assert (config.machines, config.parallel.elastic, lines) == (4, True, [])
+    config = resolved(f"{words} --nproc 2 --parallel.pipeline 1", "start", lines)
+    assert (config.machines, config.parallel.elastic) == (2, False)
+    assert "not elastic, because of several replicas on a machine" in lines[0]
+
+
+def test_resolved_settings_cannot_be_rewritten():
+    with pytest.raises((TypeError, ValueError), match="is_final"):
+        dataclasses.replace(resolved(""), nproc=4)
 
 
 # The table in the manual.
@@ -86,8 +93,8 @@ FEATURES = {
     "Local steps": "--parallel.sync-every 4",
     "`sync-seconds`": "--parallel.sync-every 4 --parallel.sync-seconds 9",
     "Gossip": "--gradients gossip(int8)",
-    "`keep-going`": "--gradients gossip(int8) --parallel.keep-going",
-    "Elastic": "--parallel.sync-every 4",
+    "`keep-going`": "--parallel.keep-going",
+    "Elastic": "--parallel.elastic",
     "`auto`": "--forward auto",
     "1-bit Adam": "--train.optimizer onebit-adam(warmup=2)",
 }
@@ -96,12 +103,12 @@ FEATURES = {
 def verdict(*features):
     words = " ".join(["--parallel.data 2 --parallel.pipeline 1", *map(FEATURES.get, features)])
     try:
-        config = resolved(words, "start")
+        resolved(words, "start")
     except ConfigError as error:
         reasons = [*dict.fromkeys(combinations.REFUSED.values())]
         (number,) = (n for n, reason in enumerate(reasons, 1) if reason in str(error))
         return f"no ({number})"
-    return "waits" if "Elastic" in features and why_not_elastic(config) else "yes"
+    return "yes"
 
 
 def table():
@@ -119,7 +126,7 @@ def table():
 def test_the_manual_says_which_features_combine():
     page = Path(__file__).parents[2].joinpath("docs", "combinations.md").read_text()
     assert table() in page, "print the table with: python -m tests.train.test_resolving"
-    assert len(re.findall(r"\| (?:yes|no|waits)", page)) == 36
+    assert len(re.findall(r"\| (?:yes|no)", page)) == 36
 
 
 if __name__ == "__main__":

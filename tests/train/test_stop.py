@@ -14,8 +14,9 @@ from rich.console import Console
 from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.train.test_launch import long_run, run
-from thinwire.train.machines import stop
-from thinwire.train.machines.stop import Stop, at_once_line, heeded, torchrun_command
+from thinwire.checkpoint import stop
+from thinwire.checkpoint.stop import Stop, heeded
+from thinwire.launch.messages import Phase, aborted_line, torchrun_command
 
 
 def test_a_run_that_sigterm_stopped_goes_on_as_if_nothing_had_happened(
@@ -117,15 +118,15 @@ def test_a_run_is_complete_once_it_has_its_summary(pool: Pool, tmp_path: Path) -
 @pytest.mark.parametrize(
     ("phase", "line"),
     [
-        (None, "thinwire: stopped"),
-        ("training", "thinwire: stopped"),
-        ("closing", "thinwire: stopped; the last step is saved, go on with: RESUME run"),
-        ("complete", "thinwire: stopped; the run in run is complete"),
+        (None, "stopped"),
+        ("training", "stopped"),
+        ("closing", "stopped; the last step is saved, go on with: RESUME run"),
+        ("complete", "stopped; the run in run is complete"),
     ],
 )
 def test_a_complete_run_is_not_to_be_gone_on_with(phase: str | None, line: str) -> None:
-    known = None if phase is None else (phase, Path("run"))
-    assert at_once_line(signal.SIGINT, known, lambda folder: f"RESUME {folder}") == line
+    known = None if phase is None else Phase(phase, Path("run"))
+    assert aborted_line(signal.SIGINT, known, lambda folder: f"RESUME {folder}") == line
 
 
 def test_a_hangup_that_nohup_has_ignored_stays_so() -> None:
@@ -148,6 +149,6 @@ def test_a_stop_before_the_export_says_how_to_export(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("config.toml").write_text('export_to = "tuned"\n[lora]\nrank = 8\n')
     Path(".tuned.part").mkdir()
-    line = at_once_line(signal.SIGINT, ("complete", Path()), str)
+    line = aborted_line(signal.SIGINT, Phase("complete", Path()), str)
     assert line.endswith("not exported; export it with: thinwire export . --out tuned --to adapter")
     assert not Path(".tuned.part").exists()

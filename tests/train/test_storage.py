@@ -4,13 +4,14 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.commands.arguments import read_arguments
+from thinwire.planning import step_time, storage
+from thinwire.planning.storage import StorageNeed, need_of, sentence, slow_disk, storage_of
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config, ConfigError
+from thinwire.settings.quantities import parse_size
 from thinwire.store.slots import slot_size
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, step_time, storage
-from thinwire.train.feasibility.storage import StorageNeed, need_of, sentence, slow_disk, storage_of
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.settings.quantities import parse_size
-from thinwire.train.tasks.gpt.model import Gpt
+from thinwire.tasks.gpt.model import Gpt
 
 ROW = 2048 + 16 * 6  # bytes of 2,048 values in int8
 SLOT = slot_size(ROW)

@@ -10,8 +10,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from thinwire.train.folder.tensor_files import TensorFiles, write_tensors
-from thinwire.train.settings.config import ConfigError
+from thinwire.models.tensor_files import TensorFiles, write_tensors
+from thinwire.settings.config import ConfigError
 
 TENSORS = {
     "flags": torch.tensor([True, False, True]),

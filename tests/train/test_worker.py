@@ -7,10 +7,11 @@ import dataclasses
 import pytest
 import torch
 
-from thinwire.train import worker
-from thinwire.train.feasibility import consistency
-from thinwire.train.run import threads as run_threads
-from thinwire.train.settings.config import Config, LinkConfig
+import thinwire as tw
+from thinwire.launch import worker
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config, LinkConfig
+from thinwire.train import threads as run_threads
 
 
 def failed_allocation() -> RuntimeError:
@@ -21,15 +22,21 @@ def failed_allocation() -> RuntimeError:
 
 def test_a_failed_allocation_is_a_line_that_says_what_was_asked_for() -> None:
     failure = worker._failure(failed_allocation(), rank=1, to_lower="--model.dim")
-    assert failure["expected"]
-    assert failure["message"].startswith("rank 1: out of memory: there is no room for 1,000,000.0")
-    assert "lower --model.dim" in failure["message"]
+    assert failure.expected
+    assert failure.why.startswith("rank 1: out of memory: there is no room for 1,000,000.0")
+    assert "lower --model.dim" in failure.why
 
 
 def test_a_failed_allocation_is_found_below_the_errors_that_it_led_to() -> None:
     outer = RuntimeError("stage 0 failed in forward")
     outer.__cause__ = failed_allocation()
-    assert "out of memory" in worker._failure(outer, 0, "--model.dim")["message"]
+    assert "out of memory" in worker._failure(outer, 0, "--model.dim").why
+
+
+def test_errors_that_cause_each_other_are_reported():
+    lost, wrapped = tw.LinkError("no sums from rank 1"), RuntimeError("stage 0 failed in forward")
+    lost.__cause__, wrapped.__cause__ = wrapped, lost
+    assert worker._failure(lost, 0, "--model.dim").why == "rank 0: no sums from rank 1"
 
 
 @pytest.mark.parametrize(("cores", "threads"), [(8, 4), (2, 1), (1, 1)])

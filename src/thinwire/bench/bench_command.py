@@ -18,8 +18,8 @@ from thinwire.bench.option_values import number, writable
 from thinwire.console import plugins
 from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser
+from thinwire.settings.config import PLUGIN_HELP
 from thinwire.spec import names, nearest
-from thinwire.train.settings.config import PLUGIN_HELP
 
 if TYPE_CHECKING:
     from thinwire.codecs import Codec
@@ -162,7 +162,7 @@ def measure(options: Options) -> int:
     import thinwire.bench.run
     from thinwire.bench import report, timing
     from thinwire.native import library
-    from thinwire.train.report.overview import LiveLine, console
+    from thinwire.report.overview import LiveLine, console
 
     selected: list[Codec] | None = None
     if options.codecs is not None:

@@ -18,7 +18,7 @@ from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.errors import SpecError
 from thinwire.native import library
-from thinwire.train.tasks.memory import physical_memory
+from thinwire.tasks.memory import physical_memory
 
 COPIES_A_ROUND = 4
 

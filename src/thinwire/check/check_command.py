@@ -16,7 +16,7 @@ from thinwire import plugins
 from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser
 from thinwire.console.plugins import load
-from thinwire.train.settings.config import PLUGIN_HELP
+from thinwire.settings.config import PLUGIN_HELP
 
 if TYPE_CHECKING:
     from thinwire.check.suite import Report
@@ -44,7 +44,7 @@ def run(arguments: Sequence[str]) -> int:
     specs = _specs(options)
     from thinwire.check import report
     from thinwire.check.suite import examine
-    from thinwire.train.report.overview import LiveLine, console
+    from thinwire.report.overview import LiveLine, console
 
     with contextlib.suppress(ValueError):  # only the main thread may set handlers
         signal.signal(signal.SIGINT, signal.default_int_handler)  # the live line cleans up

@@ -14,9 +14,9 @@ from thinwire.check.ends import equal
 from thinwire.check.exchanges import small_loss, small_model
 from thinwire.check.ranks import DEADLINE, RANKS, together
 from thinwire.check.requirement import NotApplicable, need, need_spec, on, requirement
+from thinwire.checkpoint import weights
 from thinwire.network import MemoryTransport, Transport
 from thinwire.optimizers import HALP, OptimizerExchange, OptimizerSpec, optimizer
-from thinwire.train.folder import weights
 
 _RATES = (0.1, 0.01, 0.001)
 _STEPS = 60

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from thinwire.data_parallel.ddp import CompressedDDP, compress_ddp
     from thinwire.data_parallel.fsdp import CompressedFSDP, compress_fsdp
+    from thinwire.data_parallel.group import ReplicaGroup
     from thinwire.data_parallel.liec import LiecReducer
     from thinwire.data_parallel.local import LocalSteps
     from thinwire.data_parallel.parameters import ParameterExchange
@@ -21,6 +22,7 @@ __all__ = [
     "LiecReducer",
     "LocalSteps",
     "ParameterExchange",
+    "ReplicaGroup",
     "averages_of",
     "compress_ddp",
     "compress_fsdp",
@@ -35,6 +37,7 @@ _HOMES = {
     "OneBitAdam": "optimizers",  # which programs import from here too
     "ParameterExchange": "data_parallel.parameters",
     "QuantizedAdam": "optimizers",
+    "ReplicaGroup": "data_parallel.group",
     "averages_of": "data_parallel.replicas",
     "compress_ddp": "data_parallel.ddp",
     "compress_fsdp": "data_parallel.fsdp",

@@ -148,7 +148,8 @@ class Averager:
         self._bucket_of: dict[int, tuple[int, ...]] = {}
         self._unassigned: dict[str, Tensor] = {}  # state of tensors that are in no bucket now
         self._flow = Flow()
-        self._steps = 0  # begun, including discarded ones
+        self._steps = self._settled = 0  # begun and ended, including discarded ones
+        self._generation, self._active = peers.generation, _among(exchange, peers)
         self._size = bucket
         self._spent = {"wall_s": 0.0, "cpu_s": 0.0}
         self.optimizer: torch.optim.Optimizer | None = None
@@ -194,9 +195,23 @@ class Averager:
 
     def begin(self) -> None:
         """Begin a step, on all ranks."""
+        self._follow_group()
         self._flow = Flow()
         self._steps += 1
         self.peers.begin_step()
+
+    def count_from(self, steps: int) -> None:
+        """Continue as if so many steps had been averaged."""
+        self._steps = self._settled = steps
+
+    def _follow_group(self) -> None:
+        """Drop all state if the group has changed, since it belongs to the earlier members."""
+        if self._generation != self.peers.generation:
+            self._generation = self.peers.generation
+            self._active = _among(self.exchange, self.peers)
+            self.adopt((self._settled, {}))
+            self._bucket_of = {}
+            self.form()
 
     def add(self, bucket: int, numbers: Sequence[int], tensors: Sequence[Tensor | None]) -> None:
         """Begin to average a bucket of ``tensors``, which are 1-D and contiguous, or None if absent
@@ -240,12 +255,19 @@ class Averager:
         """
         own = None if fragment is None else set(self._fragments[fragment])
         began = time.perf_counter(), time.thread_time()
-        self.begin()
-        replies: Callable[[], list[Any]] = list if message is None else self.peers.tell(message)
-        for bucket, numbers in enumerate(self.split()):
-            if own is None or numbers[0] in own:
-                self.add(bucket, numbers, [value(n) for n in numbers])
-        averaged = self.finish()._replace(messages=replies())
+
+        def once() -> Averaged:
+            self.begin()
+            replies = list if message is None else self.peers.tell(message)
+            for bucket, numbers in enumerate(self.split()):
+                if own is None or numbers[0] in own:
+                    self.add(bucket, numbers, [value(n) for n in numbers])
+            averaged = self.finish()._replace(messages=replies())
+            if self.exchange.averages == "parameters":  # only neighbours have seen a bad value
+                return averaged._replace(finite=all(self.peers.tell(averaged.finite)()))
+            return averaged
+
+        averaged = self.peers.attempt(once)
         self._spent["wall_s"] += time.perf_counter() - began[0]
         self._spent["cpu_s"] += time.thread_time() - began[1]
         return averaged
@@ -263,6 +285,7 @@ class Averager:
                 averaging.commit()
             else:
                 averaging.discard()
+        self._settled = self._steps
         if counts:
             self.exchange.end_step(list(self._buckets.values()), self.peers)
 
@@ -304,7 +327,7 @@ class Averager:
         """Create the state of a bucket of these tensors."""
         dtype, device = self._like[numbers[0]]
         members = [self._members[n] for n in numbers]
-        return self.exchange.averaging(members, dtype, self._coded_on[device], self.peers)
+        return self._active.averaging(members, dtype, self._coded_on[device], self.peers)
 
     def form(self) -> None:
         """Create the buckets of ``split``."""
@@ -313,6 +336,7 @@ class Averager:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of this rank's state, by plain names."""
+        self._follow_group()
         spec = torch.frombuffer(bytearray(str(self.exchange).encode()), dtype=torch.uint8)
         state = {"steps": torch.tensor(self._steps), "spec": spec} | _copied(self._unassigned)
         for averaging in self._buckets.values():
@@ -330,6 +354,7 @@ class Averager:
     def prepared(self, state: Mapping[str, Tensor]) -> Prepared:
         """Check ``state`` as ``load_state_dict`` does, and return it in the form that ``adopt``
         takes."""
+        self._follow_group()
         steps = counted(state, "steps")
         spec = state.get("spec")
         expected = {"steps", "spec"}
@@ -354,7 +379,16 @@ class Averager:
     def adopt(self, prepared: Prepared) -> None:
         """Continue from a state that ``prepared`` returned."""
         (self._steps, self._buckets), self._unassigned = prepared, {}
+        self._settled = self._steps
         self._bucket_of = {b: tuple(numbers) for b, numbers in enumerate(self.split())}
+
+
+def _among(chosen: Exchange, peers: Peers) -> Exchange:
+    """Return the exchange that suits the replicas which are present."""
+    active = chosen if peers.size == peers.slots else chosen.among(peers.size)
+    if active != chosen and peers.size > 1 and peers.rank == 0:
+        _log_once(f"{chosen} does not fit {peers.size} replicas, so they use {active}")
+    return active
 
 
 def square_of(x: Tensor) -> float:

@@ -1,9 +1,10 @@
-"""What gradient reducers, local steps and gossip have in common, as a run sees them."""
+"""The interface that gradient averaging, local steps and gossip share."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -12,108 +13,135 @@ from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
 
 
-class Replicating(Protocol):
-    """What a run needs of its replicas' exchange, whichever kind it is."""
+class Replicating(ABC):
+    """A method of data parallelism, as a training loop uses it.
 
-    skipped: bool
-    #: Whether exchanges go on beside steps, or by fragments, so that replicas are never the same.
-    overlaps: bool
+    Attributes:
+        skipped: Whether the last exchange was discarded because a value was not finite.
+        is_periodic: Whether the models are averaged only every few steps, so that a run can stop
+            only after such an exchange.
+        overlaps: Whether exchanges overlap with steps or cover one fragment at a time, so that the
+            replicas are never equal.
+        message: A JSON value that a method without a ``reducer`` may send along with an exchange.
+        messages: The ``message`` of all ranks, if the last exchange carried them.
+    """
+
+    skipped = is_periodic = overlaps = False
+    message: Any = None
+    messages: Sequence[Any] = ()
 
     @property
+    @abstractmethod
     def peers(self) -> Peers:
-        """The replicas."""
+        """The ranks of all replicas that hold these parameters."""
 
     @property
     def agrees(self) -> bool:
-        """Whether replicas have the same parameters after an exchange."""
+        """Whether the replicas have the same parameters after an exchange."""
+        return True
 
     @property
     def reducer(self) -> Any:
-        """The ``reducer`` for ``tw.Pipeline``; None if replicas exchange nothing within a step."""
+        """The ``reducer`` for ``tw.Pipeline``, or None if nothing is exchanged within a step."""
+        return None
 
-    def end_step(self, last: bool = False) -> bool:
-        """Exchange what is due after an optimizer step, of which ``last`` marks the run's last
-        (collective).
+    @property
+    def shares(self) -> dict[str, float]:
+        """The share of all values that each exchange averages, if layers use different ones."""
+        return {}
 
-        Returns whether there was an exchange; ``skipped`` says whether it was not finite.
+    def leave_out(self, steps: int) -> None:  # noqa: B027  only local steps can be skipped
+        """Count steps that other ranks may take but this rank does not."""
+
+    def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
+        """Run the exchange that is due after a step of the optimizer. This method is collective.
+
+        Args:
+            last: Whether this is the last step of the run.
+            samples: The number of samples that this rank used in the step.
+
+        Returns:
+            Whether an exchange was completed.
+        """
+        return False
+
+    def wait(self) -> None:  # noqa: B027  most methods have no background work
+        """Wait for an exchange that runs in the background, so that ``peers`` can be used."""
+
+    def restart(self, done: int = 0) -> None:  # noqa: B027  most state is independent of them
+        """Reset the state that depends on the parameters, as they were replaced after ``done``."""
+
+    def common(self) -> dict[str, Tensor]:
+        """Return the tensors of ``state_dict`` from which a new replica derives its parameters.
+
+        They are not copies. If there are none, a new replica needs the model and the optimizer.
+        """
+        return {}
+
+    def regroup(self, done: int, is_new: bool) -> None:  # noqa: B027  as above
+        """Continue after step ``done`` in a group that replicas have joined, maybe this one."""
+
+    @abstractmethod
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return this rank's state, such as residuals, as plain tensors by name."""
+
+    @abstractmethod
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Restore this rank's state.
+
+        Args:
+            state: The result of :meth:`state_dict` on the same rank.
+
+        Raises:
+            ValueError: If the state does not fit. Nothing is changed in that case.
         """
 
-    def restart(self, done: int = 0) -> None:
-        """Forget all state that depends on the parameters, since these have been replaced after
-        ``done`` steps."""
-
-    def state_dict(self) -> dict[str, Tensor]:
-        """Return this rank's state, as plain tensors by name."""
-
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Continue from this rank's ``state_dict``; raises ValueError if it does not fit."""
-
+    @abstractmethod
     def report(self) -> dict[str, Any]:
-        """Return what this rank has sent, as plain numbers."""
+        """Return this rank's traffic as plain numbers; see docs/data-parallel.md."""
 
+    @abstractmethod
     def take_timers(self) -> dict[str, float]:
-        """Return seconds spent averaging since the last call: wall time, and this thread's CPU
-        time."""
+        """Return the seconds spent averaging since the last call, as ``wall_s`` and ``cpu_s``."""
 
     def close(self) -> None:
-        """Release the transport."""
+        """Release the transport. The object can't be used afterwards."""
+        self.peers.close()
 
 
-class Averages:
-    """Base of what averages by a single ``Averager`` and has no other state."""
-
-    overlaps = False
+class Averages(Replicating):
+    """The base class of methods that use a single ``Averager``."""
 
     def __init__(self, averager: Averager) -> None:
         self._averager = averager
-        self.skipped = False
 
     @property
     def agrees(self) -> bool:
         return self._averager.exchange.agrees
 
     @property
-    def reducer(self) -> Any:
-        return None
-
-    @property
     def peers(self) -> Peers:
-        """The replicas."""
         return self._averager.peers
-
-    def follow(self, optimizer: torch.optim.Optimizer) -> None:
-        """Let the exchange see the optimizer's learning rate, of which ``accordion`` makes use."""
-        self._averager.optimizer = optimizer
-
-    def end_step(self, last: bool = False) -> bool:
-        return False
-
-    def restart(self, done: int = 0) -> None:
-        """Do nothing: no state depends on the parameters."""
-
-    def state_dict(self) -> dict[str, Tensor]:
-        """Return this rank's residuals, as plain tensors by parameter name."""
-        return self._averager.state_dict()
-
-    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Continue from this rank's ``state_dict``; raises ValueError, with nothing changed, if it
-        does not fit."""
-        self._averager.load_state_dict(state)
-
-    def report(self) -> dict[str, Any]:
-        """Return what this rank has sent, as plain numbers; see docs/data-parallel.md."""
-        return self._averager.report()
-
-    def take_timers(self) -> dict[str, float]:
-        """Return seconds spent averaging since the last call: wall time, and this thread's CPU
-        time."""
-        return self._averager.take_timers()
 
     @property
     def shares(self) -> dict[str, float]:
-        """By exchange the share of all values that it averages now, where they differ."""
         return self._averager.shares
 
-    def close(self) -> None:
-        """Release the transport; the object is unusable afterwards."""
-        self._averager.peers.close()
+    def follow(self, optimizer: torch.optim.Optimizer) -> None:
+        """Let the exchange see the learning rate of ``optimizer``, which ``accordion`` uses."""
+        self._averager.optimizer = optimizer
+
+    def regroup(self, done: int, is_new: bool) -> None:
+        self._averager.count_from(done)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return self._averager.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        self._averager.load_state_dict(state)
+
+    def report(self) -> dict[str, Any]:
+        return self._averager.report()
+
+    def take_timers(self) -> dict[str, float]:
+        return self._averager.take_timers()

@@ -13,14 +13,13 @@ import time
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire import devices
 from thinwire.data_parallel.averager import Averaged
 from thinwire.data_parallel.exchanges import Exchange, Liec, exchange
-from thinwire.data_parallel.reducer import GradientReducer, Params, flat, put
+from thinwire.data_parallel.reducer import GradientReducer, Group, Params, flat, put
 from thinwire.data_parallel.synchronize import average_buffers, local, module_of
 from thinwire.errors import SpecError
 from thinwire.spec import Named
@@ -47,11 +46,12 @@ class LiecReducer(GradientReducer):
 
     _parse = staticmethod(_liec)
     exchange: Liec
+    is_periodic = True
 
     def __init__(
         self,
         params: Params,
-        group: dist.ProcessGroup | None = None,
+        group: Group = None,
         spec: str | Exchange = "liec(sign)",
         *,
         optimizer: Optimizer,
@@ -95,7 +95,7 @@ class LiecReducer(GradientReducer):
                     put(parameter, None)
         return averaged._replace(finite=finite, messages=list(messages))
 
-    def end_step(self, last: bool = False) -> bool:
+    def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
         if self._averager.steps % self.exchange.every and not last:
             return False
         self.skipped = not self.unite()

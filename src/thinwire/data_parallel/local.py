@@ -8,6 +8,10 @@ all replicas continue from there.
 With ``overlap`` the exchange goes on in the background during the next steps (Streaming DiLoCo:
 Douillard et al. 2025). Replicas then continue from the new common parameters plus what they have
 learned since the exchange began, so that no step is lost or counted twice.
+
+With gossip, each replica keeps its own parameters of the last exchange, and d is their distance to
+the mix of its parameters and its neighbours'. A plain outer step makes this decentralized SGD with
+local updates (Koloskova et al. 2020).
 """
 
 from __future__ import annotations
@@ -18,7 +22,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
@@ -33,10 +36,18 @@ from thinwire.data_parallel.averager import (
 )
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.background import Background
-from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
-from thinwire.data_parallel.exchanges.local import check_rounds
+from thinwire.data_parallel.exchanges import Exchange, exchange
+from thinwire.data_parallel.exchanges.local import check_rounds, suits_local_steps
 from thinwire.data_parallel.first_step import WAITING
-from thinwire.data_parallel.reducer import FEEDBACK, Params, check_seed, flat, model_of, peers_of
+from thinwire.data_parallel.reducer import (
+    FEEDBACK,
+    Group,
+    Params,
+    check_seed,
+    flat,
+    model_of,
+    peers_of,
+)
 from thinwire.data_parallel.synchronize import average_buffers, broadcast, say_broadcast
 from thinwire.errors import SpecError
 from thinwire.network import Transport
@@ -92,8 +103,8 @@ class LocalSteps(Averages):
 
     Raises:
         ValueError: If ``every``, ``lr``, ``momentum`` or ``seconds`` is out of range.
-        SpecError: If ``spec`` is invalid or leaves the replicas with different values, or if
-            ``overlap`` or ``fragments`` does not fit ``every``.
+        SpecError: If ``spec`` is invalid or cannot average local steps, or if ``overlap`` or
+            ``fragments`` does not fit ``every``.
 
     Example::
 
@@ -105,11 +116,13 @@ class LocalSteps(Averages):
             local_steps.step(now=step == len(batches))
     """
 
+    is_periodic = True
+
     def __init__(
         self,
         params: Params,
         every: int,
-        group: dist.ProcessGroup | None = None,
+        group: Group = None,
         spec: str | Exchange = FEEDBACK,
         *,
         lr: float | None = None,
@@ -125,7 +138,7 @@ class LocalSteps(Averages):
     ) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every={every!r} is not a number of steps from 1 on")
-        gradient_exchange = exchange_of_gradients(spec)
+        gradient_exchange = exchange(spec)
         lr = gradient_exchange.outer[0] if lr is None else lr
         momentum = gradient_exchange.outer[1] if momentum is None else momentum
         if not lr > 0 or not 0 <= momentum < 1:
@@ -145,11 +158,9 @@ class LocalSteps(Averages):
         self._seconds = None if seconds is None else seconds / fragments
         self._weighted, self._weight, self._rounds = weighted, 1.0, 0
         check_seed(seed)
-        if not gradient_exchange.agrees:
-            raise SpecError(
-                f"{gradient_exchange} leaves replicas with different values, and local steps need "
-                "equal ones"
-            )
+        if not suits_local_steps(gradient_exchange):
+            raise SpecError(f"{gradient_exchange} cannot average local steps; use {FEEDBACK}")
+        self._gossips = gradient_exchange.averages == "parameters"
         peers = peers_of(group, transport, deadline)
         settings = {
             "every": every,
@@ -185,9 +196,6 @@ class LocalSteps(Averages):
         #: By number the parameters as they were when the exchange began whose result is due.
         self._starts: dict[int, Tensor] = {}
         self._waited = 0.0
-        #: A JSON value to send along with exchanges beside the steps, and those of all ranks.
-        self.message: Any = None
-        self.messages: list[Any] = []
         self._averager.form()
         self.restart()
 
@@ -211,7 +219,7 @@ class LocalSteps(Averages):
         Args:
             done: The number of inner steps taken so far.
         """
-        self._receive()
+        self.wait()
         self._starts = {}
         self._copy_anchors()
         self._momenta = [torch.zeros_like(a) for a in self._anchors]
@@ -236,8 +244,25 @@ class LocalSteps(Averages):
             self._copy_anchors()
             WAITING.discard(self)
 
-    def end_step(self, last: bool = False) -> bool:
-        return self.step(now=last)
+    def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
+        return self.step(last, samples)
+
+    def common(self) -> dict[str, Tensor]:
+        return {
+            f"{kind}.{name}": x
+            for name, *both in zip(self._names, self._anchors, self._momenta, strict=True)
+            for kind, x in zip(("anchor", "momentum"), both, strict=True)
+        }
+
+    @torch.no_grad()
+    def regroup(self, done: int, is_new: bool) -> None:
+        super().regroup(done, is_new)
+        WAITING.discard(self)
+        self._steps, self._compared = done, True
+        self._begin_round()
+        for parameter, anchor in zip(self._parameters, self._anchors, strict=True):
+            if is_new:
+                parameter.copy_(anchor)
 
     def leave_out(self, steps: int) -> None:
         """Count steps that other ranks may take but this rank does not.
@@ -276,7 +301,7 @@ class LocalSteps(Averages):
         is_due = now or self._is_due()
         exchanged = False
         if self._starts and (is_due or self._since >= self._overlap):
-            self._receive()
+            self.wait()
             self._continue()
             exchanged = True
         if not is_due:
@@ -341,10 +366,13 @@ class LocalSteps(Averages):
         self._compared = True
 
     def _averaged(self, fragment: int | None, samples: float, message: Any = None) -> Averaged:
-        if self._weighted:
-            total = sum(self.peers.tell(samples)())
-            self._weight = samples * self.peers.size / total if total else 1.0
-        averaged = self._averager.average(self._progress, message, fragment)
+        def once() -> Averaged:
+            if self._weighted:
+                total = sum(self.peers.tell(samples)())
+                self._weight = samples * self.peers.size / total if total else 1.0
+            return self._averager.average(self._sent, message, fragment)
+
+        averaged = self.peers.attempt(once)
         self._averager.settle(averaged.finite)
         return averaged
 
@@ -374,8 +402,7 @@ class LocalSteps(Averages):
 
         self._underway = Background(exchange)
 
-    def _receive(self) -> None:
-        """Wait for the exchange that goes on, and move the common parameters."""
+    def wait(self) -> None:
         if self._underway is None:
             return
         began = time.perf_counter()
@@ -402,18 +429,23 @@ class LocalSteps(Averages):
             if averaged.finite and averaged.present[number] and mean is not None:
                 self._move(number, mean)
 
-    def _progress(self, number: int) -> Tensor | None:
-        """Return the parameter's change since the last exchange; None if it has been frozen."""
+    def _sent(self, number: int) -> Tensor | None:
+        """Return the parameter's change since the last exchange, or None if it has been frozen.
+
+        Gossip sends the changed parameter instead.
+        """
         parameter = self._parameters[number]
         value = self._starts.get(number, parameter)
         # the parameter's value then, which in half precision differs from the anchor
         start = self._anchors[number].to(parameter.dtype).to(self._anchors[number].dtype)
         change = (start - value.detach().to(start.device)).mul_(self._weight)
+        if self._gossips:
+            return flat(start - change)
         return flat(change) if parameter.requires_grad or bool(change.any()) else None
 
     def _move(self, number: int, mean: Tensor) -> None:
         anchor, momentum = self._anchors[number], self._momenta[number]
-        mean = mean.view(anchor.shape)
+        mean = anchor - mean.view(anchor.shape) if self._gossips else mean.view(anchor.shape)
         momentum.mul_(self._momentum).add_(mean)
         change = mean + momentum * self._momentum if self._nesterov else momentum
         anchor.sub_(change * self._lr)
@@ -434,11 +466,9 @@ class LocalSteps(Averages):
             Plain tensors by name. They include the parameters of the last exchange, the outer
             momentum, the number of steps, and the state of the exchange, such as residuals.
         """
-        self._receive()
+        self.wait()
         state = {f"exchange.{k}": v for k, v in self._averager.state_dict().items()}
-        for name, anchor, momentum in zip(self._names, self._anchors, self._momenta, strict=True):
-            state[f"anchor.{name}"] = anchor.clone()
-            state[f"momentum.{name}"] = momentum.clone()
+        state |= {name: x.clone() for name, x in self.common().items()}
         state |= {f"start.{self._names[n]}": x.clone() for n, x in self._starts.items()}
         if self._weighted:
             state["samples"] = torch.tensor(self._samples, dtype=torch.float64)
@@ -455,14 +485,12 @@ class LocalSteps(Averages):
                 changed in that case.
         """
         steps = counted(state, "steps")
-        expected = {"steps", "samples"}
-        for name, anchor in zip(self._names, self._anchors, strict=True):
-            for key in (f"anchor.{name}", f"momentum.{name}"):
-                expected.add(key)
-                if key not in state or state[key].shape != anchor.shape:
-                    raise ValueError(f"the state has no {key!r} of shape {tuple(anchor.shape)}")
-                if state[key].dtype != anchor.dtype or not state[key].isfinite().all():
-                    raise ValueError(f"{key!r} holds no finite numbers of {anchor.dtype}")
+        expected = {"steps", "samples", *self.common()}
+        for key, x in self.common().items():
+            if key not in state or state[key].shape != x.shape:
+                raise ValueError(f"the state has no {key!r} of shape {tuple(x.shape)}")
+            if state[key].dtype != x.dtype or not state[key].isfinite().all():
+                raise ValueError(f"{key!r} holds no finite numbers of {x.dtype}")
         starts = {}
         for number, parameter in enumerate(self._parameters):
             key = f"start.{self._names[number]}"  # of an exchange whose result was due later
@@ -477,13 +505,12 @@ class LocalSteps(Averages):
         inner = {
             k.removeprefix("exchange."): v for k, v in state.items() if k.startswith("exchange.")
         }
-        self._receive()
+        self.wait()
         self._averager.load_state_dict(inner)
         self._starts = starts
-        for name, anchor, momentum in zip(self._names, self._anchors, self._momenta, strict=True):
-            anchor.copy_(state[f"anchor.{name}"])
-            momentum.copy_(state[f"momentum.{name}"])
-        self._steps, self._compared = steps, False
+        for key, x in self.common().items():
+            x.copy_(state[key])
+        self._steps, self._compared = steps, self._gossips  # whose replicas are meant to differ
         self._samples = float(state.get("samples", 0.0))
         self._begin_round()
         WAITING.discard(self)

@@ -9,16 +9,16 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from thinwire.codecs.finite import are_finite
 from thinwire.data_parallel.averager import BUCKET, Averager
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, Peers, exchange
-from thinwire.data_parallel.reducer import Params, check_seed, flat, model_of, peers_of, put
+from thinwire.data_parallel.group import ReplicaGroup
+from thinwire.data_parallel.reducer import Group, Params, check_seed, connected, flat, model_of, put
 from thinwire.data_parallel.synchronize import begin_alike, local
-from thinwire.errors import LinkError, SpecError
+from thinwire.errors import SpecError
 from thinwire.network import Transport
 
 
@@ -27,14 +27,14 @@ class ParameterExchange(Averages):
 
     ``spec`` names an exchange of parameters; the other arguments are those of ``GradientReducer``.
     If a value of any rank is not finite, the parameters stay as they are, and ``skipped`` is set.
-    keep_going: go on without ranks whose processes end, as long as the others stay connected;
-    ``lost`` names them. Collective.
+    With ``keep_going``, the ranks continue without those whose processes end, and ``lost`` names
+    them. Creating an instance is collective.
     """
 
     def __init__(
         self,
         params: Params,
-        group: dist.ProcessGroup | None = None,
+        group: Group = None,
         spec: str | Exchange = "raw",
         *,
         keep_going: bool = False,
@@ -52,46 +52,33 @@ class ParameterExchange(Averages):
         model = model_of(params)
         self._parameters = [parameter for _, parameter in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
-        peers = peers_of(group, transport, deadline)
-        super().__init__(Averager(local_parts, peers, parameter_exchange, seed, bucket))
+        if not isinstance(group, ReplicaGroup):
+            group = ReplicaGroup(connected(group, transport, deadline), deadline, keep_going)
+        self._group = group
+        super().__init__(Averager(local_parts, group, parameter_exchange, seed, bucket))
         self._averager.form()
-        #: The ranks that have ended, the same list on all others.
-        self.lost: list[int] = []
-        begin_alike(peers, model.parameters, model.module)
-        if keep_going:
-            parameter_exchange.cut_off(peers.size, ())
-        peers.keep_going = keep_going
+        begin_alike(group, model.parameters, model.module)
+
+    @property
+    def lost(self) -> list[int]:
+        """The ranks that have ended; the list is the same on all others."""
+        return self._group.absent
 
     @property
     def reducer(self) -> StepAgreement:
         return StepAgreement(self.peers, self._parameters)
 
     @torch.no_grad()
-    def end_step(self, last: bool = False) -> bool:
+    def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
         with self.peers.shared():
             averaged = self._averager.average(lambda n: flat(self._parameters[n]))
-            # in gossip only neighbours know of a value that is not finite
-            self.skipped = not self._agree(averaged.finite)
+            self.skipped = not averaged.finite
             self._averager.settle(not self.skipped)
         for parameter, mean in zip(self._parameters, averaged.means, strict=True):
             if not self.skipped and mean is not None:
                 target = local(parameter)
                 target.copy_(mean.view(target.shape))
         return True
-
-    def _agree(self, finite: bool) -> bool:
-        """Return whether the values of all ranks are finite, and agree on who is lost."""
-        peers = self.peers
-        replies = peers.tell([finite, sorted(peers.lost)])()
-        lost = sorted({rank for _, ranks in replies for rank in ranks})
-        if lost != self.lost:
-            self.lost = lost
-            if apart := self._averager.exchange.cut_off(peers.size, lost):
-                raise LinkError(
-                    f"without replica {', '.join(map(str, lost))}, {self._averager.exchange} "
-                    f"doesn't join replica {min(apart)} to the others"
-                )
-        return all(is_finite for is_finite, _ in replies)
 
 
 class StepAgreement:
@@ -107,14 +94,18 @@ class StepAgreement:
     @property
     def size(self) -> int:
         """The number of replicas."""
-        return self._peers.size
+        return self._peers.slots
 
     def average(self, scale: float, told: Any) -> list[Any]:
         """Return what each replica has ``told``, in rank order; gradients stay as they are."""
         gradients = (flat(parameter.grad) for parameter in self._parameters)
         finite = are_finite(g for g in gradients if g is not None)
+
+        def once() -> list[Any]:
+            return self._peers.tell([finite, told])()
+
         with self._peers.shared():
-            replies = self._peers.tell([finite, told])()
+            replies = self._peers.attempt(once)
         if not all(is_finite for is_finite, _ in replies):
             for parameter in self._parameters:
                 put(parameter, None)

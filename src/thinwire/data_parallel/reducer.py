@@ -28,6 +28,7 @@ DEFAULT = "int4:symmetric,round=stochastic"
 #: For sums of gradients, such as momentum or the progress of local steps.
 FEEDBACK = "ef(int4:symmetric)"
 Params = nn.Module | Iterable[nn.Parameter] | Iterable[tuple[str, nn.Parameter]]
+Group = dist.ProcessGroup | Peers | None
 
 
 class GradientReducer(Averages):
@@ -69,7 +70,7 @@ class GradientReducer(Averages):
     def __init__(
         self,
         params: Params,
-        group: dist.ProcessGroup | None = None,
+        group: Group = None,
         spec: str | Exchange = DEFAULT,
         *,
         seed: int = 0,
@@ -96,7 +97,7 @@ class GradientReducer(Averages):
     @property
     def size(self) -> int:
         """The number of replicas."""
-        return self.peers.size
+        return self.peers.slots
 
     def abort(self, kind: str, why: str) -> None:
         """Notify the other ranks that this rank is aborting.
@@ -208,28 +209,33 @@ def check_seed(seed: int) -> None:
 
 
 def peers_of(
-    group: dist.ProcessGroup | None,
+    group: Group,
     transport: Transport | None,
     deadline: float,
     what: str = "gradients",
 ) -> Peers:
     """Return this rank among those of ``group``, over a new transport unless one is given."""
+    if isinstance(group, Peers):
+        return group
+    return Peers(connected(group, transport, deadline), deadline=deadline, what=what)
+
+
+def connected(group: Group, transport: Transport | None, deadline: float) -> Transport:
+    """Return ``transport``, or else a new one among the ranks of a process group."""
     if not 0 < deadline < 1e9:
         raise ValueError(f"deadline={deadline} is not a positive number of seconds")
-    if transport is None:
-        if not dist.is_initialized():
-            raise ValueError("call torch.distributed.init_process_group first, or give a transport")
-        if group is not None and not isinstance(group, dist.ProcessGroup):
-            raise ValueError(
-                f"group is {group!r}, not a process group that this rank is in; "
-                "a mesh has get_group()"
-            )
-        ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
-        try:
-            transport = transport_of(ranks, deadline)
-        except TransportError as error:
-            raise LinkError(f"rank {dist.get_rank()}: {error}") from error
-    return Peers(transport, deadline=deadline, what=what)
+    if transport is not None:
+        return transport
+    if not dist.is_initialized():
+        raise ValueError("call torch.distributed.init_process_group first, or give a transport")
+    if group is not None and not isinstance(group, dist.ProcessGroup):
+        raise ValueError(
+            f"group is {group!r}, not a process group that this rank is in; a mesh has get_group()"
+        )
+    try:
+        return transport_of(dist.get_process_group_ranks(group or dist.group.WORLD), deadline)
+    except TransportError as error:
+        raise LinkError(f"rank {dist.get_rank()}: {error}") from error
 
 
 def flat(grad: Tensor | None, scale: float = 1.0) -> Tensor | None:

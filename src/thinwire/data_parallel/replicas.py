@@ -35,10 +35,10 @@ def _averages(
     if isinstance(parsed, Local):
         for name in ("lr", "momentum", "overlap", "fragments"):
             options[name] = getattr(parsed, name)
-        return LocalSteps(params, parsed.every, None, exchange(parsed.spec), **options)
+        return LocalSteps(params, parsed.every, spec=exchange(parsed.spec), **options)
     if isinstance(parsed, Liec):
         if optimizer is None:
             raise ValueError(f"{parsed} averages what the optimizer keeps, too: give optimizer=")
-        return LiecReducer(params, None, parsed, optimizer=optimizer, **options)
+        return LiecReducer(params, spec=parsed, optimizer=optimizer, **options)
     kind = GradientReducer if parsed.averages == "gradients" else ParameterExchange
-    return kind(params, None, parsed, **options)
+    return kind(params, spec=parsed, **options)

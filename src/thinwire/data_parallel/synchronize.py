@@ -54,7 +54,10 @@ def broadcast(peers: Peers, tensors: Mapping[str, Tensor]) -> list[str]:
     shards = {name: local(x) for name, x in tensors.items() if not x.is_meta}
     # subclasses, such as quantized weights, may have no bytes of their own
     tensors = {name: x for name, x in shards.items() if type(x) in (Tensor, nn.Parameter)}
-    names = differing(peers, tensors)
+    return peers.attempt(lambda: _copy_from_first(peers, tensors, differing(peers, tensors)))
+
+
+def _copy_from_first(peers: Peers, tensors: Mapping[str, Tensor], names: list[str]) -> list[str]:
     for name in names:
         value = tensors[name].detach().cpu().contiguous()
         peers.broadcast(value)
@@ -92,6 +95,10 @@ def average_buffers(peers: Peers, tensors: Mapping[str, Tensor]) -> bool:
 
     Returns False, with nothing changed, if a mean is not finite.
     """
+    return peers.attempt(lambda: _average_differing(peers, tensors))
+
+
+def _average_differing(peers: Peers, tensors: Mapping[str, Tensor]) -> bool:
     names = differing(peers, tensors)
     floats = [name for name in names if tensors[name].is_floating_point()]
     if floats:
@@ -102,9 +109,5 @@ def average_buffers(peers: Peers, tensors: Mapping[str, Tensor]) -> bool:
         for name, mean in zip(floats, averaged.means, strict=True):
             assert mean is not None
             tensors[name].copy_(mean.view(tensors[name].shape))
-    for name in names:
-        if name not in floats:
-            value = tensors[name].cpu().contiguous()
-            peers.broadcast(value)
-            tensors[name].copy_(value)
+    _copy_from_first(peers, tensors, [name for name in names if name not in floats])
     return True

@@ -71,7 +71,7 @@ class AgreedSteps(LocalSteps):
 
     def gather(self, value: Any) -> list[Any]:
         """Return all ranks' JSON values, after any exchange in the background (collective)."""
-        self._receive()
+        self.wait()
         return self.peers.tell(value, _MESSAGE_NBYTES, train=False)()
 
     @contextlib.contextmanager

@@ -131,6 +131,9 @@ class EmulatedTransport(Transport):
         super().drain(timeout)
         self.inner.drain(timeout)
 
+    def abandon(self) -> None:
+        self.inner.abandon()
+
     def close(self) -> None:
         super().close()
         self.inner.close()

@@ -91,6 +91,7 @@ class GlooTransport(Transport):
         self._group = group
         self.address, self.size = group.rank(), group.size()
         self._pending: deque[tuple[list[dist.Work], Message]] = deque()
+        self._abandoned: list[tuple[list[dist.Work], Message]] = []  # gloo may still read them
         self._sends_length_apart = sys.platform in ("darwin", "win32")
         self._numbers = itertools.count()
         unread = self._pending if self._sends_length_apart else ()
@@ -154,12 +155,17 @@ class GlooTransport(Transport):
         # connection, and a thread that keeps waiting may abort the process when Python exits.
         time.sleep(timeout)
 
+    def abandon(self) -> None:
+        self._abandoned += self._pending
+        self._pending.clear()
+
     def close(self) -> None:
         super().close()
         self._linger()
         if self._owned:
             self._owned = False
             self._pending.clear()
+            self._abandoned.clear()
             # closes connections and threads, and drops receives that are still posted
             if not isinstance(self._group, dist.ProcessGroupGloo):
                 dist.destroy_process_group(self._group)

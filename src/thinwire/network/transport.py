@@ -251,6 +251,9 @@ class Transport(ABC):
         if self._sender is not None:
             self._sender.join(timeout)
 
+    def abandon(self) -> None:  # noqa: B027  most transports never wait for a receiver
+        """Keep ``flush`` from waiting for the messages sent so far, which may never be received."""
+
     def close(self) -> None:
         """Stop the sender thread, dropping its pending messages, and release resources."""
         if self._sender is not None:

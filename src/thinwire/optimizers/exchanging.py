@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.data_parallel.averages import Replicating
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.parameters import StepAgreement
 
@@ -19,15 +20,13 @@ def exchanges(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(getattr(optimizer, "peers", None), Peers)
 
 
-class OptimizerExchange:
+class OptimizerExchange(Replicating):
     """Adapts an ``optimizer`` with ``peers``, ``report``, ``take_timers`` and ``close`` to
     ``Replicating``.
 
     State beside the moments of parameters is in the optimizer's ``state_dict`` as dictionaries of
     tensors, as under ``exchange`` in that of ``QuantizedAdam``.
     """
-
-    agrees, skipped, overlaps = True, False, False
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]
@@ -43,12 +42,6 @@ class OptimizerExchange:
     @property
     def reducer(self) -> StepAgreement:
         return StepAgreement(self.peers, self._parameters)
-
-    def end_step(self, last: bool = False) -> bool:
-        return False
-
-    def restart(self, done: int = 0) -> None:
-        """Do nothing: the optimizer's state belongs to the parameters."""
 
     def state_dict(self) -> dict[str, Tensor]:
         state = self._optimizer.state_dict()

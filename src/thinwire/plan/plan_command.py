@@ -11,15 +11,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from thinwire.commands.arguments import in_file, read_settings
 from thinwire.console.errors import ConfigError
 from thinwire.console.screen import console, waiting
 from thinwire.console.words import shell_line
-from thinwire.train.arguments import in_file, read_settings
-from thinwire.train.feasibility import spec_checks
-from thinwire.train.feasibility.resolving import resolve
-from thinwire.train.machines.mistakes import telling
-from thinwire.train.settings.by_name import build
-from thinwire.train.settings.config import BY_REPLICAS, Config, PlanConfig
+from thinwire.launch.mistakes import telling
+from thinwire.planning.machine import check_machine
+from thinwire.resolving.resolve import resolve
+from thinwire.settings.by_name import build
+from thinwire.settings.config import BY_REPLICAS, Config, PlanConfig
 
 if TYPE_CHECKING:
     from thinwire.plan.sites import Sites
@@ -57,7 +57,7 @@ def run(arguments: Sequence[str]) -> int:
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
         settings = in_file(path, values)
         with waiting(console(to_stderr=True), "loading torch …"):
-            spec_checks.check_machine(config := resolve(build(settings)))
+            check_machine(config := resolve(build(settings)))
     links = links or (None if config.address is None else _MEASURED)
     measured = _run_doctor(arguments) if links == _MEASURED else None
     if measured == {}:  # the first machine has the measurements, and prints the plan
@@ -89,9 +89,9 @@ def _plan(
     from thinwire.plan import report
     from thinwire.plan.search import Search
     from thinwire.plan.work import work_of
-    from thinwire.train.run.build import planned
-    from thinwire.train.run.threads import idle_threads
-    from thinwire.train.tasks.registry import task_of
+    from thinwire.planning.choosing import planned
+    from thinwire.tasks.registry import task_of
+    from thinwire.train.threads import idle_threads
 
     screen, aside = console(to_stderr=config.json), console(to_stderr=True)
 

@@ -16,8 +16,8 @@ from thinwire.models.balance import balanced
 from thinwire.pipeline.engine import check_microbatches
 from thinwire.plan.sites import Site, Sites
 from thinwire.plan.work import MachineCosts, Work
-from thinwire.simulation import Job, ReplicaExchange, SimulatedStep, simulate, with_depth
-from thinwire.train.tasks.cuts import even, span
+from thinwire.planning.simulation import Job, ReplicaExchange, SimulatedStep, simulate, with_depth
+from thinwire.tasks.cuts import even, span
 
 OFF = ("off", "off")
 _EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))

@@ -14,11 +14,11 @@ from typing import Any
 
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
-from thinwire.simulation import Host, Network, Route
+from thinwire.planning.simulation import Host, Network, Route
+from thinwire.settings.config import Config
+from thinwire.settings.quantities import link_latency, link_rate, parse_size
+from thinwire.settings.spelling import text_of
 from thinwire.spec import nearest
-from thinwire.train.settings.config import Config
-from thinwire.train.settings.quantities import link_latency, link_rate, parse_size
-from thinwire.train.settings.spelling import text_of
 from thinwire.units import parse_latency, parse_rate
 
 _PAYLOAD_SHARE = 1448 / 1514  # of an Ethernet frame, after the headers of Ethernet, IP and TCP

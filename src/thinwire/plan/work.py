@@ -13,17 +13,17 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 import thinwire as tw
-from thinwire import doctor
 from thinwire.console.bar import tracked
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
-from thinwire.simulation import Compute, Edge, Message
-from thinwire.train.run.build import course_of
-from thinwire.train.settings.config import Config
-from thinwire.train.tasks import cuts
-from thinwire.train.tasks.base import Data, Model
-from thinwire.train.tasks.registry import task_of
-from thinwire.train.tasks.stage import BuiltInStage
+from thinwire.planning import doctor
+from thinwire.planning.choosing import course_of
+from thinwire.planning.simulation import Compute, Edge, Message
+from thinwire.settings.config import Config
+from thinwire.tasks import cuts
+from thinwire.tasks.base import Data, Model
+from thinwire.tasks.registry import task_of
+from thinwire.tasks.stage import BuiltInStage
 
 _PARAMETER_STATE = 16  # bytes of a parameter in fp32, its gradient and AdamW's two moments
 
@@ -97,7 +97,7 @@ def work_of(
     course = course_of(_single_replica(config), task, samples.training)
     epoch = max(course.steps_per_epoch, 1)
     pipeline = dataclasses.replace(config.pipeline, stages=task.blocks(config), cuts=None)
-    block_config = dataclasses.replace(config, pipeline=pipeline)
+    block_config = dataclasses.replace(config.draft(), pipeline=pipeline)
     model = task.model(block_config, data)
     if measured is None:
         blocks = _timed(block_config, model, say)
@@ -202,7 +202,9 @@ def _block(
 
 
 def _single_replica(config: Config) -> Config:
-    return dataclasses.replace(config, parallel=dataclasses.replace(config.parallel, data=1))
+    return dataclasses.replace(
+        config.draft(), parallel=dataclasses.replace(config.parallel, data=1)
+    )
 
 
 def _activation_bytes(stage: nn.Module, inputs: Sequence[Tensor]) -> float:

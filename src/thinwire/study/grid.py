@@ -36,9 +36,9 @@ from typing import Any
 from thinwire import plugins
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
+from thinwire.settings import by_name, config
+from thinwire.settings.spelling import from_text, text_of, typed_values
 from thinwire.spec import nearest
-from thinwire.train.settings import by_name, config
-from thinwire.train.settings.spelling import from_text, text_of, typed_values
 from thinwire.units import parse_rate
 
 Settings = Mapping[str, Any]

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.checkpoint.metrics import read_metrics
 from thinwire.form import Check, fault, list_of, number, record, text, values_of, whole
 from thinwire.study.grid import StudyCase
-from thinwire.train.folder.metrics import read_metrics
 
 RESULTS = "results.jsonl"
 EXCHANGE = "exchange"  # the direction of what goes to other replicas

@@ -18,15 +18,15 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, Any
 
+from thinwire.checkpoint.metrics import SUMMARY
+from thinwire.checkpoint.stop import heeded
 from thinwire.console.bar import Bar
 from thinwire.console.errors import ConfigError
+from thinwire.settings import by_name
+from thinwire.settings.config import KINDS, VISION
+from thinwire.settings.spelling import to_toml
 from thinwire.study.grid import StudyCase
 from thinwire.study.results import Result, append, load, of_failure, of_run, split_of
-from thinwire.train.folder.metrics import SUMMARY
-from thinwire.train.machines.stop import heeded
-from thinwire.train.settings import by_name
-from thinwire.train.settings.config import KINDS, VISION
-from thinwire.train.settings.spelling import to_toml
 
 _POLL_S = 0.2
 #: Errors that the plan itself causes: the study reports them and continues.

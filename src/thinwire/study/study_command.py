@@ -15,11 +15,11 @@ from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser
 from thinwire.console.screen import console, waiting
 from thinwire.console.words import one_line
+from thinwire.settings.config import PLUGIN_HELP
 from thinwire.store.lock import FolderInUseError, FolderLock
 from thinwire.study import tables
 from thinwire.study.grid import Grid, StudyPlan, read
 from thinwire.study.results import Result, load
-from thinwire.train.settings.config import PLUGIN_HELP
 
 if TYPE_CHECKING:
     from thinwire.study.runner import Runner
@@ -50,8 +50,8 @@ class Options:
 def run(arguments: Sequence[str]) -> int:
     """Run and report a study; returns the exit code. Raises ConfigError."""
     options = read_options(arguments)
+    from thinwire.launch.messages import say, stopped_by
     from thinwire.study.runner import Runner, StudyStopped  # torch takes seconds
-    from thinwire.train.machines.stop import say, stopped_by
 
     folder = options.folder
     try:

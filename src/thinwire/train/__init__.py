@@ -1,1 +1,1 @@
-"""``thinwire train``: configuration, text, model, loop, metrics and report of a training run."""
+"""Training on one rank: building its stages, the loop, a step, evaluation and replicas."""

@@ -16,30 +16,32 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire.checkpoint import checkpoint_part
+from thinwire.checkpoint.checkpoints import Checkpoints
+from thinwire.checkpoint.latest import choose
+from thinwire.checkpoint.metrics import SUMMARY, write_json
+from thinwire.checkpoint.resume import ResumedProgress, fetch_weights, resume
+from thinwire.checkpoint.run_folder import RunFolder
+from thinwire.checkpoint.stop import Stop, Stopped
 from thinwire.console.screen import say, waiting
+from thinwire.planning import memory, storage
+from thinwire.report.journal import Journal
+from thinwire.report.overview import closing, opening, write_report
+from thinwire.report.summary import summarise
+from thinwire.resolving.traffic import keeps_shards_equal
+from thinwire.settings.config import ResolvedConfig, TrainConfig
+from thinwire.tasks.base import Data
+from thinwire.train import elastic
 from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
 from thinwire.train.auto.depth import Depth
-from thinwire.train.feasibility import storage
-from thinwire.train.folder import checkpoint_part
-from thinwire.train.folder.metrics import SUMMARY, write_json
-from thinwire.train.machines.stop import Stop, Stopped
-from thinwire.train.report.journal import Journal
-from thinwire.train.report.overview import closing, opening, write_report
-from thinwire.train.report.summary import summarise
-from thinwire.train.run import memory
-from thinwire.train.run.build import RankPlace, Run, build
-from thinwire.train.run.evaluation import evaluate, final_numbers
-from thinwire.train.run.run_folder import RunFolder
-from thinwire.train.run.step import take_step
-from thinwire.train.saved.checkpoints import Checkpoints
-from thinwire.train.saved.latest import choose
-from thinwire.train.saved.resume import ResumedProgress, fetch_weights, resume
-from thinwire.train.settings.config import Config, TrainConfig
-from thinwire.train.tasks.base import Data
+from thinwire.train.build import Run, build
+from thinwire.train.evaluation import evaluate, final_numbers
+from thinwire.train.place import RankPlace
+from thinwire.train.step import take_step
 
 
 def train(
-    config: Config,
+    config: ResolvedConfig,
     data: Data,
     place: RankPlace,
     home: RunFolder,
@@ -61,7 +63,8 @@ def train(
                 summary = _train(config, data, place, home, screen, stop, restarts, opens)
                 break
             except Stopped:
-                if place.rank == 0:
+                stop.speaks |= home.has_taken_over
+                if place.rank == 0 or home.has_taken_over:
                     write_report(home.folder, screen)
                 raise
             except Replan:
@@ -72,7 +75,7 @@ def train(
 
 
 def _train(
-    config: Config,
+    config: ResolvedConfig,
     data: Data,
     place: RankPlace,
     home: RunFolder,
@@ -111,14 +114,14 @@ def _train(
     if automatic is not None:
         journal.note_plan(progress.step, config.plan)
     checkpoints = Checkpoints(run, home, journal, progress.step)
-    with journal, stop.training(run.pipeline, home.folder), run.accounted():
-        try:
-            fit(run, journal, checkpoints, progress.step, automatic)
-        except Replan as replan:
-            checkpoints.save(replan.step, references=True)
-            run.close()
-            raise
-    with run.accounted():
+    with run.surviving(), run.accounted():
+        with journal, stop.training(run.pipeline, home.folder):
+            try:
+                fit(run, journal, checkpoints, progress.step, automatic)
+            except Replan as replan:
+                checkpoints.save(replan.step, references=True)
+                run.close()
+                raise
         summary = _conclude(run, journal, home, screen)
     stop.complete(home.folder)
     return summary
@@ -128,7 +131,7 @@ def _entered(run: Run, home: RunFolder, screen: Console) -> ResumedProgress:
     """Restore what was saved; a replica that joins others goes on from their step instead."""
     told = Console(quiet=True) if run.place.follows else screen
     progress = resume(run, home, told) if home.resumed else ResumedProgress()
-    step = run.replicas.enter(progress.step)
+    step = elastic.enter(run, progress.step)
     if run.place.follows and step:
         say(screen, f"goes on with the others after step {step} of {run.steps}")
     return dataclasses.replace(progress, step=step)
@@ -150,7 +153,8 @@ def _conclude(run: Run, journal: Journal, home: RunFolder, screen: Console) -> d
     last = next(reversed(list(checkpoint_part.parts(rank_folder))), None)
     if last is None or not last.manifest["pipeline"]["references"]:
         storage.discard(rank_folder / checkpoint_part.REFERENCES)
-    if place.rank == 0:
+    journal.take_over()
+    if run.leads:
         write_json(home.folder / SUMMARY, summary)
         write_report(home.folder, screen)
     return summary
@@ -178,7 +182,7 @@ def fit(
     pipeline.
     """
     config, upcoming = run.config, run.upcoming(done)
-    depth = Depth(run, journal)
+    depth, drifting = Depth(run, journal), None if keeps_shards_equal(config) else run.slices
     step, part = done + 1, next(upcoming)
     patience = config.train.early_stopping_patience or math.inf
     while step <= run.steps and journal.best.stale < patience:
@@ -193,7 +197,9 @@ def fit(
         journal.begin_step(step)
         ahead = None if is_last else following
         result = take_step(run, step, part, ahead, measured, journal.begin_optimizer)
-        result = run.replicas.end_step(result, part.targets, is_last)
+        result = run.replicas.end_step(step, result, part.targets, is_last)
+        if drifting is not None:
+            drifting.align(run.replicas.tensors)
         ends_epoch = is_last or following.epoch != part.epoch
         log = ends_epoch or journal.is_due(step)
         journal.end_step(step, part.epoch + 1, lr, result, log, measured)
@@ -204,11 +210,8 @@ def fit(
         if is_last:  # as the closing evaluation needs them
             run.replicas.unite()
             run.replicas.share_buffers()
-        checkpoints.settle(step)
-        if result.stop or is_last:  # after the last step nothing is sent, unless it is made longer
-            checkpoints.save(step, result.stop or config.checkpoint.every is not None)
-        elif checkpoints.due(step) or journal.best.step == step:
-            checkpoints.save_beside(step)
+        checkpoints.end_step(step, is_last, result.stop)
+        elastic.admit(run, step, result.stop or is_last)
         if result.stop:
             raise Stopped(step, run.steps)
         if automatic is not None and measured and not is_last:
@@ -229,12 +232,14 @@ def _validate(run: Run, journal: Journal, step: int, epoch: int, ends_epoch: boo
         validated = evaluate(run, run.samples.validation, codec=True)
         journal.note_validation(step, epoch, validated)
         if train.keeps_best:
-            journal.best.judge(step, validated.loss, train.early_stopping_threshold)
+            journal.best.judge(run, step, validated.loss)
 
 
 def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:
     """Return whether a step measures what coding loses."""
     every = run.config.train.measure_every
+    if automatic is not None and run.config.parallel.sync_seconds:  # all take a round's last step
+        return every > 0 and (run.is_due(step, every) or step == run.steps)
     is_asked = automatic is not None and is_early(step, run.steps_per_epoch)
     return every > 0 and (step % every == 0 or step == run.steps or is_asked)
 

@@ -14,11 +14,11 @@ import transformers
 
 from tests.models import saved
 from tests.models.families import tokens
-from thinwire.train.arguments import read_arguments
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained import exporting
-from thinwire.train.tasks.pretrained.adapters import adapted
-from thinwire.train.tasks.pretrained.model import Pretrained
+from thinwire.commands.arguments import read_arguments
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained.adapters import adapted
+from thinwire.tasks.pretrained.model import Pretrained
 
 # PEFT warns when it loads a base whose folder has the adapter too.
 pytestmark = pytest.mark.filterwarnings("ignore:Already found a `peft_config`")

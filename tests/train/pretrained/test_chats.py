@@ -11,12 +11,12 @@ import pytest
 import tokenizers
 import transformers
 
+from thinwire.checkpoint import metrics
 from thinwire.data import conversations
 from thinwire.data.record import Record
-from thinwire.train.folder import metrics
-from thinwire.train.settings import by_name, chat_template, resumed_settings
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained.tokens import Tokenizer
+from thinwire.settings import by_name, chat_template, resumed_settings
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.tokens import Tokenizer
 
 PLAIN = (
     "{% for m in messages %}{{ m.role }}: {{ m.content }}<end>{% endfor %}"

@@ -9,9 +9,9 @@ import torch
 
 from tests.models import saved
 from tests.models.families import CLASSIFIERS, FAMILIES, tokens
-from thinwire.train.arguments import read_arguments
-from thinwire.train.tasks.pretrained import speech
-from thinwire.train.tasks.pretrained.model import Pretrained
+from thinwire.commands.arguments import read_arguments
+from thinwire.tasks.pretrained import speech
+from thinwire.tasks.pretrained.model import Pretrained
 
 
 @pytest.mark.parametrize("name", FAMILIES)

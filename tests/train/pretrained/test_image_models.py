@@ -11,9 +11,9 @@ import torch
 from PIL import Image
 
 import thinwire as tw
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving.consistency import resolved
+from thinwire.tasks.registry import task_of
 
 MEAN, STD = [0.4, 0.5, 0.6], [0.2, 0.3, 0.4]
 

@@ -11,13 +11,13 @@ import pytest
 import torch
 
 from tests.models import saved
+from thinwire.commands.arguments import read_arguments
 from thinwire.data import large
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.tasks.batches import Samples
-from thinwire.train.tasks.pretrained import outline
-from thinwire.train.tasks.pretrained.texts import Texts
-from thinwire.train.tasks.registry import task_of
+from thinwire.resolving.consistency import resolved
+from thinwire.tasks.batches import Samples
+from thinwire.tasks.pretrained import outline
+from thinwire.tasks.pretrained.texts import Texts
+from thinwire.tasks.registry import task_of
 
 WORDS = ["the", "red", "house", "is", "warm", "and", "a", "small", "dog", "sees", "blue", "cars"]
 

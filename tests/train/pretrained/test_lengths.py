@@ -10,10 +10,10 @@ import torch
 
 from tests.models import saved
 from tests.train.pretrained.test_texts import given, training
-from thinwire.train.run.build import _check_samples
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.batches import IGNORED
-from thinwire.train.tasks.registry import task_of
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.registry import task_of
+from thinwire.train.build import _check_samples
 
 CONTEXT = 8
 ALL = ("--data.validation=0", f"--model.context={CONTEXT}")

@@ -10,12 +10,12 @@ import transformers
 from tests.distributed import runs
 from tests.models import saved
 from tests.models.test_experts import save
+from thinwire.commands.arguments import read_arguments
 from thinwire.pipeline.single_process import process_group
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.run import memory
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained.model import Pretrained
+from thinwire.planning import memory
+from thinwire.resolving import consistency
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.model import Pretrained
 
 CPU = torch.device("cpu")
 NF4 = ["--lora.rank=8", "--model.dtype=nf4"]

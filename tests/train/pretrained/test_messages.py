@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tests.models import saved
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving.consistency import resolved
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.registry import task_of
 
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2}
 VIT = {"model_type": "vit", "architectures": ["ViTForImageClassification"]}

@@ -11,12 +11,12 @@ from PIL import Image
 from tests.data.test_accounting import said, write
 from tests.models import saved
 from tests.train.pretrained import test_seq2seq
+from thinwire.commands.arguments import read_arguments
+from thinwire.commands.data import describe
 from thinwire.data import large
-from thinwire.train.arguments import read_arguments
-from thinwire.train.commands.data import describe
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.run.build import planned
-from thinwire.train.tasks.registry import task_of
+from thinwire.planning.choosing import planned
+from thinwire.resolving.consistency import resolved
+from thinwire.tasks.registry import task_of
 
 TEXTS = saved.texts(12)
 

@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from tests.models import saved
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.batches import IGNORED
-from thinwire.train.tasks.pretrained import speech
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving.consistency import resolved
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.pretrained import speech
+from thinwire.tasks.registry import task_of
 
 _LAYERS: dict[str, dict[str, Any]] = {
     "T5ForConditionalGeneration": {"d_kv": 8, "d_ff": 32, "num_layers": 2, "num_heads": 2},

@@ -13,9 +13,9 @@ import transformers
 import thinwire as tw
 from tests.models import saved
 from thinwire.network import MemoryTransport
-from thinwire.train.settings import by_name
-from thinwire.train.tasks.pretrained.seq2seq_model import Answering
-from thinwire.train.tasks.pretrained.speech import Spoken
+from thinwire.settings import by_name
+from thinwire.tasks.pretrained.seq2seq_model import Answering
+from thinwire.tasks.pretrained.speech import Spoken
 
 PROMPT, MOST = torch.tensor([7, 8, 9, 10, 8]), 12
 LONG_ROPE = {

@@ -11,16 +11,16 @@ import pytest
 import torch
 
 from tests.models import saved
+from thinwire.commands.arguments import read_arguments
 from thinwire.data.records import Record
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.settings import resumed_settings
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.tasks.batches import IGNORED, Samples
-from thinwire.train.tasks.pretrained.samples import packed
-from thinwire.train.tasks.pretrained.texts import Texts
-from thinwire.train.tasks.pretrained.tokens import Tokenizer, joined
-from thinwire.train.tasks.registry import task_of
+from thinwire.resolving.consistency import resolved
+from thinwire.settings import resumed_settings
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.batches import IGNORED, Samples
+from thinwire.tasks.pretrained.samples import packed
+from thinwire.tasks.pretrained.texts import Texts
+from thinwire.tasks.pretrained.tokens import Tokenizer, joined
+from thinwire.tasks.registry import task_of
 
 
 @pytest.fixture(scope="module")
@@ -379,7 +379,7 @@ def test_many_texts_have_the_tokens_that_each_has(
 ) -> None:
     found = [Record(text, None, "a") for text in saved.texts(7)]
     whole = Tokenizer(causal).continued(found, "all")
-    monkeypatch.setattr("thinwire.train.tasks.pretrained.tokens._CHUNK", 3)
+    monkeypatch.setattr("thinwire.tasks.pretrained.tokens._CHUNK", 3)
     parts = Tokenizer(causal).continued(found, "all")
     assert torch.equal(whole.ids, parts.ids)
     assert torch.equal(whole.starts, parts.starts)

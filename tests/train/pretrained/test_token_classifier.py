@@ -9,12 +9,12 @@ import torch
 
 from tests.models import saved
 from tests.models.families import configured
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.tasks.batches import IGNORED
-from thinwire.train.tasks.pretrained import speech
-from thinwire.train.tasks.pretrained.entities import EntityLoss, entities, f1
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving.consistency import resolved
+from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.pretrained import speech
+from thinwire.tasks.pretrained.entities import EntityLoss, entities, f1
+from thinwire.tasks.registry import task_of
 
 TAGS = ["O", "B-COLOUR", "I-COLOUR"]
 COLOURS = ("red", "green", "blue")

@@ -12,8 +12,8 @@ from safetensors.torch import load_file, save_file
 
 from tests.train.pretrained.test_adapters import EXPERTS, Run, base
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.pretrained import exporting
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained import exporting
 
 MIXTURE = "Qwen3MoeForCausalLM"
 

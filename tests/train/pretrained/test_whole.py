@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from tests.models import saved
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility.consistency import resolved
-from thinwire.train.feasibility.placement import as_replicas
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.base import Undivided
-from thinwire.train.tasks.registry import task_of
+from thinwire.commands.arguments import read_arguments
+from thinwire.planning.placement import as_replicas
+from thinwire.resolving.consistency import resolved
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.base import Undivided
+from thinwire.tasks.registry import task_of
 
 
 def test_a_model_of_one_block_is_a_replica_in_each_process(tmp_path: Path) -> None:

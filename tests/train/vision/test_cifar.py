@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from tests.images import cifar_bytes
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.vision import files
-from thinwire.train.tasks.vision.parts import Found
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.vision import files
+from thinwire.tasks.vision.parts import Found
 
 
 def loaded(folder: Path) -> Found:

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.tasks.vision import cuts
+from thinwire.commands.arguments import read_arguments
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.vision import cuts
 
 
 def resolved(*words: str) -> Config:

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire.train.settings.config import ConfigError, DataConfig
-from thinwire.train.tasks.vision import files, images
+from thinwire.settings.config import ConfigError, DataConfig
+from thinwire.tasks.vision import files, images
 
 Image: Any = pytest.importorskip("PIL.Image", reason="Pillow is not installed")
 

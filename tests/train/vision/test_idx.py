@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.images import Bytes, idx_bytes, labelled, write_idx
-from thinwire.train.settings.config import ConfigError
-from thinwire.train.tasks.vision import files, idx, parts
-from thinwire.train.tasks.vision.parts import Found, Part
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.vision import files, idx, parts
+from thinwire.tasks.vision.parts import Found, Part
 
 
 def loaded(folder: Path) -> Found:

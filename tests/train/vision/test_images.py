@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from tests.images import idx_in, labelled, write_idx
-from thinwire.train.settings.config import ConfigError, DataConfig
-from thinwire.train.tasks.batches import IGNORED
-from thinwire.train.tasks.vision import images
-from thinwire.train.tasks.vision.images import Augmentation, Images, Samples
+from thinwire.settings.config import ConfigError, DataConfig
+from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.vision import images
+from thinwire.tasks.vision.images import Augmentation, Images, Samples
 
 
 def loaded(folder: Path, **more: object) -> Images:

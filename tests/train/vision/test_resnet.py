@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from thinwire.train.feasibility import consistency
-from thinwire.train.settings.by_name import build
-from thinwire.train.settings.config import Config
-from thinwire.train.tasks.stage import BuiltInStage
-from thinwire.train.tasks.vision.resnet import ResNet
+from thinwire.resolving import consistency
+from thinwire.settings.by_name import build
+from thinwire.settings.config import Config
+from thinwire.tasks.stage import BuiltInStage
+from thinwire.tasks.vision.resnet import ResNet
 
 
 def config(kind: str, stages: int = 1, **more: object) -> Config:

@@ -8,15 +8,16 @@ import pytest
 import torch
 
 from tests.images import idx_in, labelled, write_idx
-from thinwire.train.arguments import read_arguments
-from thinwire.train.feasibility import consistency, step_time, storage
-from thinwire.train.report import overview, step_costs
-from thinwire.train.run import build
-from thinwire.train.settings.config import Config, ConfigError
-from thinwire.train.tasks.base import Data, Model
-from thinwire.train.tasks.batches import Split
-from thinwire.train.tasks.registry import task_of
-from thinwire.train.tasks.vision import task
+from thinwire.commands.arguments import read_arguments
+from thinwire.planning import step_time, storage
+from thinwire.report import overview, step_costs
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.base import Data, Model
+from thinwire.tasks.batches import Split
+from thinwire.tasks.registry import task_of
+from thinwire.tasks.vision import task
+from thinwire.train import build
 
 
 def made(folder: Path, *words: str) -> tuple[Config, Data, Split, Model]:

@@ -117,8 +117,8 @@ def _link(
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Return the rows of one link, and the measurements behind the predictions."""
     from thinwire.bench.pipeline.predicted_time import LADDERS, PartTimes
-    from thinwire.simulation import simulate
-    from thinwire.simulation.widths import covering
+    from thinwire.planning.simulation import simulate
+    from thinwire.planning.simulation.widths import covering
 
     link = f"{_mbit(rate)}, {1e3 * latency:g} ms"
     say(f"{link}: measuring the link", False)

@@ -8,8 +8,8 @@ from typing import Any
 
 from thinwire.bench.pipeline.driver import STOCK
 from thinwire.bench.pipeline.workload import Workload
-from thinwire.simulation import Compute, Edge, Host, Job, Message, Network, with_depth
-from thinwire.simulation.widths import CHANGES, GRADIENTS, LEFT, Pair, Widths, covering
+from thinwire.planning.simulation import Compute, Edge, Host, Job, Message, Network, with_depth
+from thinwire.planning.simulation.widths import CHANGES, GRADIENTS, LEFT, Pair, Widths, covering
 
 LADDERS = CHANGES, GRADIENTS
 

@@ -15,10 +15,10 @@ import thinwire as tw
 from thinwire.bench.hosts import serve
 from thinwire.bench.pipeline.driver import STOCK
 from thinwire.bench.pipeline.workload import Computing, Workload, measured
-from thinwire.doctor.coding import coding, product_loss
-from thinwire.doctor.link import measure_link
 from thinwire.pipeline import OFF
 from thinwire.pipeline.engine import SCHEDULES
+from thinwire.planning.doctor.coding import coding, product_loss
+from thinwire.planning.doctor.link import measure_link
 
 _BATCHES = 2
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.doctor.coding import Through
+from thinwire.planning.doctor.coding import Through
 
 
 @dataclass(frozen=True)

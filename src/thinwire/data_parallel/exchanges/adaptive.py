@@ -201,11 +201,12 @@ class AdaptiveAveraging(MixedAveraging):
         self.last_window = Window()
         self._accumulated = Accumulated(members, dtype, device) if is_accordion else None
         self.reports: list[dict[str, Any]] = []
-        self._others: Callable[[], list[Any]] | None = None
+        self._proposed: list[Any] = []  # the reports of this step
         self._last: tuple[int, float] | None = None  # a step, and when it began
 
     def average(self, tensors: Sequence[Tensor | None], call: Call) -> Steps:
         is_due = call.step == self._first or call.step % self._every == 0
+        reports: Callable[[], list[Any]] = list
         if is_due:
             state = self.inner_state()
             losses = [self._loss(m, x, state) for m, x in zip(self.members, tensors, strict=True)]
@@ -213,10 +214,12 @@ class AdaptiveAveraging(MixedAveraging):
             if self._accumulated is not None:
                 report["window"] = [self._accumulated.energy(), self.learning_rate]
             most = _REPORT_BYTES + _NUMBER_BYTES * (2 + len(losses) * (1 + len(self.options)))
-            self._others = self.peers.tell(report, most)
+            reports = self.peers.tell(report, most)
         if self._accumulated is not None:
             self._accumulated.propose(tensors, anew=is_due)
-        return (yield from super().average(tensors, call))
+        outcome = yield from super().average(tensors, call)
+        self._proposed = reports()
+        return outcome
 
     def _step_seconds(self, step: int) -> float:
         """Seconds a step since the last measurement; 0 at first, and always without GraVAC, so that
@@ -238,8 +241,7 @@ class AdaptiveAveraging(MixedAveraging):
 
     def commit(self) -> None:
         super().commit()
-        if self._others is not None:
-            self.reports, self._others = self._others(), None
+        self.reports = self._proposed or self.reports
         if self._accumulated is not None:
             self._accumulated.commit()
 
@@ -247,9 +249,6 @@ class AdaptiveAveraging(MixedAveraging):
         super().discard()
         if self._accumulated is not None:
             self._accumulated.discard()
-        if self._others is not None:
-            self._others()
-            self._others = None
 
     def state(self) -> dict[str, Tensor]:
         # of each tensor, since other buckets may be formed of them

@@ -114,6 +114,10 @@ class Exchange(Named):
     def check_ranks(self, ranks: int) -> None:
         """Raise SpecError where it does not fit so many ranks."""
 
+    def among(self, ranks: int) -> Exchange:
+        """Return the exchange to use while so many replicas are present."""
+        return self
+
     def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
         """Return the ranks that have no way to the first remaining one without the ``lost`` ones.
 

@@ -24,8 +24,9 @@ from thinwire.data_parallel.exchanges.coding import (
     parse_first_message,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.graph import check_gossip, neighbours, unreached
+from thinwire.data_parallel.exchanges.graph import check_gossip, fitting, neighbours, unreached
 from thinwire.data_parallel.exchanges.peers import Peers
+from thinwire.data_parallel.exchanges.requantized import EXACT
 from thinwire.errors import SpecError
 from thinwire.spec import register
 
@@ -53,6 +54,7 @@ class Gossip(Exchange):
 
     averages = "parameters"
     agrees = False
+    outer = 1.0, 0.0
 
     def __post_init__(self) -> None:
         if math.isnan(self.gamma):
@@ -66,6 +68,9 @@ class Gossip(Exchange):
                 f"{self.codec} keeps too little of the parameters themselves; use "
                 f"choco({self.codec}), which sends their changes"
             )
+
+    def among(self, ranks: int) -> Exchange:
+        return dataclasses.replace(self, graph=fitting(self.graph, ranks)) if ranks > 1 else EXACT
 
     def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
         return unreached(neighbours(self.graph, ranks), lost)

@@ -21,6 +21,15 @@ def check_gossip(graph: str, gamma: float) -> None:
         raise SpecError(f"gamma={gamma} is not between 0 and 2")
 
 
+def fitting(graph: str, ranks: int) -> str:
+    """Return ``graph`` if it joins so many ranks, and a ring otherwise."""
+    try:
+        neighbours(graph, ranks)
+    except SpecError:
+        return "ring"
+    return graph
+
+
 def neighbours(graph: str, ranks: int) -> list[dict[int, float]]:
     """By rank its neighbours, and how far it moves towards each (Metropolis weights: a third on a
     ring). Raises SpecError where the graph doesn't fit so many ranks, or doesn't join them all."""

@@ -30,6 +30,12 @@ def check_rounds(every: int, overlap: int, fragments: int) -> None:
         )
 
 
+def suits_local_steps(exchange: Exchange) -> bool:
+    """Return whether an exchange gives all ranks the same mean, or is gossip."""
+    is_all_reduce = exchange.averages == "gradients" and exchange.agrees
+    return is_all_reduce or exchange.averages == "parameters"
+
+
 _FEEDBACK = ErrorFeedback(codec("int4:symmetric"))
 
 
@@ -56,9 +62,7 @@ class Local(Exchange):
     averages = "progress"
 
     def __post_init__(self) -> None:
-        if isinstance(self.spec, Exchange) and not (
-            self.spec.averages == "gradients" and self.spec.agrees
-        ):
+        if isinstance(self.spec, Exchange) and not suits_local_steps(self.spec):
             raise SpecError(
                 f"local: {self.spec} cannot average local steps; use ef(int4:symmetric)"
             )

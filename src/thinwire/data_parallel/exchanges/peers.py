@@ -11,7 +11,7 @@ import contextlib
 import json
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -23,6 +23,7 @@ from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Transport
 from thinwire.network.transport import ConnectionLost, Handle, TransportError
 
+T = TypeVar("T")
 _SETUP = 0
 _MAX_SETUP_NBYTES = 1 << 24
 #: Each round of a bucket has a channel, after the one for setup messages.
@@ -40,7 +41,8 @@ class Peers:
     random number that the ranks share and that marks their frames; None: they agree on one here.
 
     Once ``keep_going`` is set, a rank whose connection ends is added to ``lost`` and left out of
-    later rounds. That suits only exchanges which receive by ``Round.arrivals``.
+    later rounds. That suits only messages which are received by ``Round.arrivals``, such as the
+    votes of a ``ReplicaGroup``.
     """
 
     def __init__(
@@ -56,7 +58,8 @@ class Peers:
         self.channel = channel
         self.addresses = list(range(transport.size) if addresses is None else addresses)
         self.rank = self.addresses.index(transport.address)
-        self.size = len(self.addresses)
+        self.size = self.slots = len(self.addresses)
+        self.generation = 0
         self.counters = LinkCounters(-1, "exchange", what, overhead=transport.bytes_a_message)
         self.run = run or 0
         self.step = 0
@@ -73,6 +76,10 @@ class Peers:
         first."""
         ranks = ((self.rank + k) % self.size for k in range(1, self.size))
         return [rank for rank in ranks if rank not in self.lost]
+
+    def attempt(self, exchange: Callable[[], T]) -> T:
+        """Return the result of ``exchange``, which a ``ReplicaGroup`` repeats after a loss."""
+        return exchange()
 
     def without(self, lost: Collection[int]) -> Peers:
         """Return a group of the remaining ranks, in which none may be lost; to be used between two

@@ -24,9 +24,10 @@ from thinwire.data_parallel.exchanges.coding import (
     parse_first_message,
     with_presence,
 )
-from thinwire.data_parallel.exchanges.graph import check_gossip, neighbours, unreached
+from thinwire.data_parallel.exchanges.graph import check_gossip, fitting, neighbours, unreached
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.data_parallel.exchanges.power_iteration import orthonormal, product, random_factor
+from thinwire.data_parallel.exchanges.requantized import EXACT
 from thinwire.errors import SpecError
 from thinwire.spec import register
 
@@ -44,6 +45,7 @@ class PowerGossip(Exchange):
 
     averages = "parameters"
     agrees = False
+    outer = 1.0, 0.0
 
     def __post_init__(self) -> None:
         check_gossip(self.graph, self.gamma)
@@ -52,6 +54,9 @@ class PowerGossip(Exchange):
 
     def check_ranks(self, ranks: int) -> None:
         neighbours(self.graph, ranks)
+
+    def among(self, ranks: int) -> Exchange:
+        return dataclasses.replace(self, graph=fitting(self.graph, ranks)) if ranks > 1 else EXACT
 
     def cut_off(self, ranks: int, lost: Collection[int]) -> set[int]:
         return unreached(neighbours(self.graph, ranks), lost)

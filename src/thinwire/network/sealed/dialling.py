@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ctypes
 import errno
 import hmac
+import itertools
 import logging
+import os
 import socket
 import struct
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from typing import Any
 
 from thinwire.network.sealed.key import Key
@@ -26,6 +29,7 @@ _TICKET = struct.Struct("<9sB16s16s")
 _MAGIC, _YES, _NO = b"thinwire1", b"\x01", b"\x02"
 ANSWER_S = 4.0
 _STRANGERS = 256  # connections without a ticket yet; the oldest gives way
+_WINSOCK = 10_000  # the first number of its errors
 _TASKS: set[asyncio.Task[Any]] = set()
 
 # asyncio warns of each write to a connection that has just broken, which is routine here
@@ -124,20 +128,42 @@ async def carry(
 
 
 class Caller:
-    """Keeps a link connected to a listener. ``error``: why the last attempt failed, if it did."""
+    """Keeps a link connected to a listener, at the first of its ``addresses`` that answers.
 
-    def __init__(self, link: Link, address: Address, key: Key, source: str = "") -> None:
+    Attributes:
+        address: The address that was dialled last.
+        error: Why the last attempt failed, if it did.
+    """
+
+    def __init__(
+        self, link: Link, addresses: Sequence[Address], key: Key, source: str = ""
+    ) -> None:
+        self.address = addresses[0]
         self.error: OSError | None = None
-        spawn(self._call(link, address, key, source))
+        spawn(self._call(link, itertools.cycle(addresses), key, source))
 
-    async def _call(self, link: Link, address: Address, key: Key, source: str) -> None:
+    async def _call(self, link: Link, addresses: Iterator[Address], key: Key, source: str) -> None:
+        self.address = next(addresses)
         while not link.ended:
             try:
-                plain, self.error = await dial(address, key, link.name, DIRECT, source), None
+                plain, self.error = await dial(self.address, key, link.name, DIRECT, source), None
                 await carry(plain, key, link.name, True, lambda: link)
             except OSError as error:
                 self.error = error
+                if not link.received:
+                    self.address = next(addresses)
             await pause(link)
+
+
+def reason(error: OSError) -> str:
+    """Return the system's reason for a failed connection."""
+    if error.errno is None:
+        return f"nothing came within {ANSWER_S:g} s"
+    # the C library of Windows has no texts for the errors of sockets
+    describe = (
+        getattr(ctypes, "FormatError", os.strerror) if error.errno >= _WINSOCK else os.strerror
+    )
+    return str(describe(error.errno)).lower().rstrip(".")
 
 
 async def pause(link: Link) -> None:

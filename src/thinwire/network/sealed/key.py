@@ -23,6 +23,17 @@ class Key:
         self.text = re.sub(r"""[\s'"-]""", "", text).lower()
         if not re.fullmatch(f"[a-z2-7]{{{_LETTERS}}}", self.text):
             raise ValueError(f"a key has {_LETTERS} letters and digits, as thinwire start shows it")
+        self._derive()
+
+    @classmethod
+    def public(cls) -> Key:
+        """Return the key of runs without one. Everybody knows it, and no text stands for it."""
+        key = cls.__new__(cls)
+        key.text = "public"
+        key._derive()
+        return key
+
+    def _derive(self) -> None:
         with tempfile.TemporaryDirectory() as private:  # ssl reads keys from files only
             (file := Path(private, "key.pem")).write_bytes(self._certificate())
             self.caller = _context(ssl.PROTOCOL_TLS_CLIENT, file)

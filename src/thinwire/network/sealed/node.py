@@ -7,7 +7,6 @@ import collections
 import contextlib
 import functools
 import hashlib
-import math
 import secrets
 import socket
 import threading
@@ -39,7 +38,6 @@ class Card(NamedTuple):
 class Node:
     """Listens at ``host`` on one of ``ports``, and meets at ``relay`` whom it can't reach.
 
-    ``patience``: by name, seconds without a connection after which a node counts as gone.
     ``on_relay`` is told of each node that is reached through the relay.
     """
 
@@ -48,7 +46,6 @@ class Node:
     ) -> None:
         self._key, self._relay, self._source = key, relay, source
         self.links: dict[str, Link] = {}
-        self.patience: dict[str, float] = {}
         self.on_relay: Callable[[str], None] = lambda name: None
         self.groups = collections.Counter[str]()
         # of each node and channel, slots that either all wait for messages or all for receivers
@@ -70,8 +67,8 @@ class Node:
         """Do something in the links' thread, and wait for it."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
-    async def meet(self, cards: Iterable[Card]) -> None:
-        """Begin to connect to the nodes that are new; they have to do the same."""
+    def meet(self, cards: Iterable[Card]) -> None:
+        """In the links' thread, begin to connect to the nodes that are new; they do the same."""
         for card in cards:
             if card.name not in (*self.links, self.card.name):
                 both = "".join(sorted((card.name, self.card.name))).encode()
@@ -153,9 +150,7 @@ class Node:
         """Return why a node counts as gone; empty if it does not."""
         if (link := self.links.get(name)) is None:
             return "it is not known"
-        return link.ended or (
-            "it does not answer" if link.down > self.patience.get(name, math.inf) else ""
-        )
+        return link.ended
 
     def check(self, name: str, what: str) -> None:
         """Raise ConnectionLost, which begins with ``what``, if a node is gone."""
@@ -165,10 +160,6 @@ class Node:
     def send(self, target: str, channel: int, data: bytes) -> None:
         """Send a message; never waits."""
         self._loop.call_soon_threadsafe(self.links[target].send, channel, data)
-
-    def drop(self, name: str) -> None:
-        """End the link to a node at once."""
-        self._loop.call_soon_threadsafe(self.links[name].end, "it was left out")
 
     def close(self) -> None:
         """Leave all links, once what was sent has arrived."""

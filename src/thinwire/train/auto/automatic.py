@@ -22,8 +22,9 @@ from typing import Any
 from rich.console import Console
 
 import thinwire as tw
+from thinwire import ranks
 from thinwire.data_parallel.reducer import DEFAULT
-from thinwire.simulation.widths import (
+from thinwire.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
     GRADIENTS_FAR,
@@ -33,18 +34,18 @@ from thinwire.simulation.widths import (
     Pairs,
     Widths,
 )
+from thinwire.planning.step_time import links_of
+from thinwire.report.journal import Journal
+from thinwire.resolving import combinations
+from thinwire.resolving.replication import check_replicas, expanded
+from thinwire.settings.config import LAYERS, Config, ConfigError, PlanConfig, ResolvedConfig
+from thinwire.settings.plans import OFF, plan_of, write_edges
+from thinwire.tasks.base import Data
+from thinwire.tasks.registry import task_of
 from thinwire.train.auto import measurements
 from thinwire.train.auto.measurements import Routes
-from thinwire.train.feasibility import combinations
-from thinwire.train.feasibility.replication import check_replicas, expanded
-from thinwire.train.feasibility.step_time import links_of
-from thinwire.train.report.journal import Journal
-from thinwire.train.run import ranks
-from thinwire.train.run.build import RankPlace, Run
-from thinwire.train.settings.config import LAYERS, Config, ConfigError, PlanConfig
-from thinwire.train.settings.plans import OFF, plan_of, write_edges
-from thinwire.train.tasks.base import Data
-from thinwire.train.tasks.registry import task_of
+from thinwire.train.build import Run
+from thinwire.train.place import RankPlace
 
 #: Exchanges of the replicas' gradients, the finest first, with their bits per value.
 _AVERAGED = {"raw": 32.0, "bf16": 16.0, DEFAULT: 4.3}
@@ -179,9 +180,9 @@ class Automatic:
         )
 
     def _pays(self, current_s: float, expected_s: float, steps: int) -> bool:
-        """Return whether a restart pays off over ``steps`` steps; never while replicas take local
-        steps."""
-        if self.config.parallel.sync_every is not None:
+        """Return whether a restart pays off over ``steps`` steps; never with local steps, or if
+        replicas may be lost."""
+        if self.config.parallel.sync_every is not None or self.config.parallel.is_tolerant:
             return False
         return (
             current_s > _RESTART_SPEEDUP * expected_s
@@ -224,13 +225,13 @@ def ladders(config: Config) -> tuple[Sequence[str], Sequence[str]]:
 
 
 def begin(
-    config: Config,
+    config: ResolvedConfig,
     data: Data,
     place: RankPlace,
     screen: Console,
     times: int = 0,
     earlier: str | None = None,
-) -> tuple[Config, Automatic | None]:
+) -> tuple[ResolvedConfig, Automatic | None]:
     """Measure links, stages and codecs, and choose the first plan (collective). ``times``: how
     often the run was restarted for a new plan; ``earlier``: what a resumed one averaged gradients
     in."""
@@ -257,7 +258,7 @@ def begin(
     pairs = dict.fromkeys((link.edge for link in links), initial)
     pairs = _broadcast_pairs(widths.choose(pairs, may_leave=True) if place.rank == 0 else None)
     automatic_plan = Automatic(config, widths, routes, pairs, times)
-    config = automatic_plan.config = dataclasses.replace(config, plan=automatic_plan.plan)
+    config = automatic_plan.config = ResolvedConfig.of(config, plan=automatic_plan.plan)
     if place.rank == 0:
         expected_ms, torch_ms = (
             1e3 * widths.seconds(candidate) for candidate in (pairs, dict.fromkeys(pairs, LEFT))
@@ -277,13 +278,12 @@ def _fitting(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
     return fitting
 
 
-def _with_gradients(config: Config, spec: str) -> Config:
+def _with_gradients(config: Config, spec: str) -> ResolvedConfig:
     """``config`` with the exchange ``spec``."""
     plan = dataclasses.replace(config.plan, gradients=spec)
-    check_replicas(config := expanded(dataclasses.replace(config, plan=plan)))
-    if config.parallel.sync_every is not None:
-        combinations.check(config)
-    return config
+    check_replicas(config := expanded(dataclasses.replace(config.draft(), plan=plan)))
+    combinations.check(config)
+    return ResolvedConfig.of(config)
 
 
 def described(plan: PlanConfig) -> str:
@@ -328,10 +328,10 @@ def follow(automatic: Automatic, run: Run, journal: Journal, step: int) -> PlanC
         probes = ranks.gather_json(measurements.probe(run, automatic.ways))
         automatic.note_links(measurements.slowest(itertools.chain(*probes)), step_s)
     decided: Any = None
-    if run.place.rank == 0:
+    if run.leads:
         pairs, needs_restart = automatic.consider(remaining, is_first)
         decided = None if pairs is None else [list(pairs.items()), needs_restart]
-    (decided,) = ranks.gather_json(decided)[:1]
+    decided = next(filter(None, ranks.gather_json(decided)), None)
     if decided is None:
         return None
     if decided[1]:

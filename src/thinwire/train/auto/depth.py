@@ -12,16 +12,15 @@ from typing import Any
 
 import torch
 
-from thinwire import devices
-from thinwire.doctor.link import glance_at_link
+from thinwire import devices, ranks
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
-from thinwire.simulation import Compute, Edge, Message, Network, Route, with_depth
-from thinwire.train.feasibility.step_time import job_of
-from thinwire.train.report.journal import Journal
-from thinwire.train.run import ranks
-from thinwire.train.run.build import Run
-from thinwire.train.settings.quantities import link_latency, link_rate
-from thinwire.train.tasks.memory import available_memory, resident_memory
+from thinwire.planning.doctor.link import glance_at_link
+from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, with_depth
+from thinwire.planning.step_time import job_of
+from thinwire.report.journal import Journal
+from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks.memory import available_memory, resident_memory
+from thinwire.train.build import Run
 
 _PROBE_BYTES = 32 << 10
 _FIRST_LOOK, _LOOK_EVERY = 2, 50  # steps; the very first one is slow for other reasons

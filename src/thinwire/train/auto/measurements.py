@@ -9,17 +9,18 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from thinwire import doctor
+from thinwire import ranks
 from thinwire.pipeline.single_process import own_group
-from thinwire.simulation import Compute, Message, Network, Route
-from thinwire.simulation.widths import Widths, covering
-from thinwire.train.feasibility.step_time import LinkRanks, job_of
-from thinwire.train.run import ranks
-from thinwire.train.run.build import RankPlace, Run, build_transports
-from thinwire.train.run.timing import links_in_turn, stage_times
-from thinwire.train.settings.config import Config
-from thinwire.train.settings.plans import plan_of
-from thinwire.train.tasks.base import Model, ties_across_ranks
+from thinwire.planning import doctor
+from thinwire.planning.simulation import Compute, Message, Network, Route
+from thinwire.planning.simulation.widths import Widths, covering
+from thinwire.planning.step_time import LinkRanks, job_of
+from thinwire.settings.config import Config
+from thinwire.settings.plans import plan_of
+from thinwire.tasks.base import Model, ties_across_ranks
+from thinwire.train.build import Run, build_transports
+from thinwire.train.place import RankPlace
+from thinwire.train.timing import links_in_turn, stage_times
 
 _TOLERANCE = 1.01  # finer gradients are taken where a step takes at most this much longer
 _CLEARLY = 1.1  # how much faster steps must be for a resumed run to change its exchange

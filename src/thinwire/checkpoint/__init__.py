@@ -1,0 +1,1 @@
+"""The run folder and its checkpoints: their formats, saving, choosing and resuming."""

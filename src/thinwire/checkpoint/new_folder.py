@@ -1,0 +1,53 @@
+"""A folder that a command writes: whole, or not at all."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from safetensors import SafetensorError
+
+from thinwire.disk import patiently
+from thinwire.settings.config import ConfigError
+
+
+def unused(out: str | None, default: Path) -> Path:
+    """Return the path that ``--out`` names; raises ConfigError if something is there."""
+    path = default if out is None else Path(out)
+    if os.path.lexists(path):
+        raise ConfigError(
+            f"{path} is there already; name a new folder with --out"
+            if out is None
+            else f"--out {path} is there already; name a new folder"
+        )
+    return path
+
+
+def discard(out: Path) -> None:
+    """Delete what a process that was killed has written for ``out``."""
+    shutil.rmtree(_temporary(out), ignore_errors=True)
+
+
+def _temporary(out: Path) -> Path:
+    return out.with_name(f".{out.name}.part")
+
+
+@contextlib.contextmanager
+def writing(out: Path) -> Iterator[Path]:
+    """Provide a folder that becomes ``out`` when the block ends well. Raises ConfigError."""
+    temporary = _temporary(out)
+    try:
+        shutil.rmtree(temporary, ignore_errors=True)
+        temporary.mkdir(parents=True)
+        yield temporary
+        for file in temporary.rglob("*.safetensors"):  # The library lets only their owner read.
+            with contextlib.suppress(OSError):
+                file.chmod(temporary.stat().st_mode & 0o666)
+        patiently(temporary.rename, out)
+    except (OSError, SafetensorError) as error:
+        raise ConfigError(f"--out {out}: {getattr(error, 'strerror', None) or error}") from None
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)

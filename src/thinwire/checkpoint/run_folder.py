@@ -1,0 +1,279 @@
+"""The folder of a run on each machine, with ``run.json``: the run's id and where its checkpoint
+parts are.
+
+Machines need no shared disk. Rank 0 creates and names the folder; the first rank of every other
+machine creates one of the same name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import secrets
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from thinwire import ranks
+from thinwire.checkpoint import checkpoint_part, metrics
+from thinwire.disk import patiently
+from thinwire.resolving import consistency
+from thinwire.settings.config import Config, ConfigError, PlanConfig
+from thinwire.settings.resumed_settings import KEPT
+from thinwire.settings.spelling import CONFIG_FILE
+from thinwire.store import FolderInUseError, FolderLock
+
+_RUN = "run.json"
+
+
+@dataclasses.dataclass
+class RunFolder:
+    """Where a run keeps its files on this machine.
+
+    ``parts`` has the folders ``rank-<r>`` of this machine's checkpoints. ``run`` names the run,
+    ``attempt`` one start of its processes; parts of two attempts never make one checkpoint.
+    """
+
+    folder: Path
+    parts: Path
+    run: str
+    attempt: str
+    local_rank: int
+    resumed: bool = False
+    #: Whether this rank keeps the records in place of a lost replica.
+    has_taken_over: bool = False
+
+    def note(self, **values: Any) -> None:
+        """Update ``run.json`` on this machine."""
+        if self.local_rank == 0 or self.has_taken_over:
+            note(self.folder, **values)
+
+    def keep(self, config: Config, steps: int, plan: PlanConfig) -> None:
+        """Write the settings, the run's steps, the plan that it goes by, and where the parts are,
+        into this folder.
+
+        A run that is to be longer has no summary any more: the earlier one is kept aside.
+        """
+        if self.local_rank != 0:
+            return
+        metrics.write_config(self.folder, config)
+        elsewhere = [str(path) for path in self.all_parts() if path != self.folder]
+        self.note(steps=steps, parts=elsewhere, plan=dataclasses.asdict(plan))
+        summary = self.folder / metrics.SUMMARY
+        if summary.exists():
+            summary.replace(self.folder / f"summary-before-{steps}-steps.json")
+
+    @property
+    def gradients(self) -> str | None:
+        """What replicas averaged gradients in when the run was last started, if it says so."""
+        plan = read(self.folder).get("plan")
+        return plan.get("gradients") if isinstance(plan, dict) else None
+
+    @contextlib.contextmanager
+    def alone(self, rank: int) -> Iterator[None]:
+        """Lock the run, so that no other process can resume it (collective).
+
+        Raises the same ConfigError on all ranks if another process has locked it.
+        """
+        with contextlib.ExitStack() as locks:
+
+            def take() -> None:
+                folders = [checkpoint_part.rank_folder(self.parts, rank)]
+                folders += [self.folder] if rank == 0 else []  # which machines may share
+                try:
+                    for folder in folders:
+                        locks.callback(FolderLock(folder).release)
+                except FolderInUseError as error:
+                    raise ConfigError(
+                        f"{error} by a run that goes on; wait until it ends, or stop it"
+                    ) from None
+                except OSError as error:
+                    raise ConfigError(f"can't lock {folder}: {error.strerror}") from None
+
+            _raise_first(_problem(rank, take))
+            yield
+
+    def all_parts(self) -> list[Path]:
+        """List all folders on this machine that may have checkpoint parts of the run."""
+        earlier = [Path(path) for path in read(self.folder).get("parts", [])]
+        return list(dict.fromkeys([self.folder, *earlier, self.parts]))
+
+
+def read(folder: Path) -> dict[str, Any]:
+    """The content of ``run.json``. Raises ConfigError if ``folder`` is no run's."""
+    try:
+        content: dict[str, Any] = json.loads(patiently((folder / _RUN).read_bytes))
+        if not _is_sound(content):
+            raise ValueError
+        return content
+    except FileNotFoundError:
+        raise ConfigError(f"{folder} is no run folder: it has no {_RUN}") from None
+    except OSError as error:
+        raise ConfigError(f"can't read {folder / _RUN}: {error.strerror}") from None
+    except (ValueError, RecursionError):
+        raise ConfigError(f"{folder / _RUN} is damaged") from None
+
+
+def note(folder: Path, **values: Any) -> None:
+    """Update values in the ``run.json`` of ``folder``."""
+    metrics.write_json(folder / _RUN, read(folder) | values)
+
+
+def _is_sound(content: Any) -> bool:
+    """Return whether the values of ``run.json`` have the expected types."""
+    return (
+        isinstance(content, dict)
+        and isinstance(content.get("run"), str)
+        and isinstance(content.get("parts", []), list)
+        and all(isinstance(path, str) and "\0" not in path for path in content.get("parts", []))
+        and type(content.get("committed", 0)) is int
+        and type(content.get("best", 0)) is int
+        and type(content.get("slot", 0)) is int
+        and type(content.get("steps", 0)) is int
+        and type(content.get("threads", 1)) is int
+        and content.get("threads", 1) > 0
+    )
+
+
+def create(config: Config) -> Path:
+    """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
+    folder = metrics.create_folder(config)
+    try:
+        found(folder)
+    except OSError as error:
+        discard_unbegun(folder)
+        raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
+    return folder
+
+
+def discard_unbegun(folder: Path) -> None:
+    """Empty the folder of a run that has ended before its first step, so that the same command can
+    be typed again."""
+    paths = [*folder.iterdir()]
+    if {path.name for path in paths} <= {_RUN, CONFIG_FILE, KEPT}:
+        for path in paths:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def found(folder: Path, run: str | None = None) -> None:
+    """Write ``run.json`` with this run id, or a new one, to ``folder``."""
+    metrics.write_json(folder / _RUN, {"run": run or secrets.token_hex(8), "parts": []})
+
+
+def sub_folder(home: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
+    """The home of one of several runs that are compared, below theirs (collective)."""
+    folder = home.folder / name
+    if rank == 0:
+        folder.mkdir()
+        metrics.write_config(folder, config)
+        found(folder)
+    return begin(config, folder, rank, home.local_rank)
+
+
+def begin(config: Config, folder: Path | None, rank: int, local_rank: int) -> RunFolder:
+    """The home of a new run (collective); rank 0 has made ``folder``, others may have None.
+
+    Raises the same ConfigError on all ranks where a machine has other files in its place.
+    """
+    identity_of_run = None
+    if rank == 0:
+        assert folder is not None
+        identity_of_run = {
+            "folder": str(folder),
+            "run": read(folder)["run"],
+            "attempt": secrets.token_hex(8),
+        }
+    identity = ranks.gather_json(identity_of_run)[0]
+    home = _home(
+        config, Path(identity["folder"]), identity["run"], identity["attempt"], local_rank, False
+    )
+    _raise_first(_problem(rank, lambda: _join(config, home)))
+    if not config.compare:  # each run that is compared has a home of its own
+        _raise_first(_problem(rank, lambda: _prepare_parts(home, rank)))
+    return home
+
+
+def resume(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
+    """The home of a run that goes on (collective); ``folder`` is on every machine.
+
+    Raises the same ConfigError on all ranks if it isn't, or is another run's.
+    """
+    home = visit(config, folder, rank, local_rank)
+    if "compensated" in read(folder):
+        raise ConfigError(f"{folder} is compensated for use; resume the run that it was made of")
+    _raise_first(_problem(rank, lambda: _prepare_parts(home, rank)))
+    return home
+
+
+def visit(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
+    """The home of a run that is looked at, and left as it is; otherwise as ``resume``."""
+    facts: dict[str, Any] = {"attempt": secrets.token_hex(8)}
+    try:
+        facts["run"] = read(folder)["run"]
+    except ConfigError as error:
+        facts["error"] = f"rank {rank}: {error}"
+    facts_of_ranks = ranks.gather_json(facts)
+    _raise_first_of([facts_of_rank.get("error") for facts_of_rank in facts_of_ranks])
+    for other, facts_of_rank in enumerate(facts_of_ranks):
+        if facts_of_rank["run"] != facts_of_ranks[0]["run"]:
+            raise ConfigError(f"--resume {folder} is another run on rank {other} than on rank 0")
+    return _home(
+        config, folder, facts_of_ranks[0]["run"], facts_of_ranks[0]["attempt"], local_rank, True
+    )
+
+
+def _home(
+    config: Config, folder: Path, run: str, attempt: str, local_rank: int, resumed: bool
+) -> RunFolder:
+    parts = Path(config.checkpoint.dir) if config.checkpoint.dir else folder
+    return RunFolder(folder, parts, run, attempt, local_rank, resumed)
+
+
+def _join(config: Config, home: RunFolder) -> None:
+    """Make the run's folder on this machine, unless rank 0 has made it here."""
+    if home.local_rank != 0:
+        return
+    try:
+        if read(home.folder)["run"] == home.run:
+            return
+    except ConfigError:
+        pass
+    consistency.check_out(dataclasses.replace(config.draft(), out=str(home.folder)))
+    metrics.create_folder(dataclasses.replace(config.draft(), out=str(home.folder)))
+    found(home.folder, home.run)
+
+
+def _prepare_parts(home: RunFolder, rank: int) -> None:
+    """Make this rank's folder, unless another run has it."""
+    rank_folder = checkpoint_part.rank_folder(home.parts, rank)
+    if not home.resumed and checkpoint_part.step_folders(rank_folder):
+        raise ConfigError(
+            f"--checkpoint.dir {home.parts} holds checkpoints of another run in "
+            f"{rank_folder.name}; name a new folder"
+        )
+    try:
+        checkpoint_part.prepare(rank_folder)
+    except OSError as error:
+        raise ConfigError(f"can't keep checkpoints in {rank_folder}: {error.strerror}") from None
+
+
+def _problem(rank: int, do: Callable[[], None]) -> str | None:
+    """Call ``do``; returns the message of its ConfigError, or None."""
+    try:
+        do()
+        return None
+    except ConfigError as error:
+        return f"rank {rank}: {error}"
+
+
+def _raise_first(problem: str | None) -> None:
+    """Raise the first problem of any rank on all ranks (collective)."""
+    _raise_first_of(ranks.gather_json(problem))
+
+
+def _raise_first_of(problems: list[str | None]) -> None:
+    problem = next((p for p in problems if p), None)
+    if problem:
+        raise ConfigError(problem)

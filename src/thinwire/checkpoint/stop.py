@@ -1,0 +1,126 @@
+"""Stop a run on a signal: it finishes the step, saves a checkpoint, and prints how to resume.
+
+The first SIGINT, SIGTERM or SIGHUP requests this; a second one ends the run immediately. Before the
+first step and after the last one, nothing can be lost and the first signal ends it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import FrameType
+
+import thinwire as tw
+
+_SAME_S = 2.0  # torchrun passes on to its workers what the terminal has sent them already
+SIGNALS = tuple(  # Windows has no SIGHUP
+    getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)
+)
+
+
+class Stopped(Exception):
+    """The run was stopped, as it was asked to, after ``step`` of ``steps``, which is saved."""
+
+    def __init__(self, step: int, steps: int) -> None:
+        super().__init__(f"stopped at step {step} of {steps}")
+        self.step, self.steps = step, steps
+
+
+class Stop:
+    """What a process knows of being asked to stop.
+
+    ``note`` is called with ``"training"``, ``"closing"`` (its last step is saved) or
+    ``"complete"``, and the run folder, as a run gets there. ``speaks`` says whether this process
+    tells the user that the run has stopped.
+    """
+
+    def __init__(
+        self, note: Callable[[str, Path], None] | None = None, speaks: bool = True
+    ) -> None:
+        self.speaks = speaks
+        self.number: int | None = None  # of the signal that asked
+        self.folder: Path | None = None  # of the run that is, or was, in training
+        self.phase: str | None = None  # that it has got to
+        self._note = note
+        self._pipeline: tw.Pipeline | None = None
+        self._first: float | None = None
+
+    def ask(self, number: int) -> None:
+        """Have the run stop after the step that it is in; from any thread or signal handler."""
+        self.number = self.number or number
+        if self._pipeline is not None:
+            self._pipeline.ask_to_stop()
+
+    @contextlib.contextmanager
+    def training(self, pipeline: tw.Pipeline, folder: Path) -> Iterator[None]:
+        """While inside, asking is answered by ``StepResult.stop``."""
+        self._pipeline = pipeline
+        self._tell("training", folder)
+        if self.number is not None:
+            pipeline.ask_to_stop()
+        try:
+            yield
+        finally:
+            self._pipeline = None
+        self._tell("closing", folder)
+
+    def complete(self, folder: Path) -> None:
+        """The run has its summary: there is nothing to go on with."""
+        self._tell("complete", folder)
+
+    def _tell(self, phase: str, folder: Path) -> None:
+        self.phase, self.folder = phase, folder
+        if self._note is not None:
+            self._note(phase, folder)
+
+    def watch(self) -> None:
+        """Take this process's signals: the first asks, a second one ends the process."""
+        for number in heeded():
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        now = time.monotonic()
+        if self._first is None and self._pipeline is not None:
+            self._first = now
+            self.ask(number)
+            return
+        if self._first is not None and now - self._first < _SAME_S:
+            return
+        if number == signal.SIGINT:
+            raise KeyboardInterrupt
+        signal.signal(number, signal.SIG_DFL)  # torchrun says itself whom it stopped
+        os.kill(os.getpid(), number)
+
+
+def heeded() -> list[signal.Signals]:
+    """The signals that stop a run: SIGHUP does not under ``nohup``, which has it ignored."""
+    return [n for n in SIGNALS if n.name != "SIGHUP" or signal.getsignal(n) != signal.SIG_IGN]
+
+
+@contextlib.contextmanager
+def handled(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    """Give the signals that stop a run to ``handler`` while inside."""
+    before = {number: signal.signal(number, handler) for number in heeded()}
+    try:
+        yield
+    finally:
+        for number, earlier in before.items():
+            signal.signal(number, earlier)
+
+
+@contextlib.contextmanager
+def held() -> Iterator[None]:
+    """Block what a terminal sends: processes and threads that are started meanwhile never see it,
+    this one later."""
+    if not hasattr(signal, "pthread_sigmask"):
+        yield
+        return
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT, signal.SIGHUP])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

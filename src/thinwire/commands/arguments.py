@@ -1,0 +1,418 @@
+"""The commands that have to do with runs: the words after them, read into a configuration or
+refused in one line."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+from thinwire.checkpoint.new_folder import unused
+from thinwire.commands.requests import (
+    read_compensate,
+    read_eval,
+    read_export,
+    read_generate,
+    read_recalibrate,
+)
+from thinwire.console.parser import Parser
+from thinwire.console.screen import console, say, waiting
+from thinwire.console.words import typed
+from thinwire.data import files
+from thinwire.errors import DataError
+from thinwire.launch import local
+from thinwire.launch.mistakes import telling
+from thinwire.launch.requests import DoctorRequest
+from thinwire.settings import by_name, foreign, resumed_settings, spelling
+from thinwire.settings.by_name import Setting
+from thinwire.settings.config import (
+    CAUSAL,
+    CLASSIFIER,
+    IMAGE_CLASSIFIER,
+    LANGUAGE,
+    SEQ2SEQ,
+    TOKEN_CLASSIFIER,
+    VISION,
+    Config,
+    ConfigError,
+    Typed,
+)
+from thinwire.settings.traffic import spelled_out
+from thinwire.spec import nearest
+
+_EXAMPLES = """examples:
+  thinwire train                                    the embedded text, two processes, 100 Mbit/s
+  thinwire train --quick                            the same in some seconds
+  thinwire train --compare                          also uncompressed and in bf16
+  thinwire train run.toml --forward 'delta(int2)' --link.rate 30mbit
+  thinwire train --model.kind resnet8 --data.path mnist/ --pipeline.cuts layer1,layer2
+  thinwire train --resume runs/one                  go on with a run that was stopped or killed
+  torchrun --nproc-per-node 2 -m thinwire train run.toml
+"""
+_DOCTOR_EXAMPLES = """examples:
+  thinwire doctor                                   two processes on this machine
+  thinwire doctor run.toml --json > measured.json   for thinwire plan --links measured.json
+  torchrun --nnodes 2 … -m thinwire doctor run.toml
+"""
+_DATA_EXAMPLES = """examples:
+  thinwire data reviews.csv                         rows, splits, classes, the first samples
+  thinwire data chats.jsonl --model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.loss assistant
+  thinwire data run.toml --json                     of the settings of a run, for programs
+"""
+_SHRINK_EXAMPLES = """examples:
+  thinwire shrink runs/one --budget 0.5             into one-shrunk/, by the run's data
+  thinwire shrink distilbert/distilgpt2 --data.path texts/ --budget 0.7 --out small
+  thinwire train small/train.toml                   fine-tune it, with the settings given here
+"""
+_SHRINK = {
+    "budget": "the share of the FLOPs to keep (default 0.5)",
+    "method": "both, prune or decompose (default both)",
+}
+_OF_SHRINK = (
+    "data.",
+    "model.kind",
+    "model.context",
+    "train.batch",
+    "out",
+    "json",
+    "threads",
+    "device",
+)
+_FILE = "a TOML file of settings; options override it"
+_FIRST_WORD = {"data": f"data, or {_FILE}", "shrink": "a run's folder, or a pretrained model"}
+_RESUME = (
+    "go on with the run in this folder, with its own settings; pipeline, link, plan, processes and "
+    "more epochs or steps may be given anew"
+)
+_NAMES = {  # as options call tasks
+    LANGUAGE: "gpt",
+    CAUSAL: "causal-lm",
+    CLASSIFIER: "classifier",
+    TOKEN_CLASSIFIER: "token-classifier",
+    SEQ2SEQ: "seq2seq",
+    IMAGE_CLASSIFIER: "image-classifier",
+    VISION: "resnets",
+}
+
+
+def train(arguments: Sequence[str]) -> int:
+    """Run ``thinwire train``; data that are not there are refused before torch is imported, which
+    takes seconds, unless other machines may have them."""
+    with telling(words := ["train", *arguments]):
+        config, run = read_train(arguments)
+        is_alone = run is None and config.address is None and not local.under_torchrun()
+        if config.data.path is not None and is_alone:
+            try:
+                files.check(config.data.path)
+            except DataError as error:
+                raise ConfigError(f"--data.path: {error}") from None
+        return local.run(config, run, None, words)
+
+
+def doctor(arguments: Sequence[str]) -> int:
+    with telling(words := ["doctor", *arguments]):
+        return local.run(read_doctor(arguments), None, DoctorRequest(), words)
+
+
+def evaluate(arguments: Sequence[str]) -> int:
+    with telling(words := ["eval", *arguments]):
+        return local.run(*read_eval(arguments), words)
+
+
+def recalibrate(arguments: Sequence[str]) -> int:
+    with telling(words := ["recalibrate", *arguments]):
+        return local.run(*read_recalibrate(arguments), words)
+
+
+def generate(arguments: Sequence[str]) -> int:
+    with telling(words := ["generate", *arguments]):
+        return local.run(*read_generate(arguments), words)
+
+
+def _loading() -> AbstractContextManager[None]:
+    return waiting(console(to_stderr=True), "loading torch …")
+
+
+def export(arguments: Sequence[str]) -> int:
+    with _loading():
+        from thinwire.commands.export import export
+
+    return export(*read_export(arguments))
+
+
+def compensate(arguments: Sequence[str]) -> int:
+    request = read_compensate(arguments)
+    with _loading():
+        from thinwire.commands.compensate import compensate
+
+    return compensate(*request)
+
+
+def shrink(arguments: Sequence[str]) -> int:
+    described = "Prune and decompose a model to a share of its FLOPs, for thinwire train."
+    source, values, own = read_settings(arguments, "shrink", described, _SHRINK_EXAMPLES, _SHRINK)
+    if source is None:
+        raise ConfigError("name a run's folder or a pretrained model, as thinwire shrink runs/one")
+    try:
+        budget = float(own.get("budget", 0.5))
+    except ValueError:
+        raise ConfigError(f"--budget {own['budget']} is no number; write 0.5 for half") from None
+    out = unused(values.pop("out", None), Path(f"{Path(source).absolute().name}-shrunk"))
+    with _loading():
+        from thinwire.commands.shrink import shrink
+
+    return shrink(source, values, budget, own.get("method", "both"), out)
+
+
+def convert(arguments: Sequence[str]) -> int:
+    parser = Parser(
+        "thinwire convert", "Print the YAML file of axolotl or TRL as settings, in TOML."
+    )
+    parser.add_argument("config", metavar="CONFIG.yml", type=Path)
+    parser.add_json()
+    options = parser.read(arguments)
+    values, left = _converted(options.config)
+    changes = [line for line in left if not foreign.is_harmless(line)]
+    if options.json:
+        report = {"settings": values, "changes_result": changes, "left_out": left}
+        print(json.dumps(report, indent=2))
+    else:
+        notes = [
+            f"# {'CHANGES THE RESULT' if n in changes else 'without effect'}: {n}\n" for n in left
+        ]
+        print(*notes, spelling.values_to_toml(values), sep="", end="")
+    return 0
+
+
+def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
+    """Convert a file, and name first the settings that change the result, then the others."""
+    values, left = foreign.convert(path)
+    changes = "; ".join(line for line in left if not foreign.is_harmless(line))
+    others = dict.fromkeys(line.partition(": ")[0] for line in left if foreign.is_harmless(line))
+    for heading, names in (
+        ("the result may differ, since these have no counterpart", changes),
+        ("without effect on the result, but for rounding", ", ".join(others)),
+    ):
+        if names:
+            say(console(to_stderr=True), f"thinwire: note: {heading}: {names}")
+    return values, left
+
+
+def inspect(arguments: Sequence[str]) -> int:
+    parser = Parser(
+        prog="thinwire inspect",
+        description="Show what the folder of a run tells, whether it goes on or has ended.",
+    )
+    parser.add_argument("run", metavar="RUN", help="the folder of a run")
+    parser.add_json()
+    options = parser.read(arguments)
+    from thinwire.commands.inspect import inspect
+
+    return inspect(Path(options.run), options.json)
+
+
+def data(arguments: Sequence[str]) -> int:
+    from thinwire.commands.data import preview
+
+    return preview(read_data(arguments))
+
+
+def read_arguments(arguments: Sequence[str]) -> Config:
+    """The configuration that ``thinwire train`` was given; raises ConfigError."""
+    return read_train(arguments)[0]
+
+
+def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
+    """What ``thinwire train`` was given: its configuration, and the folder of a run to resume."""
+    described = "Train a model in pipeline stages whose links are compressed."
+    path, values, own = read_settings(arguments, "train", described, _EXAMPLES, {"resume": _RESUME})
+    run = own.get("resume")
+    if run is None:
+        config = by_name.build(in_file(path, values))
+        if config.plan.auto and config.plan.edges:
+            raise ConfigError(
+                "auto chooses the schemes of every edge; leave --plan.edges out, or auto"
+            )
+        source = config.model.path
+        if source is not None and resumed_settings.is_kept(source):
+            raise ConfigError(
+                f"--model.path {source} is what a run has kept of its model, without weights; "
+                f"write them with thinwire export {Path(source).parent}, and name that folder"
+            )
+        return config, None
+    if path is not None:
+        raise ConfigError(f"--resume {run} has its own settings; leave {path} out")
+    world_size = os.environ.get("WORLD_SIZE") if local.under_torchrun() else None
+    config = resumed_settings.resumed(
+        Path(run), values, None if world_size is None else int(world_size)
+    )
+    return config, Path(run)
+
+
+def read_doctor(arguments: Sequence[str]) -> Config:
+    """What ``thinwire doctor`` was given: the settings of a run, whose links are taken as they are
+    unless an emulated one is asked for."""
+    described = "Measure machines, links and stages as a run would use them, and say what is wrong."
+    path, values, _ = read_settings(arguments, "doctor", described, _DOCTOR_EXAMPLES)
+    return by_name.build(in_file(path, values) | {"link.rate": values.get("link.rate", "none")})
+
+
+def read_settings(
+    arguments: Sequence[str],
+    command: str,
+    description: str,
+    examples: str,
+    others: Mapping[str, str] | None = None,
+) -> tuple[str | None, dict[str, Any], dict[str, str]]:
+    """What a command was given that takes the settings of a run: the TOML file, the settings that
+    stand beside it, and its ``others``, options with their help. Raises ConfigError."""
+    setting_of, others = {entry.name: entry for entry in by_name.settings()}, others or {}
+    parser = _settings_parser(setting_of, command, description, examples, others)
+    options, unknown = parser.parse_known_args(_joined(arguments, setting_of, others))
+    if unknown:
+        raise ConfigError(_unknown(unknown[0], setting_of))
+    given = vars(options)
+    own = {name: given.pop(name) for name in others if name in given}
+    path = given.pop("config", given.pop("file", None))
+    values = {
+        name: tuple(value)
+        if setting_of[name].repeated
+        else spelling.from_text(setting_of[name], value)
+        for name, value in given.items()
+    }
+    if "link.rate" in values:
+        values["link.rate"] = Typed(values["link.rate"])
+    return path, spelled_out(values), own
+
+
+def read_data(arguments: Sequence[str]) -> Config:
+    """What ``thinwire data`` was given: a path to data, or a file of settings that names one."""
+    path, values, _ = read_settings(
+        arguments, "data", "Show what would be trained on, and how it was read.", _DATA_EXAMPLES
+    )
+    if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
+        path, values = None, {"data.path": path, **values}
+    return by_name.build(in_file(path, values))
+
+
+def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings of a TOML file, if there is one, with ``values`` instead of its own."""
+    if path and path.lower().endswith(foreign.SUFFIXES):
+        read = _converted(Path(path))[0]
+    else:
+        read = spelling.read_toml(Path(path)) if path else {}
+    if "train.epochs" in values:  # else the file's steps would go on replacing them
+        read.pop("train.steps", None)
+    if "train.warmup" in values:
+        read.pop("train.warmup_steps", None)
+        read.pop("train.warmup_limit", None)
+    return {**read, **values}
+
+
+def _settings_parser(
+    known: dict[str, Setting],
+    command: str,
+    description: str,
+    examples: str,
+    others: Mapping[str, str],
+) -> Parser:
+    parser = Parser(
+        prog=f"thinwire {command}",
+        description=description,
+        epilog=examples,
+        argument_default=argparse.SUPPRESS,
+    )
+    first = "MODEL" if command == "shrink" else None
+    parser.add_argument("config", nargs="?", metavar=first, help=_FIRST_WORD.get(command, _FILE))
+    parser.add_argument("--config", dest="file", help="the same, or a YAML file of axolotl or TRL")
+    for name, what in others.items():
+        parser.add_argument(f"--{name}", metavar=name.upper(), help=what)
+    short = {name: alias for alias, name in by_name.ALIASES.items()}
+    groups = {"": parser.add_argument_group("run")}
+    for name, entry in known.items():
+        section = name.rpartition(".")[0]
+        if section not in groups:
+            groups[section] = parser.add_argument_group(section)
+        flags = [f"--{short[name]}"] if name in short else []
+        groups[section].add_argument(
+            *flags,
+            f"--{name}",
+            dest=name,
+            action="append" if entry.repeated else "store",
+            metavar="VALUE" if bool not in entry.alternatives else "true|false",
+            help=_help(entry)
+            if command != "shrink" or name.startswith(_OF_SHRINK)
+            else argparse.SUPPRESS,
+        )
+    return parser
+
+
+def _help(entry: Setting) -> str:
+    default = typed(entry.default)
+    choices = f"; one of {', '.join(entry.choices)}" if entry.choices else ""
+    others = [f", with {_NAMES.get(n, n)} {typed(v)}" for n, v in entry.otherwise.items()]
+    shown = "" if entry.default in (None, ()) else f" (default {default}{''.join(others)})"
+    only = "" if entry.tasks is None else f"{', '.join(_NAMES[task] for task in entry.tasks)}: "
+    return f"{only}{entry.help}{choices}{shown}".replace("%", "%%")
+
+
+def _joined(
+    arguments: Sequence[str], known: dict[str, Setting], others: Collection[str]
+) -> list[str]:
+    """Each option and its value as one word, ``--name=value``.
+
+    A flag may stand alone, with a config file after it, and a value may begin with a minus;
+    argparse would misread both.
+    """
+    long_names = by_name.ALIASES | {name: name for name in known}
+    joined: list[str] = []
+    rest = list(arguments)
+    while rest:
+        word = _spelled(rest.pop(0), known)
+        name = long_names.get(word[2:]) if word.startswith("--") else None
+        takes_word = name is not None or word.removeprefix("--") in others
+        if name is not None and bool in known[name].alternatives:
+            word = f"{word}={rest.pop(0) if rest and _is_flag_value(rest[0]) else 'true'}"
+        elif takes_word and rest and not rest[0].startswith("--"):
+            word = f"{word}={rest.pop(0)}"
+        joined.append(word)
+    return joined
+
+
+def _spelled(word: str, known: dict[str, Setting]) -> str:
+    """An option as it is listed: ``--parallel.sync-every`` is one of two spellings."""
+    option, equals, value = word.partition("=")
+    other = option[2:].replace("-", "_")
+    return f"--{other}{equals}{value}" if option[:2] == "--" and other in known else word
+
+
+def _is_flag_value(word: str) -> bool:
+    """Whether a word after a flag is meant as its value, right or wrong, and not as a file."""
+    if word.lower() in ("true", "false"):
+        return True
+    return (
+        not word.startswith("-")
+        and not any(c in word for c in "./\\")
+        and not (Path(word).exists())
+    )
+
+
+def _unknown(word: str, known: dict[str, Setting]) -> str:
+    if not word.startswith("--"):
+        return f"unexpected argument '{word}'; one config file, then --section.field value"
+    name = word[2:].partition("=")[0]
+    section, dot, field = name.rpartition(".")
+    sections = {known_name.rpartition(".")[0] for known_name in known} - {""}
+    if dot and section not in sections:
+        return f"unknown section '{section}' in --{name}{nearest(section, sections)}"
+    if dot:
+        fields = [n.rpartition(".")[2] for n in known if n.startswith(section + ".")]
+        return f"unknown field '{field}' in --{name}{nearest(field, fields)}"
+    fields_anywhere = {n.rpartition(".")[2]: n for n in known}
+    if name in fields_anywhere:
+        return f"unknown option --{name}; did you mean '--{fields_anywhere[name]}'?"
+    return f"unknown option --{name}{nearest(name, [*known, *by_name.ALIASES])}"

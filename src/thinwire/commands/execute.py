@@ -1,0 +1,104 @@
+"""The job of a rank: training, or the request of another command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from rich.console import Console
+
+from thinwire import ranks
+from thinwire.checkpoint import run_folder
+from thinwire.checkpoint.stop import Stopped
+from thinwire.commands import compare, export
+from thinwire.commands.doctor import examine
+from thinwire.commands.evaluate import score
+from thinwire.commands.generate import generate
+from thinwire.console.screen import console, say
+from thinwire.console.words import shell_line
+from thinwire.launch.requests import DoctorRequest, GenerateRequest, Request
+from thinwire.launch.worker import Start
+from thinwire.settings.config import Config, ResolvedConfig
+from thinwire.train import threads
+from thinwire.train.loop import train
+from thinwire.train.place import RankPlace
+
+
+def execute(
+    config: ResolvedConfig,
+    data: Any,
+    place: RankPlace,
+    folder: Path | None,
+    resumed: bool,
+    start: Start,
+    request: Request,
+) -> dict[str, Any] | None:
+    """Do the job (collective); returns its result as JSON values on the rank that shows output."""
+    screen = console(to_stderr=config.json, quiet=start.rank != 0)
+    if request is None:
+        result = _train(config, data, place, _folder(config, folder, resumed, start), start, screen)
+    elif isinstance(request, DoctorRequest):
+        result = examine(config, data, place, screen)
+    else:
+        assert folder is not None
+        stored = run_folder.visit(config, folder, start.rank, start.local_rank)
+        if isinstance(request, GenerateRequest):
+            result = generate(config, place, stored, request)
+        else:
+            result = score(config, data, place, stored, request, screen)
+    return None if screen.quiet else result
+
+
+def _folder(
+    config: Config, folder: Path | None, resumed: bool, start: Start
+) -> run_folder.RunFolder:
+    if start.rank == 0:
+        export.check_targets(config)
+    if not resumed:
+        return run_folder.begin(config, folder, start.rank, start.local_rank)
+    assert folder is not None
+    stored = run_folder.resume(config, folder, start.rank, start.local_rank)
+    stored.resumed = not start.is_new
+    return stored
+
+
+def _train(
+    config: ResolvedConfig,
+    data: Any,
+    place: RankPlace,
+    stored: run_folder.RunFolder,
+    start: Start,
+    screen: Console,
+) -> dict[str, Any]:
+    _settle_threads(config, stored, start, screen)
+    try:
+        run = compare.compare if config.compare else train
+        summary = run(config, data, place, stored, screen, start.stop)
+    except Stopped:
+        dist.destroy_process_group()
+        raise
+    if config.export_to is not None and summary.get("lost_replicas"):
+        words = ["thinwire", "export", str(stored.folder), "--out", config.export_to]
+        say(screen, f"not exported, since a replica was lost; run: {shell_line(*words)}", True)
+    elif config.export_to is not None:
+        export.export_at_end(config, place, stored)
+    return summary
+
+
+def _settle_threads(
+    config: Config, folder: run_folder.RunFolder, start: Start, screen: Console
+) -> None:
+    """Leave the cores to other work that uses them (collective). A resumed run keeps its threads,
+    on which the last digits of its losses depend."""
+    most, count = torch.get_num_threads(), threads.beside_other_work(config, start.local_world_size)
+    count = ranks.gather_json(count)[start.rank - start.local_rank]  # alike on a machine
+    if threads.requested(config, start.local_world_size):
+        return
+    if folder.resumed:
+        count = run_folder.read(folder.folder).get("threads", most)
+    if count < most:
+        torch.set_num_threads(count)
+        folder.note(threads=count)
+        screen.print(f"threads {count} instead of {most}, since the cores have other work")

@@ -1,0 +1,192 @@
+"""``thinwire export`` and ``--export-to``: write a trained model as other libraries read it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import shutil
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.checkpoint import checkpoint_part, metrics, resume
+from thinwire.checkpoint.latest import choose, replica_size
+from thinwire.checkpoint.new_folder import writing
+from thinwire.checkpoint.run_folder import RunFolder
+from thinwire.checkpoint.stop import handled, heeded
+from thinwire.checkpoint.weights import MODEL_FILE
+from thinwire.commands import inspect, publish
+from thinwire.console import plugins
+from thinwire.console.bar import Bar
+from thinwire.console.screen import console, say, waiting
+from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
+from thinwire.report import loggers
+from thinwire.settings import by_name, resumed_settings, spelling
+from thinwire.settings.config import KINDS, VISION, Config, ConfigError
+from thinwire.settings.plans import OFF, forward_text
+from thinwire.tasks.registry import task_of
+from thinwire.train.place import RankPlace
+
+_CHUNK_BYTES = 2**23  # of a file that one rank sends to another
+
+
+def export(config: Config, folder: Path, form: str, out: Path, dtype: str | None = None) -> int:
+    """Write the model of the run in ``folder`` into the new folder ``out``; returns the exit code.
+
+    Raises ConfigError if it can't be exported; nothing is written then.
+    """
+    if dtype is not None and form != "hf":
+        raise ConfigError(f"--to {form} writes the weights as they were trained; leave --dtype out")
+    plugins.load(config.plugin)
+    parts = first_replica(folder)
+    check_targets(config)
+    _write(config, folder, lambda _: read(parts), parts[0].manifest["step"], form, out, dtype)
+    return 0
+
+
+def check_targets(config: Config) -> None:
+    """Raise ConfigError if ``--log``, ``--export-to`` or ``--push`` would fail later in a run."""
+    loggers.requested(config)
+    if config.export_to is not None:
+        out = Path(config.export_to).absolute()
+        if os.path.lexists(out) or Path(config.out or "runs").absolute().is_relative_to(out):
+            raise ConfigError(
+                f"--export-to {config.export_to} is taken; name a new folder, or none"
+            )
+        parent = next(path for path in out.parents if os.path.lexists(path))
+        if not parent.is_dir() or not os.access(parent, os.W_OK):
+            raise ConfigError(f"--export-to {config.export_to}: can't make a folder in {parent}")
+    if config.push is not None:
+        publish.check_push(config.push)
+
+
+def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
+    """Bring the model of a complete run to rank 0, which writes it to ``export_to``
+    (collective)."""
+    choice, _ = choose(home, place.rank, place.world_size)
+    assert choice is not None
+    own = {n: part.folder / MODEL_FILE for n, part in resume.first_replica(choice).items()}
+    held = ranks.gather_json([[n, path.stat().st_size] for n, path in own.items()])
+    senders = {n: (rank, size) for rank in reversed(range(len(held))) for n, size in held[rank]}
+    lacking = {n: senders[n] for n in sorted(senders) if senders[n][0] != 0}
+    for n, (sender, _) in lacking.items():
+        if sender == place.rank:
+            _send(own[n])
+
+    def collected(scratch: Path) -> Mapping[str, Tensor]:
+        return TensorFiles([*own.values(), *_receive([*lacking.values()], scratch)])
+
+    if place.rank == 0:
+        whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
+        form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
+        alone = resumed_settings.evaluated(home.folder, {"push": config.push, "json": config.json})
+        _write(alone, home.folder, collected, choice.key.step, form, out)
+    if home.local_rank == 0:  # which is done: to repeat the run, or make it longer, uploads nothing
+        metrics.write_config(
+            home.folder, dataclasses.replace(config.draft(), export_to=None, push=None)
+        )
+
+
+def _send(path: Path) -> None:
+    with path.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            ranks.send_bytes(chunk, 0)
+
+
+def _receive(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
+    """Store files in ``folder`` as they arrive; each is given by its sender and its size."""
+    total = sum(size for _, size in files)
+    check_space(folder, total)
+    paths = [folder / f"{index}.safetensors" for index in range(len(files))]
+    with Bar("collecting the weights", total) as bar:
+        for path, (sender, size) in zip(paths, files, strict=True):
+            with path.open("wb") as file:
+                for _ in range(0, size, _CHUNK_BYTES):
+                    bar.advance(file.write(ranks.receive_bytes(sender)))
+    return paths
+
+
+def _write(
+    config: Config,
+    folder: Path,
+    fetch: Callable[[Path], Mapping[str, Tensor]],
+    step: int,
+    form: str,
+    out: Path,
+    dtype: str | None = None,
+) -> None:
+    """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
+    screen = console(config.json)
+    with (
+        writing(out) as temporary,
+        _removed_on_signal(temporary),
+        waiting(screen, "writing the model …"),
+    ):
+        (scratch := temporary / ".received").mkdir()
+        layout = layout_of(weights := fetch(scratch))
+        if form == "safetensors":
+            write_tensors(layout, weights.items(), temporary / MODEL_FILE)
+        else:
+            stored_as = getattr(torch, dtype) if dtype else None
+            task_of(config).export(config, weights, form, folder, temporary, stored_as)
+            publish.move_base(temporary, out)
+        shutil.rmtree(scratch)
+        as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
+        publish.write_card(as_trained, form, step, temporary)
+    values = sum(tensor.numel() for tensor in layout.values())
+    merged = ", merged into their base" if form == "hf" and config.lora.rank else ""
+    say(
+        screen,
+        f"step {step} of {folder}: {values:,} values in {len(weights)} tensors{merged}, in {out}",
+        whole=True,
+    )
+    plan = config.plan
+    if config.num_stages > 1 and (
+        plan.merge or (plan.forward != OFF and tw.scheme(plan.forward).sparse)
+    ):
+        say(
+            console(True),
+            f"note: it was trained with {forward_text(plan)}, and may do worse without; see "
+            "thinwire compensate",
+        )
+    if config.push is not None:
+        say(screen, f"uploaded to {publish.push(out, config.push)}", whole=True)
+
+
+@contextlib.contextmanager
+def _removed_on_signal(folder: Path) -> Iterator[None]:
+    """Delete ``folder`` before a signal is handled, since that ends the process without cleanup."""
+    previous = {number.value: signal.getsignal(number) for number in heeded()}
+
+    def remove(number: int, frame: object) -> None:
+        shutil.rmtree(folder, ignore_errors=True)
+        signal.signal(number, previous[number])
+        signal.raise_signal(number)
+
+    sees_signals = threading.current_thread() is threading.main_thread()
+    with handled(remove) if sees_signals else contextlib.nullcontext():
+        yield
+
+
+def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:
+    """Return the weights of a checkpoint by name; each is read when it is asked for."""
+    return TensorFiles(part.folder / MODEL_FILE for part in parts)
+
+
+def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
+    """Return the parts of the newest checkpoint that make up one model; raises ConfigError unless
+    all are on this machine."""
+    parts = inspect.newest_parts(folder)
+    if not parts:
+        raise ConfigError(
+            f"{folder} has no complete checkpoint on this machine; copy the folders rank-… of the "
+            "others here, or let the run save one"
+        )
+    return parts[: replica_size(parts[0])]

@@ -1,0 +1,103 @@
+"""The words after ``thinwire start`` and ``thinwire join``."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.commands.arguments import in_file, read_settings
+from thinwire.console.parser import Parser
+from thinwire.launch import meeting
+from thinwire.settings import by_name, resumed_settings, spelling
+from thinwire.settings.config import Config, ConfigError
+
+_EXAMPLES = """examples:
+  thinwire start run.toml --nodes 2                 shows the line to type on the other machine
+  thinwire start run.toml --send data,model --address my.example.org
+  thinwire start --resume runs/one
+  thinwire start doctor run.toml                    measure machines and links instead
+  thinwire start own.py --nodes 3 -- --its-option   a script that was written for torchrun
+"""
+_OPTIONS = {
+    "nodes": "machines to begin with, this one included (default 2)",
+    "send": "data, model or data,model: let machines fetch what they lack of these",
+    "resume": "go on with the run in this folder",
+}
+#: Machines may differ in these, but a joining one gets them from the starting one.
+_RECEIVED = ("address", "data.mix", "json", "plugin")
+_DEADLINE_S = 600.0  # long enough for a machine to boot and join again
+
+
+def start(arguments: Sequence[str]) -> int:
+    examines = [*arguments[:1]] == ["doctor"]
+    words = [*arguments[examines:], "--"]
+    words, passed = words[: words.index("--")], words[words.index("--") + 1 : -1]
+    described = "Train on machines that join this one, over one port and encrypted links."
+    path, values, own = read_settings(words, "start", described, _EXAMPLES, _OPTIONS)
+    script = [path, *passed] if path and path.endswith(".py") else []
+    if script and not Path(script[0]).is_file():
+        raise ConfigError(f"there is no {path}")
+    sent = own.get("send", "").replace(",", " ").split()
+    if not {*sent} <= {"data", "model"}:
+        raise ConfigError(f"--send {own['send']}: write data, model or data,model")
+    resume = Path(own["resume"]) if "resume" in own else None
+    if resume and path:
+        raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
+    values = in_file(None if script else path, values)
+    values |= {"parallel.elastic": False} if script or examines else {}
+    before = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
+    nodes = own.get("nodes") or str((before | values).get("machines") or 2)
+    if not (nodes.isdecimal() and 0 < int(nodes[:9]) <= 1024):
+        raise ConfigError(f"--nodes {nodes} is no number of machines from 1 to 1024")
+    request = meeting.StartRequest(
+        int(nodes), values.get("address"), sent, resume, script, examines
+    )
+    config = _config(values | {"machines": int(nodes)}, before, resume)
+    return meeting.start(config, request, _check_targets)
+
+
+def _check_targets(config: Config) -> None:
+    from thinwire.commands.export import check_targets  # which imports torch
+
+    check_targets(config)
+
+
+def _config(values: dict[str, Any], before: dict[str, Any], resume: Path | None) -> Config:
+    values |= {"address": "any"}
+    if resume is None:
+        deadline = values.setdefault("pipeline.deadline", _DEADLINE_S)
+        return by_name.build({"pipeline.first_deadline": max(deadline, _DEADLINE_S)} | values)
+    stored = by_name.build(before)
+    if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
+        replicas = (before | values)["parallel.data"]  # of whose slots some may stay free
+        values["machines"] = replicas * max(1, stored.machines // stored.parallel.data)
+    return resumed_settings.resumed(resume, values, None)
+
+
+def _was_elastic(stored: Config) -> bool:
+    """Return whether a run is elastic. Before there was a setting, plain local steps made it so."""
+    parallel = stored.parallel
+    if parallel.elastic is not None or not parallel.sync_every:
+        return bool(parallel.elastic)
+    is_plain = not (parallel.overlap or parallel.sync_seconds or stored.plan.auto)
+    return is_plain and parallel.fragments == 1 and stored.processes == parallel.data
+
+
+def join(arguments: Sequence[str]) -> int:
+    parser = Parser(
+        "thinwire join",
+        "Take part in the run of the machine where thinwire start was typed.\n"
+        "Its plugins, or its script, are run here: join only whom you trust.",
+    )
+    parser.add_argument("host", metavar="HOST", help="as thinwire start has shown it")
+    parser.add_argument("--key", help="of the run; without it THINWIRE_KEY, or it is asked for")
+    known = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
+    for name, entry in known.items():
+        parser.add_argument(
+            f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=entry.help
+        )
+    options = parser.read(arguments)
+    own = {n: spelling.from_text(known[n], text) for n, text in vars(options).items() if n in known}
+    return meeting.join(options.host, options.key, own)

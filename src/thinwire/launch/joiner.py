@@ -1,0 +1,247 @@
+"""A machine under ``thinwire start`` or ``thinwire join``, which takes its job from the hub."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import itertools
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.console import plugins
+from thinwire.console.screen import console
+from thinwire.launch import inputs, preparing, processes, receiving
+from thinwire.launch.conversation import SILENT_S, below
+from thinwire.launch.member import Member
+from thinwire.launch.requests import DoctorRequest, as_json
+from thinwire.launch.workers import Workers
+from thinwire.network.sealed.dialling import Address, WrongKey, reason, spawn
+from thinwire.network.sealed.key import Key
+from thinwire.planning.machine import check_machine
+from thinwire.resolving import device
+from thinwire.settings import by_name
+from thinwire.settings.address import address_of
+from thinwire.settings.config import Config, ConfigError
+
+_CLAIM = ".joined"
+#: The settings that a joining machine does not take over.
+_OF_THE_STARTER = ("out", "checkpoint.dir", "link.interface", "link.ports", "json")
+
+
+class Joiner(Member):
+    """Takes settings, code and files from a hub that has the run's key.
+
+    Args:
+        hub: The addresses of the hub.
+        key: The run's key.
+        own: The settings that this machine has chosen for itself.
+        folder: The run folder, if the run has been started on this machine.
+    """
+
+    def __init__(
+        self, hub: Sequence[Address], key: Key, own: Mapping[str, Any], folder: Path | None = None
+    ) -> None:
+        super().__init__(hub, key, "" if folder else address_of(own.get("link.interface")))
+        self._own, self._starts, self._folder = own, folder is not None, folder or Path()
+        self._stages: Path | None = None  # the folder that receives this machine's stages
+
+    def _command(self, folder: Path) -> str:
+        return f"{self._offer['again']}{'' if self._starts else '  # on ' + self._offer['host']}"
+
+    def _stops_all(self, number: int) -> bool:
+        if self._starts or not self._config.parallel.elastic:
+            return super()._stops_all(number)
+        return False
+
+    def _watch_hub(self) -> None:
+        link, error, where = (
+            self.link,
+            self._caller.error,
+            "{} port {}".format(*self._caller.address),
+        )
+        if not self._offer and isinstance(error, WrongKey):
+            self._leave(2, f"{where}: {error}; type the line that thinwire start has shown")
+        elif not self._offer:
+            if link.down > self._config.pipeline.first_deadline:
+                self._leave(1, f"{where} has not answered for {link.down:.0f} s")
+            elif error is not None:
+                self.on_say(
+                    f"waiting for {where} ({reason(error)}): does thinwire start run there, and is "
+                    "the port open?"
+                )
+        elif link.ended or link.silent > SILENT_S:
+            host, deadline = self._offer["host"], self._config.pipeline.deadline
+            again = f"type there: {self._offer['again']}, then its new line here"
+            if self._is_hub_gone() or link.silent > deadline:
+                self._leave(
+                    1,
+                    f"{host}, which started the run, is gone or has given this machine up; "
+                    f"if it is gone, {again}",
+                )
+            else:
+                self.on_say(
+                    f"{host} is silent; waiting up to {deadline:g} s. If it has died, {again}"
+                )
+
+    async def _prepare(self) -> None:
+        offer = await self._greet()
+        if others := offer["settings"].keys() ^ {entry.name for entry in by_name.settings()}:
+            raise ConfigError(
+                f"thinwire here and on {offer['host']} differ in {min(others)}; install the same"
+            )
+        self._offer, self._config = offer, by_name.build(offer["settings"])
+        if not self._starts:
+            await self._localize(offer)
+        self._tell_ready()
+
+    async def _localize(self, offer: dict[str, Any]) -> None:
+        """Find or fetch the run's files, and choose this machine's device and run folder."""
+        values = {n: x for n, x in offer["settings"].items() if n not in _OF_THE_STARTER}
+        sources = [inputs.Source(*source) for source in offer["sources"]]
+        values |= {**self._own, **await inputs.localized(sources, self._own, self, console(True))}
+        self._stages = inputs.stage_folder(sources, values.get("model.path"))
+        offer["script"][:1] = [values.pop("script")] if offer["script"] else []
+        config = by_name.build(values | {"out": None})
+        self._config = load_and_check(config, not offer["script"], "device" in self._own)
+        if self._config.device != config.device:
+            self.on_say(f"note: there is no {config.device} here; --device auto is used")
+        is_open = "device" not in self._own and not offer["script"]
+        if is_open and (line := device.unused(self._config.device)):
+            self.on_say(line)
+        if offer["run"]:
+            self._folder = self._own_folder(offer["folder"], offer["run"])
+            self.on_say(
+                f"ready on {device.chosen(self._config.device)}, with the folder "
+                f"{self._folder}; progress shows on {offer['host']}"
+            )
+
+    def _tell_ready(self) -> None:
+        from thinwire.checkpoint import run_folder
+
+        slot = self._stages and receiving.last_slot(self._stages)
+        slot = slot or (self._offer["run"] and run_folder.read(self._folder).get("slot"))
+        self.tell("ready", parts=[[*part] for part in self._parts()], slot=slot or 0)
+
+    def on_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
+        self._work = spawn(self._fetch_stages(slot, sizes, partial))
+
+    async def _fetch_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
+        if self._stages:  # Otherwise this machine has the whole model.
+            await receiving.receive_stages(slot, sizes, partial, self._stages, self, console(True))
+        self._tell_ready()
+
+    def _own_folder(self, name: str, run: str) -> Path:
+        """Return the run's folder here: that of an earlier time, or a new one. Machines that share
+        a disk have one each."""
+        from thinwire.checkpoint import run_folder
+        from thinwire.store import FolderInUseError, FolderLock
+
+        usual = (below(Path("runs"), f"{name}-joined{-k or ''}") for k in itertools.count())
+        for folder in [Path(self._own["out"])] if self._own.get("out") else usual:
+            with contextlib.suppress(ConfigError, FolderInUseError):
+                is_new = not folder.exists() or {p.name for p in folder.iterdir()} <= {_CLAIM}
+                if is_new or run_folder.read(folder)["run"] == run:
+                    (folder / _CLAIM).mkdir(parents=True, exist_ok=True)
+                    self._claim = FolderLock(folder / _CLAIM)
+                    if is_new:
+                        run_folder.found(folder, run)
+                    return folder
+        raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
+
+    def _parts(self) -> dict[tuple[int, int], Path]:
+        """Return the folders of the checkpoints here that can be trained from, by rank and step."""
+        from thinwire.checkpoint import checkpoint_part
+
+        return {
+            (rank, part.manifest["step"]): part.folder
+            for rank, folder in checkpoint_part.rank_folders(self.checkpoints).items()
+            for part in checkpoint_part.parts(folder)
+            if part.manifest["run"] == self._offer["run"]
+            and part.content >= checkpoint_part.Content.TRAINING
+        }
+
+    @property
+    def checkpoints(self) -> Path:
+        return Path(self._config.checkpoint.dir or self._folder)
+
+    def on_files(self, step: int, ranks: list[int]) -> dict[str, int]:
+        """Offer these ranks' parts of a checkpoint, with their references, and keep them until
+        ``on_release``; returns the files' sizes, none if a part is gone."""
+        from thinwire.checkpoint import checkpoint_part
+
+        with contextlib.suppress(KeyError, OSError):
+            files: list[Path] = []
+            for rank in map(int, ranks):
+                folder = checkpoint_part.rank_folder(self.checkpoints, rank)
+                (folder / checkpoint_part.HELD.format(int(step))).touch()
+                files += [*self._parts()[rank, step].rglob("*"), *folder.glob("*/*.rows")]
+            self.offered = {
+                p.relative_to(self.checkpoints).as_posix(): p for p in files if p.is_file()
+            }
+            return {name: path.stat().st_size for name, path in self.offered.items()}
+        return {}
+
+    def on_release(self) -> None:
+        from thinwire.checkpoint.checkpoint_part import HELD
+
+        for mark in self.checkpoints.glob(f"rank-*/{HELD.format('*')}"):
+            mark.unlink(missing_ok=True)
+
+    def on_go(self, copies: list[str], resumed: bool, **orders: Any) -> None:
+        self._work = spawn(self._go(copies, resumed, orders))
+
+    async def _go(self, copies: list[str], resumed: bool, orders: dict[str, Any]) -> None:
+        """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
+        from thinwire.checkpoint import run_folder
+
+        await self.fetch({name: below(self.checkpoints, name) for name in copies})
+        if self._config.parallel.elastic:  # so that it gets the same data shard next time
+            run_folder.note(self._folder, slot=orders["slot"])
+        offer = {name: self._offer[name] for name in ("script", "revision", "has_own_head")}
+        with Workers(self._config) as workers:
+            await self._run(
+                workers,
+                orders,
+                folder=str(self._folder),
+                resumed=resumed,
+                request=as_json(DoctorRequest() if self._offer["examines"] else None),
+                offer=offer | {"again": self._command(self._folder)},
+            )
+
+    def on_halt(self) -> None:
+        self._work = spawn(self._halt(self._work))
+
+    async def _halt(self, work: asyncio.Task[None] | None) -> None:
+        if work is not None:
+            work.cancel()
+            await asyncio.wait([work])
+        self._tell_ready()
+
+    def on_stop(self, number: int) -> None:
+        if self._workers is not None:
+            self._workers.take(int(number))
+
+
+def load_and_check(config: Config, trains: bool, is_own_device: bool = True) -> Config:
+    """Import what the ranks need, and refuse a machine that can't do its part, whose device does
+    not work, or whose codecs give other bytes than everybody's.
+
+    Returns the settings, with ``auto`` for a device that is another machine's and is missing here.
+    """
+    processes.preload(["numpy", *preparing.modules_of(config)])
+    import torch
+
+    from thinwire import golden
+
+    torch.set_num_threads(1)  # or this process could not fork
+    if not is_own_device:
+        config = dataclasses.replace(config.draft(), device=device.here(config.device))
+    if trains:
+        plugins.load(config.plugin, quiet=True)
+        check_machine(config)
+        device.check_works(config.device)
+    if difference := golden.first_difference():
+        raise ConfigError(f"{difference}; see thinwire selftest")
+    return config

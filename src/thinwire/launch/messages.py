@@ -1,0 +1,98 @@
+"""The lines that say how a run has ended, and how to continue it."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from thinwire.checkpoint.new_folder import discard
+from thinwire.checkpoint.stop import Stopped
+from thinwire.console.words import shell_line
+from thinwire.settings.config import ConfigError
+from thinwire.settings.spelling import CONFIG_FILE, read_toml
+
+#: Returns the command that resumes the run in a folder.
+Command = Callable[[Path], str]
+
+
+class Phase(NamedTuple):
+    """How far the run in ``folder`` has come: ``training``, ``closing`` or ``complete``."""
+
+    name: str
+    folder: Path
+
+
+def say(line: str) -> None:
+    """Show a line of thinwire on stderr at once."""
+    print(f"thinwire: {line}", file=sys.stderr, flush=True)
+
+
+def stopped_by(number: int) -> str:
+    """Return the words for a command that the signal ``number`` has stopped."""
+    return "stopped" if number == signal.SIGINT else f"stopped by {signal.Signals(number).name}"
+
+
+def stopped_line(number: int, stopped: Stopped, command: str) -> str:
+    """Return the message for a run that has saved a checkpoint and stopped."""
+    return f"{stopped_by(number)} at step {stopped.step} of {stopped.steps}; go on with: {command}"
+
+
+def aborted_line(number: int, phase: Phase | None, command: Command) -> str:
+    """Return the message for a run that a signal has ended immediately."""
+    hint = resume_hint(phase, command)
+    if phase is not None and phase.name == "closing":
+        hint = f"; the last step is saved, go on with: {command(phase.folder)}"
+    elif phase is not None and phase.name == "complete":
+        hint = f"; the run in {phase.folder} is complete{_abandon_export(phase.folder)}"
+    return f"{stopped_by(number)}{hint}"
+
+
+def resume_hint(phase: Phase | None, command: Command) -> str:
+    """Return the end of a message that says how to resume, or nothing without a checkpoint."""
+    if phase is None or phase.name == "complete":
+        return ""
+    from thinwire.checkpoint import run_folder
+
+    with contextlib.suppress(ConfigError):
+        if step := run_folder.read(phase.folder).get("committed"):
+            return f"; go on from step {step} with: {command(phase.folder)}"
+    return ""
+
+
+def _abandon_export(folder: Path) -> str:
+    """Delete what ``--export-to`` has half written, and return how to make up for it.
+
+    A run removes ``export_to`` from its settings once the export and the upload are done.
+    """
+    try:
+        settings = read_toml(folder / CONFIG_FILE)
+    except ConfigError:
+        return ""
+    out, push = settings.get("export_to"), settings.get("push")
+    if out is None:
+        return ""
+    if Path(out).exists():
+        upload = shell_line("hf", "upload", push, out) if push else None
+        return f", but not uploaded; upload it with: {upload}" if upload else ""
+    discard(Path(out))
+    words = ["thinwire", "export", str(folder), "--out", out]
+    words += ["--to", "adapter"] if settings.get("lora.rank") else []
+    words += ["--push", push] if push else []
+    return f", but not exported; export it with: {shell_line(*words)}"
+
+
+def resume_command(folder: Path, address: str | None = None) -> str:
+    """Return the command that resumes a run, on each machine if several meet at ``address``."""
+    where = "" if address is None else f" --address {shell_line(address)}"
+    return f"thinwire train --resume {shell_line(str(folder))}{where}"
+
+
+def torchrun_command(folder: Path, world_size: int, local_world_size: int) -> str:
+    """Return the command that resumes a run on each machine under torchrun."""
+    nodes = "" if world_size == local_world_size else f"--nnodes {world_size // local_world_size} "
+    more = " … " if nodes else " "  # the address of the machines is not known here
+    return f"torchrun {nodes}--nproc-per-node {local_world_size}{more}-m {resume_command(folder)}"

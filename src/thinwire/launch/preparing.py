@@ -1,0 +1,98 @@
+"""The checks and choices of a starting process, before its workers get their job."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from thinwire.console.screen import console, waiting
+from thinwire.launch import processes
+from thinwire.launch.messages import say
+from thinwire.launch.requests import AS_TRAINED, OFF, EvalRequest, GenerateRequest, Request
+from thinwire.planning.machine import check_machine
+from thinwire.resolving import consistency, device, spec_checks
+from thinwire.settings.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
+
+if TYPE_CHECKING:
+    from thinwire.tasks.base import Data
+
+
+def modules_of(config: Config) -> list[str]:
+    """Return the modules that workers take long to import."""
+    modules = ["thinwire.launch.rank", "thinwire.commands.execute"]
+    modules += ["transformers.modeling_utils"] if KINDS[config.model.kind] in PRETRAINED else []
+    modules += ["peft"] if config.lora.rank else []
+    return modules
+
+
+def check(config: Config, request: Request, says_device: bool = False) -> None:
+    """Raise ConfigError if this machine can't do its part.
+
+    With ``says_device``, a note is shown if the machine has an accelerator that is left idle.
+    """
+    if request is None:
+        consistency.check_out(config)
+    with waiting(console(config.json), "loading torch …"), processes.importing():
+        if isinstance(request, GenerateRequest):
+            device.chosen(config.device)
+            spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
+        else:
+            check_machine(config)
+    if isinstance(request, EvalRequest):
+        spec_checks.check_codecs((c for c in request.codecs if c not in (OFF, AS_TRAINED)), config)
+    if request is None and says_device and (line := device.unused(config.device)):
+        say(line)
+
+
+def with_plan(
+    config: ResolvedConfig, scratch: Path, resumed: Path | None = None, is_first: bool = True
+) -> ResolvedConfig:
+    """Read the data, and choose the plan that suits it.
+
+    Args:
+        config: The run's settings.
+        scratch: A temporary folder, in which the workers may find what has been read.
+        resumed: The folder of the run, if it is resumed.
+        is_first: Whether this machine has the first ranks, and shows the choices.
+    """
+    from thinwire.checkpoint import run_folder
+    from thinwire.models.files import NO_WEIGHTS
+    from thinwire.planning import memory
+    from thinwire.planning.choosing import planned
+    from thinwire.report import overview
+
+    lines: list[str] = []
+    source = f" and {config.model.path}" if config.model.path else ""
+    if resumed is not None:
+        run_folder.read(resumed)
+    estimate = memory.check_early(config) if is_first and resumed is None else None
+    try:
+        with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):
+            draft, data = _loaded(config.draft(), scratch, resumed is not None, lines.append)
+            config = planned(draft, data, lines.append)
+    except ConfigError as error:
+        if estimate and NO_WEIGHTS in str(error):
+            raise ConfigError(f"{error}; by its configuration, {estimate}") from None
+        raise
+    for line in lines:
+        overview.note(config, quiet=not is_first)(line)
+    return config
+
+
+def _loaded(
+    config: Config, scratch: Path, resumed: bool, say: Callable[[str], None]
+) -> tuple[Config, Data]:
+    """Load the data. A model that can't be cut becomes a replica in each process of a new run."""
+    from thinwire.planning.placement import as_replicas
+    from thinwire.tasks.base import Undivided
+    from thinwire.tasks.registry import task_of
+
+    try:
+        return config, task_of(config).load(config, scratch)
+    except Undivided as error:
+        if resumed or config.parallel.elastic:  # whose replicas have been counted
+            raise
+        config = as_replicas(config)
+        say(f"{str(error).partition(':')[0]}: each process has the whole model")
+    return config, task_of(config).load(config, scratch)

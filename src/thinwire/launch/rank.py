@@ -1,0 +1,156 @@
+"""A worker that thinwire has started: it finds the other ranks, then does its job."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import os
+import runpy
+import signal
+import sys
+import threading
+from functools import partial
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from thinwire.checkpoint.stop import Stop, Stopped
+from thinwire.console import plugins
+from thinwire.console.streams import lasting
+from thinwire.launch import worker
+from thinwire.launch.hub_client import HubClient
+from thinwire.launch.messages import resume_command
+from thinwire.launch.processes import starter_pipe
+from thinwire.launch.requests import from_json
+from thinwire.launch.workers import failure_writer, phase_writer
+from thinwire.models.files import Files
+from thinwire.models.stored_weights import HAS_OWN_HEAD
+from thinwire.settings import by_name
+from thinwire.settings.config import Config, ConfigError, ResolvedConfig
+from thinwire.tasks.registry import task_of
+from thinwire.train import threads
+
+#: In elastic training, these are done by the first replica alone.
+_OF_THE_FIRST = ("export_to", "push", "log")
+
+
+@lasting()
+def run(job: dict[str, Any], scratch: Path, local_rank: int) -> int:
+    """Run one rank of a job, and return its exit code.
+
+    Args:
+        job: The JSON values of ``Workers.begin``: the ``settings``, the machine's ``first_rank``,
+            the run's ``folder``, whether it is ``resumed``, and the ``request``. On several
+            machines, ``hub`` has the arguments of ``HubClient``, and ``offer`` has what
+            ``thinwire start`` has told this machine.
+        scratch: The temporary folder that this machine's workers share.
+        local_rank: The number of this worker on its machine.
+    """
+    rank, offer = job["first_rank"] + local_rank, job.get("offer", {})
+    config = by_name.build(job["settings"])
+    size = config.processes // (config.parallel.data if config.parallel.elastic else 1)
+    if rank >= size:
+        config = by_name.build(job["settings"] | dict.fromkeys(_OF_THE_FIRST))
+    keeps_phase = local_rank == 0 or config.parallel.keep_going
+    start = worker.Start(
+        rank,
+        size,
+        local_rank,
+        config.nproc or 1,
+        meet=partial(_meet_here, config, scratch, rank),
+        fail=failure_writer(scratch, rank),
+        resume_command=lambda folder: offer.get("again") or resume_command(folder, config.address),
+        stop=Stop(phase_writer(scratch) if keeps_phase else None, speaks=local_rank == 0),
+        to_lower=task_of(config).to_lower,
+        is_new=not job["resumed"],
+    )
+    threading.Thread(target=_listen, args=(start.stop,), daemon=True).start()
+    # the starter passes an interrupt on; some supervisors send SIGTERM to all processes at once
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, lambda number, frame: start.stop.ask(number))
+
+    def work() -> None:
+        if "hub" not in job:
+            return _work(config, job, start, scratch)
+        client = HubClient(config, rank, size, **job["hub"])
+        hub = client if config.parallel.elastic else None
+        own = dataclasses.replace(start, rank=rank % size, meet=client.meet, hub=hub)
+        try:
+            _work(config, job, own, scratch)
+        except Stopped:
+            client.close()
+            raise
+        return client.close()
+
+    return worker.guarded(start, work)
+
+
+def _meet_here(config: Config, scratch: Path, rank: int) -> None:
+    timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
+    dist.init_process_group(
+        "gloo", f"file://{scratch / 'rendezvous'}", timeout, config.processes, rank
+    )
+
+
+def _listen(stop: Stop) -> None:
+    """Handle the signals that the starting process writes to stdin, and exit once that closes."""
+    while number := os.read(starter_pipe(), 1):
+        stop.ask(number[0])
+    os._exit(1)
+
+
+def _work(config: Config, job: dict[str, Any], start: worker.Start, scratch: Path) -> None:
+    offer = job.get("offer", {})
+    if offer.get("script"):
+        torch.set_num_threads(threads.default_threads(config, start.local_world_size))
+        start.meet()
+        _run_script(offer["script"], start)
+        return
+    plugins.load(config.plugin, quiet=True)  # the starter has said what is not loaded
+    _check_revision(config, offer.get("revision"))
+    if offer.get("has_own_head") is not None:
+        HAS_OWN_HEAD[Files(config.model.source).source] = offer["has_own_head"]
+    folder, has_folder = job["folder"] and Path(job["folder"]), job["resumed"] or bool(offer)
+    worker.work(
+        ResolvedConfig.of(config), folder, has_folder, start, from_json(job["request"]), scratch
+    )
+
+
+def _check_revision(config: Config, expected: str | None) -> None:
+    source = config.model.path
+    if expected and source and not Path(source).exists():
+        found = Files(config.model.source).need("config.json").parent.name
+        if found != expected:
+            raise ConfigError(
+                f"{source} is at commit {found[:8]} here and at {expected[:8]} on the starting "
+                "machine; start there with --send model"
+            )
+
+
+def _run_script(words: list[str], start: worker.Start) -> None:
+    """Run a script that was written for torchrun, whose default group is there already."""
+    from torch.distributed import fsdp
+    from torch.nn.parallel import DistributedDataParallel
+
+    def refuse(*args: Any, **named: Any) -> NoReturn:
+        raise ConfigError(
+            "DDP and FSDP need torch's own connections between all ranks, which join does not "
+            "open; take tw.GradientReducer or tw.LocalSteps, or start with torchrun"
+        )
+
+    wrappers: list[Any] = [DistributedDataParallel, fsdp.FullyShardedDataParallel]
+    for wrapper in wrappers:
+        wrapper.__init__ = refuse
+    vars(fsdp)["fully_shard"] = refuse
+    dist.init_process_group = lambda *args, **named: None
+    for name in ("rank", "world_size", "local_rank", "local_world_size"):
+        os.environ[name.upper()] = str(getattr(start, name))
+    sys.argv = words
+    sys.path.insert(0, str(Path(words[0]).absolute().parent))
+    try:
+        runpy.run_path(words[0], run_name="__main__")
+    except SystemExit as end:
+        if end.code:
+            raise

@@ -1,0 +1,335 @@
+"""The hub of ``thinwire start``, which keeps a run going when ranks or machines are lost.
+
+The ranks of a process group are started together, as an *attempt*, and go back to a checkpoint
+together. In elastic training each replica is a process group, and the others go on meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import itertools
+import math
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NoReturn
+
+from thinwire.checkpoint import run_folder
+from thinwire.checkpoint.checkpoint_part import DamagedError
+from thinwire.console.words import counted
+from thinwire.launch import inputs
+from thinwire.launch.conversation import SILENT_S, TICK_S
+from thinwire.launch.copies import Copies
+from thinwire.launch.guest import Guest, State
+from thinwire.launch.hub import CAUSE_S, GONE_S, Hub
+from thinwire.launch.member import Member
+from thinwire.launch.quorum import Quorum
+from thinwire.launch.sending import Sender
+from thinwire.network.sealed import dialling
+from thinwire.settings.config import Config
+
+_TRIES = 3  # to start killed ranks again without a new checkpoint
+_NO_COPY = "note: for eval and export, copy the others' folders rank-… here"
+
+
+class RecoveringHub(Hub):
+    """Leads the run in ``folder``, which begins once ``nodes`` machines are there.
+
+    The starting machine has slot 0. The other arguments are those of ``Hub``.
+    """
+
+    def __init__(
+        self, config: Config, offer: Mapping[str, Any], own: Member, folder: Path, nodes: int
+    ) -> None:
+        super().__init__(config, {n: x for n, x in offer.items() if n != "stages"}, own)
+        self._folder, self._nodes, self._stages = folder, nodes, offer["stages"]
+        self._files = inputs.offered([inputs.Source(*source) for source in offer["sources"]])
+        self._vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
+        self._relayed = set[frozenset[int]]()
+        self._tries = collections.Counter[tuple[str, int]]()
+        self._copies = Copies(Path(config.checkpoint.dir or folder), config)
+        self._copying: asyncio.Task[None] | None = None
+        self._is_elastic = bool(config.parallel.elastic)
+        is_spread = self._span > 1 or not self._is_elastic
+        self._makes_copies = bool(offer["run"]) and config.checkpoint.copy and is_spread
+        self._quorum = Quorum(
+            (config.machines or 1) // self._span,
+            lambda replica: [*self._ranks(self._group(replica * self._span)).values()],
+        )
+        self._evicted: dict[int, float] = {}  # by a replica's first slot, when
+        self._is_own_retired, self._trained_at = False, math.inf
+        own.stop_others = self._stop_others
+
+    def _welcome(self, guest: Guest) -> Mapping[str, Any]:
+        guest.offered = self._files
+        return self._offer
+
+    def _tick(self) -> None:
+        self._watch()
+        self._admit()
+        self._begin()
+        if self._is_elastic:
+            self._watch_replicas()
+        self._name_relayed()
+        self._keep_copy()
+
+    def _fail(self, code: int, why: str) -> NoReturn:
+        step, host = self._saved(), self._offer["host"]
+        again = f"; go on from step {step} on {host} with: {self._offer['again']}" if step else ""
+        super()._fail(code, f"{why}{again}")
+
+    def _saved(self, which: str = "committed") -> int:
+        return int(run_folder.read(self._folder).get(which, 0)) if self._offer["run"] else 0
+
+    def _is_dispensable(self, slot: int) -> bool:
+        """Return whether the run can go on without a machine."""
+        if slot > 0 and (not self._attempt or self._is_complete()):
+            return True
+        has_others = bool(self._quorum.members.keys() - {0}) and not self._is_complete()
+        return self._is_elastic and (slot >= self._span or has_others)
+
+    def _is_complete(self) -> bool:
+        is_over = self._quorum.is_over and 0 not in self._quorum.members
+        return is_over or self._slots[0].state is State.ENDED or self._own.phase == "complete"
+
+    def _outlook(self, slot: int, is_machine: bool = True) -> str:
+        if self._is_dispensable(slot):
+            return "the others go on" if self._attempt else "waiting for another"
+        waiting = f"waiting up to {self._config.pipeline.deadline:g} s for it"
+        return waiting + ", or for thinwire join in its place" * (slot > 0 and is_machine)
+
+    # Losses.
+
+    def _watch(self) -> None:
+        deadline, now = self._config.pipeline.deadline, time.monotonic()
+        for guest in self._guests.values():
+            if guest.farewell and self._is_own(guest):
+                self._fail(1, f"{guest.host}: {guest.farewell.why}")
+            is_outside = guest.link.ended and guest not in self._slots.values()
+            if guest.farewell and is_outside and guest.state is State.BUSY:
+                self._say(f"{guest.host} is not in the run: {guest.farewell.why}")
+        for slot, guest in [*self._slots.items()]:
+            if guest.state is not State.ENDED:
+                self._watch_machine(slot, guest)
+        for who, since in self._vacated.values():
+            if now > since + deadline:
+                self._fail(1, f"{who} has not come back within {deadline:g} s")
+
+    def _watch_machine(self, slot: int, machine: Guest) -> None:
+        name, deadline, failure = self._name(slot), self._config.pipeline.deadline, machine.failure
+        if machine.link.ended:
+            farewell = machine.farewell
+            reason = f" ({farewell.why})" if farewell and farewell.code < 128 else ""
+            self._vacate(slot, f"{name} has left{reason}")
+        elif silent := next(self._silent(slot), None):
+            why = f"{silent} has been silent for {deadline:g} s"
+            self._vacate(slot, why) if self._is_dispensable(slot) else self._fail(1, why)
+        elif failure and not (failure.consequence and time.monotonic() < machine.since + CAUSE_S):
+            why, tries = f"{machine.host}: {failure.why}", (name, self._saved())
+            is_chance = failure.killed or (failure.consequence and self._is_dispensable(slot))
+            if is_chance and slot and self._is_complete():
+                self._halt(slot)
+            elif is_chance and self._tries[tries] < _TRIES and not self._is_complete():
+                self._tries[tries] += 1
+                self._say(f"{why}; it is started again")
+                self._halt(slot)
+            elif self._is_dispensable(slot):
+                self._vacate(slot, why)
+            else:
+                self._fail(failure.code, why)
+
+    def _vacate(self, slot: int, why: str) -> None:
+        outlook = self._outlook(slot)
+        if not self._is_dispensable(slot):
+            self._vacated[slot] = self._name(slot), time.monotonic()
+        self._halt(slot)
+        if slot:
+            self._dismiss(self._slots.pop(slot), 1, why)
+        else:  # This machine trains no more, but it remains the hub.
+            self._is_own_retired = True
+        self._say(f"{why}; {outlook}")
+
+    def _halt(self, slot: int) -> None:
+        """End the ranks of a machine, and all that depend on them."""
+        group = self._group(slot)
+        if self._is_complete() and slot > 0 and group.start == 0:
+            group = range(slot, slot + 1)  # The first machine may still be exporting.
+        elif self._is_elastic:
+            self._evicted.pop(group.start, None)
+            self._quorum.evict(slot // self._span)
+        for guest in self._ranks(group).values():
+            guest.link.end("it was halted")
+        for one in self._slots.keys() & group:
+            self._slots[one].halt()
+        if self._copying is not None and group.start == 0:
+            self._copying.cancel()
+
+    def _watch_replicas(self) -> None:
+        """Drop the replicas that hold up the others, and form a group if there is none."""
+        quorum, now, span = self._quorum, time.monotonic(), self._span
+        for replica in quorum.overdue():
+            quorum.evict(replica)
+            self._evicted[replica * span] = now
+        for slot, since in [*self._evicted.items()]:
+            if now > since + 2 * CAUSE_S:  # Its machines have reported no failure.
+                self._say(f"replica {slot // span} has not answered; it is started again")
+                self._halt(slot)
+        running = {
+            slot // span
+            for slot, guest in self._slots.items()
+            if guest.state is State.RUNNING and not guest.is_named
+        }
+        if quorum.members or 0 in running:
+            self._trained_at = now
+        waiting = {} if quorum.members else quorum.waiting()
+        if waiting and running <= waiting.keys():
+            # A new machine must not begin the run again while the first one has a checkpoint.
+            is_current = quorum.generation and max(waiting.values()) >= self._saved()
+            if 0 in waiting or is_current:
+                quorum.found()
+        if now > self._trained_at + self._config.pipeline.deadline:
+            self._fail(1, "no replica that has the model is left")
+
+    def _stop_others(self, number: int) -> bool:
+        for replica in [] if self._quorum.is_over else [*self._quorum.members][:1]:
+            self._slots[replica * self._span].tell("stop", number=number)
+            self._own.on_say("stopping after the next exchange; once more to stop at once")
+            return True
+        return False
+
+    # Arrivals.
+
+    def _admit(self) -> None:
+        for guest in self._guests.values():
+            is_new = guest.link.connection and guest not in self._slots.values()
+            if guest.state is State.READY and is_new and self._is_own(guest):
+                self._slots[0] = guest
+            elif guest.state is State.READY and is_new and 0 in self._slots:
+                self._place(guest)
+
+    def _place(self, guest: Guest) -> None:
+        """Give a machine a free slot or a lost one: the one that it had, if possible."""
+        slots, count = self._slots, self._config.machines or 1
+        free = [k for k in range(1, count) if k not in slots or slots[k].link.down > GONE_S]
+        had = [rank // self._nproc for rank, _ in sorted(guest.parts, key=lambda part: -part[1])]
+        had = [guest.last_slot] if self._is_elastic else had
+        wanted = [slot for slot in had[:1] if 0 < slot < count and self._attempt]
+        is_patient = time.monotonic() < guest.since + 2 * SILENT_S  # a loss may not show yet
+        if self._is_complete() or not free or (is_patient and not {*wanted} <= {*free}):
+            if not is_patient:
+                self._dismiss(guest, 2, f"the run has its {counted(count, 'machine')}")
+            return
+        if not self._attempt:  # so that the first machines make whole replicas
+            free = [k for k in free if k < self._nodes or self._span == 1] or free
+        slot = min(free, key=lambda k: (k not in had[:1], k != guest.last_slot, self._lacks(k)))
+        is_only = self._attempt and self._config.parallel.data == 1 and not self._copies.step
+        if is_only and self._saved() and slot not in had:
+            self._dismiss(
+                guest, 2, "the lost machine alone has its checkpoint; bring its run folder here"
+            )
+            return
+        if slot in slots:
+            self._say(f"{self._name(slot)} is gone")
+            self._halt(slot)
+            self._dismiss(slots[slot], 1, f"{guest.host} has taken this machine's place")
+        slots[slot] = guest
+        self._vacated.pop(slot, None)
+        lacking = self._lacks(slot)[0] if self._attempt else self._nodes - len(slots)
+        more = f"; waiting for {counted(lacking, 'more machine')}" if lacking > 0 else ""
+        self._say(f"{self._name(slot)} has joined{more}")
+        if self._stages:
+            guest.state = State.BUSY
+            guest.sender = Sender(self._stages, slot, self._offer["settings"], guest.host)
+            sizes, partial = guest.sender.sizes, self._stages["partial"]
+            guest.tell("stages", slot=slot, sizes=sizes, partial=partial)
+
+    def _lacks(self, slot: int) -> tuple[int, bool]:
+        """Return how many machines a slot's process group lacks, and whether the slot is taken."""
+        present = {k for k, guest in self._slots.items() if guest.link.down <= GONE_S}
+        return len({*self._group(slot)} - present), slot in self._slots
+
+    def _begin(self) -> None:
+        """Start the ranks of each process group whose machines are all ready."""
+        ready = {k for k, g in self._slots.items() if g.state is State.READY and g.link.connection}
+        ready -= {0} if self._is_own_retired else set()
+        if not ready or (not self._attempt and (0 not in ready or len(ready) < self._nodes)):
+            return
+        is_resumed = self._attempt > 0 or self._offer["resumed"]
+        for group in sorted({*map(self._group, ready)}, key=lambda group: group.start):
+            if not {*group} <= ready or self._is_complete():
+                continue
+            self._attempt += 1
+            steps = [
+                {step for rank, step in self._slots[k].parts if rank // self._nproc == place}
+                for place, k in enumerate(group)
+            ]
+            is_common = max(set.intersection(*steps), default=0) >= self._copies.step
+            for slot, held in zip(group, steps, strict=True):
+                guest, needs_copy = self._slots[slot], not is_common and group.start == 0
+                has_step = self._copies.step in held
+                guest.offered = self._copies.files(slot) if needs_copy and not has_step else {}
+                follows = group.start > 0 or bool(self._quorum.members)
+                resumed = is_resumed or any(self._slots[k].parts for k in group)
+                self._go(slot, follows, copies=[*guest.offered], resumed=resumed)
+
+    def _name_relayed(self) -> None:
+        """Say once of two machines that their bytes go through this one."""
+        for (a, first), (b, second) in itertools.combinations(self._ranks().items(), 2):
+            pair = frozenset((a // self._nproc, b // self._nproc))
+            if second.card[0] in first.relayed and 0 not in pair and pair not in self._relayed:
+                self._relayed.add(pair)
+                self._say(
+                    f"{' and '.join(map(self._name, sorted(pair)))} can't reach each other: their "
+                    f"bytes go in and out over the link of {self._offer['host']}, with the latency "
+                    "of both ways; to avoid it, open --link.ports on one of them"
+                )
+
+    # Copies, and the end.
+
+    def _first_group(self) -> list[Guest]:
+        return [self._slots[slot] for slot in self._group(0) if slot in self._slots]
+
+    def _keep_copy(self) -> None:
+        running = sum(guest.state is State.RUNNING for guest in self._first_group())
+        is_due = (
+            self._makes_copies and running == self._span and time.monotonic() > self._copies.due
+        )
+        # The last checkpoint is left to the end of the run, which needs less of it.
+        if is_due and self._copies.step < (step := self._saved()) < self._saved("steps"):
+            self._copying = dialling.spawn(self._copy(step))
+
+    async def _copy(self, step: int, shown: bool = False, is_result: bool = False) -> None:
+        try:
+            await self._copies.renew(step, self._first_group(), shown, is_result)
+        except (OSError, DamagedError) as error:
+            self._own.on_say(f"note: can't copy the others' checkpoint here: {error}")
+
+    def _result(self) -> Guest | None:
+        replicas = sorted(self._quorum.members) if self._is_elastic else [0]
+        slots = [k for replica in replicas for k in self._group(replica * self._span)]
+        machines = [self._slots[slot] for slot in slots if slot in self._slots]
+        running = (guest for guest in machines if guest.state is State.RUNNING)
+        is_done = machines and machines[0].state is State.ENDED
+        return machines[0] if is_done and all(g.link.silent > SILENT_S for g in running) else None
+
+    async def _conclude(self, result: Guest) -> None:
+        code, machines = result.code, self._first_group()
+        if self._copying is not None:
+            self._copying.cancel()
+            await asyncio.wait([self._copying])
+        if not self._is_own(result):
+            if code:
+                self._own.on_say(f"stopped; go on with: {self._offer['again']}")
+        elif self._makes_copies and len(machines) == self._span:
+            last = (not code and self._saved("best")) or self._saved()
+            copying = dialling.spawn(self._copy(last, shown=True, is_result=not code))
+            links = [guest.link for guest in machines]
+            while not copying.done() and not any(k.ended or k.silent > 2 * SILENT_S for k in links):
+                await asyncio.sleep(TICK_S)
+            if self._copies.step != last:
+                self._own.on_say(_NO_COPY)
+            elif not code:
+                self._copies.settle()
+        elif self._offer["run"] and not code and self._config.ranks > self._nproc:
+            self._own.on_say(_NO_COPY)

@@ -1,0 +1,66 @@
+"""The jobs that the ranks of a run can do instead of training."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Any
+
+OFF, AS_TRAINED = "off", "as-trained"
+
+
+@dataclasses.dataclass(frozen=True)
+class EvalRequest:
+    """A request to evaluate a run.
+
+    ``codecs``: each ``off``, ``as-trained`` or a spec. ``split``: ``val`` or ``test``.
+    ``statistics``: a file written by ``recalibrate``. ``recalibrate``: the number of training
+    samples on which to estimate running statistics anew for each codec; 0 keeps the trained ones.
+    ``save``: write the estimates to the run's folder.
+    """
+
+    codecs: tuple[str, ...] = (OFF, AS_TRAINED)
+    split: str = "val"
+    statistics: str | None = None
+    recalibrate: int = 0
+    save: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
+class GenerateRequest:
+    """A request to continue a text by up to ``tokens`` tokens; ``codec``: on the links, None for
+    the trained one."""
+
+    prompt: str
+    tokens: int = 100
+    codec: str | None = None
+    temperature: float = 0.0
+    top_p: float = 1.0
+    seed: int = 0
+    chat: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
+class DoctorRequest:
+    """A request to measure the machines, links and stages of a run without training."""
+
+
+#: None stands for training.
+Request = EvalRequest | GenerateRequest | DoctorRequest | None
+
+
+def as_json(request: Request) -> dict[str, Any] | None:
+    """Return a request as JSON values, for ``from_json``."""
+    return None if request is None else {"does": type(request).__name__, **vars(request)}
+
+
+def from_json(values: Mapping[str, Any] | None) -> Request:
+    """Return the request that ``as_json`` has converted."""
+    if values is None:
+        return None
+    fields = {name: value for name, value in values.items() if name != "does"}
+    if values["does"] == GenerateRequest.__name__:
+        return GenerateRequest(**fields)
+    if values["does"] == DoctorRequest.__name__:
+        return DoctorRequest()
+    return EvalRequest(**{**fields, "codecs": tuple(fields["codecs"])})

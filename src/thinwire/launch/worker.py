@@ -1,0 +1,146 @@
+"""One rank of a run under any launcher: it joins the others, works, and reports a failure."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import pkgutil
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+import thinwire as tw
+from thinwire import devices
+from thinwire.checkpoint.stop import Stop, Stopped
+from thinwire.console.words import full_disk_line, one_line
+from thinwire.launch.messages import Command, Phase, aborted_line, say, stopped_line
+from thinwire.launch.requests import GenerateRequest, Request
+from thinwire.launch.workers import Failure
+from thinwire.network import TransportError
+from thinwire.resolving.device import chosen
+from thinwire.settings.config import ConfigError, ResolvedConfig
+from thinwire.tasks.registry import task_of
+from thinwire.train import data_ranks, out_of_memory, threads
+from thinwire.train.place import Coordinator, RankPlace
+from thinwire.train.widening import widening
+
+_EXECUTE = "thinwire.commands.execute:execute"  # by name, since the commands use the launchers
+
+
+@dataclass(frozen=True)
+class Start:
+    """How this process was started.
+
+    Attributes:
+        meet: Creates torch's default process group.
+        fail: Reports why this process fails.
+        to_lower: The settings to lower when memory runs out.
+        is_new: Whether the run begins, although each machine has its folder already.
+        hub: The coordinator in elastic training, where ``rank`` counts within the replica.
+    """
+
+    rank: int
+    world_size: int
+    local_rank: int
+    local_world_size: int
+    meet: Callable[[], None]
+    fail: Callable[[Failure], None]
+    resume_command: Command
+    stop: Stop
+    to_lower: str
+    is_new: bool = False
+    hub: Coordinator | None = None
+
+
+def guarded(start: Start, run: Callable[[], None]) -> int:
+    """Call ``run``; on a failure, report it in one line and exit without waiting for peers."""
+    stop = start.stop
+    try:
+        run()
+        return 0
+    except Stopped as stopped:
+        number = stop.number or signal.SIGINT  # another rank was asked
+        if stop.speaks and stop.folder is not None:
+            say(stopped_line(number, stopped, start.resume_command(stop.folder)))
+        return 128 + number
+    except KeyboardInterrupt:
+        phase = Phase(stop.phase, stop.folder) if stop.phase and stop.folder else None
+        say(aborted_line(signal.SIGINT, phase if stop.speaks else None, start.resume_command))
+        os._exit(130)
+    except (Exception, SystemExit) as error:  # noqa: BLE001  every failure ends it, with a reason
+        failure = _failure(error, start.rank, start.to_lower, stop.folder)
+        if not failure.expected:
+            traceback.print_exc()
+        start.fail(failure)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(failure.code)  # a process group with open messages may hang in its destructor
+
+
+def _failure(
+    error: Exception | SystemExit, rank: int, to_lower: str, folder: Path | None = None
+) -> Failure:
+    """Describe an error for the starting process, with the line to show to the user."""
+    is_lost_link = isinstance(error, tw.LinkError | TransportError)
+    expected = is_lost_link or isinstance(
+        error, ValueError | tw.EngineError | OSError | torch.OutOfMemoryError
+    )
+    text = full_disk_line(error, folder) or one_line(error)
+    if (memory_line := out_of_memory.explanation(error, to_lower)) is not None:
+        expected, text = True, memory_line
+    if isinstance(error, ConfigError):
+        return Failure(2, text, time=time.time())
+    kind = "" if expected else f"{type(error).__name__}: "
+    return Failure(1, f"rank {rank}: {kind}{text}", False, is_lost_link, expected, time.time())
+
+
+def work(
+    config: ResolvedConfig,
+    folder: Path | None,
+    resumed: bool,
+    start: Start,
+    request: Request,
+    scratch: Path | None = None,
+) -> None:
+    """Join the other ranks, check that settings and data agree, and execute the request.
+
+    ``folder``: of the run, known on rank 0, and on all ranks if it is ``resumed``. ``scratch``: a
+    temporary folder shared by the processes of this machine.
+    """
+    # on any error torch logs the whole schedule, page after page; the error itself says more
+    logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
+    torch.set_num_threads(threads.default_threads(config, start.local_world_size))
+    place = RankPlace(
+        start.rank,
+        start.world_size,
+        devices.activate(chosen(config.device, start.local_rank)),
+        start.local_world_size,
+        1 if start.hub else config.parallel.data,
+        config.parallel.tensor,
+        start.hub,
+    )
+    needs_data = not isinstance(request, GenerateRequest)
+    reads = needs_data and data_ranks.reads(config, start.rank, start.world_size)
+    data: Any = task_of(config).load(config, scratch) if reads else None
+    sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
+    start.meet()
+    if needs_data:
+        config, data = data_ranks.share(config, data, start.rank, start.world_size)
+    data_ranks.agree(config, data)
+    # a token at a time is bound by memory, where half precision is the faster one
+    with widening(config) if needs_data else contextlib.nullcontext():
+        execute = pkgutil.resolve_name(_EXECUTE)
+        document = execute(config, data, place, folder, resumed, start, request)
+    if config.json and document is not None:
+        print(json.dumps(document, indent=2))
+    dist.destroy_process_group()

@@ -1,0 +1,112 @@
+"""The last phase of resolving the settings: the choices that depend on the data and the model."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+
+import thinwire as tw
+from thinwire import optimizers
+from thinwire.console.words import listed
+from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
+from thinwire.planning import step_time, storage
+from thinwire.planning.placement import TILE_ON_A_V, V, placed
+from thinwire.resolving.replication import unused_settings
+from thinwire.resolving.traffic import small_ones_raw
+from thinwire.settings.config import BY_EPOCHS, BY_REPLICAS, Config, ResolvedConfig
+from thinwire.settings.quantities import min_bytes
+from thinwire.tasks.base import Data, Model, Task
+from thinwire.tasks.batches import Course, Samples
+from thinwire.tasks.registry import task_of
+
+_MOST_REMEMBERED = 16 << 30  # bytes of references that a rank has without being asked
+
+
+def planned(
+    config: Config, data: Data, say: Callable[[str], None] = lambda line: None
+) -> ResolvedConfig:
+    """``config`` with the forward scheme that suits the number of epochs, the schedule that suits
+    the model, and what suits what replicas average, where none was chosen. ``say`` is told of the
+    first two, and why.
+    """
+    config = config.draft()
+    averages = not optimizers.optimizer(config.train.optimizer).exchanges
+    if config.parallel.data == 1 and config.plan.gradients != BY_REPLICAS and not config.plan.auto:
+        say(f"--gradients {config.plan.gradients} is for replicas, of which there is one")
+    if unused := unused_settings(config):
+        say(f"without --parallel.sync-every nothing depends on {listed(unused)}")
+    if config.plan.gradients == BY_REPLICAS and config.parallel.data > 1 and averages:
+        spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
+        config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
+    if data.date is not None:  # so that the run has the same samples on another day
+        config = dataclasses.replace(config, data=dataclasses.replace(config.data, date=data.date))
+    config = placed(config, data, say)
+    if min_bytes(config):
+        config = small_ones_raw(config, task_of(config).model(config, data), say)
+    return ResolvedConfig.of(_with_forward(config, data, say))
+
+
+def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Config:
+    if config.plan.forward != BY_EPOCHS:
+        return config
+    task = task_of(config)
+    training = task.split(config, data).training
+    epoch = max(1, course_of(config, task, training).steps_per_epoch)
+    epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
+    visits = epochs / training.variants if training.variants else 1
+    if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
+        visits /= config.parallel.data
+    model, tokens = task.model(config, data), task.predicts and "token" in task.context
+    forward, at_rest = (tw.default_forward(visits, resting=r, tokens=tokens) for r in (False, True))
+    rests = at_rest != forward and may_rest(config, model)  # which traces the model
+    why = "1 epoch is planned" if epochs == 1 else f"{epochs:.3g} epochs are planned"
+    if training.variants > 1:
+        why += f", each with one of {training.variants} variants of a sample"
+    elif not training.variants:
+        why = "no sample ever comes again: each epoch has new variants of all"
+    if config.parallel.data > 1 and config.parallel.shards == "shuffled":
+        why += f", and samples come to any of {config.parallel.data} replicas"
+    if rests:
+        forward = at_rest
+        why += " and frozen stages can rest"
+    remembered = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+    if (most := _most_remembered(remembered, model, training)) > _MOST_REMEMBERED:
+        forward = tw.default_forward(1, tokens=tokens)
+        why = f"to remember {len(training):,} samples would take {most / 1e9:,.0f} GB a rank"
+    if forward == "tile" and config.pipeline.schedule == V:
+        forward = TILE_ON_A_V
+        why += f" and {V} crosses each link twice"
+    if config.num_stages > 1 and "forward" not in config.plan.auto.split():
+        say(f"forward {forward}, since {why}")
+    return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+
+
+def _most_remembered(config: Config, model: Model, training: Samples) -> int:
+    """The bytes that the rank with the most to remember would need."""
+    ranks_of_replica = range(config.ranks)
+    needs = (
+        storage.need_of(config, model, rank, len(training), training.variants)
+        for rank in ranks_of_replica
+    )
+    return max(need.total for need in needs)
+
+
+def may_rest(config: Config, model: Model) -> bool:
+    """Whether stages that are frozen as a whole can rest, where the next link's end remembers."""
+    if model.draws or not config.pipeline.skip_frozen:
+        return False
+    return any(not model.has_gradients(link.edge) for link in step_time.links_of(config))
+
+
+def course_of(config: Config, task: Task, training: Samples) -> Course:
+    """The batches of a run, as all its replicas take them."""
+    train, parallel = config.train, config.parallel
+    return Course(
+        len(training),
+        train.batch,
+        task.least_rows * config.pipeline.microbatches,
+        train.seed,
+        fixed=train.shuffle == "batches",
+        replicas=parallel.data,
+        shards=parallel.shards == "fixed",
+    )

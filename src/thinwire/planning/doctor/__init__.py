@@ -1,0 +1,20 @@
+"""Measurements of what a run depends on: links, codecs, compute and the machines themselves."""
+
+from thinwire.planning.doctor.coding import CodingCost, coding
+from thinwire.planning.doctor.compute import speed, stage_seconds
+from thinwire.planning.doctor.findings import findings
+from thinwire.planning.doctor.link import PROBES, MeasuredLink, measure_link, probe_link
+from thinwire.planning.doctor.machine import machine
+
+__all__ = [
+    "PROBES",
+    "CodingCost",
+    "MeasuredLink",
+    "coding",
+    "findings",
+    "machine",
+    "measure_link",
+    "probe_link",
+    "speed",
+    "stage_seconds",
+]

@@ -1,0 +1,136 @@
+"""Measure the coding cost of a plan: bytes and CPU time per message, by training two stages that
+compute nothing, in this process."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from thinwire.network import MemoryTransport
+from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule
+from thinwire.pipeline.single_process import process_group
+from thinwire.planning.simulation import Edge, Message
+
+_VISITS = 2  # of each sample before the timed steps, since first visits are coded differently
+_STEPS = 6
+
+
+@dataclass(frozen=True)
+class CodingCost:
+    """The messages of an edge under a plan, and the remaining overhead of a rank in seconds per
+    step, beside compute, codecs and links."""
+
+    edge: Edge
+    overhead: float
+
+
+class Through(nn.Module):
+    """An identity stage with a trainable bias."""
+
+    def __init__(self, features: int) -> None:
+        super().__init__()
+        self.bias = nn.Parameter(torch.zeros(features))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x + self.bias
+
+
+def product_loss(output: Tensor, target: Tensor) -> Tensor:
+    """A loss whose gradient is ``target``."""
+    return (output * target).sum()
+
+
+def _inputs(x: Tensor, takes: Iterable[str]) -> dict[str, Any]:
+    """Return the other arguments of a training step, including the context for predictors."""
+    tokens = {name: torch.zeros(x.shape[:2], dtype=torch.int64) for name in takes}
+    ids = torch.arange(len(x))
+    return {
+        "target": x / x.numel(),
+        "sample_ids": ids,
+        "next_sample_ids": ids,
+        "context": tokens or None,
+    }
+
+
+def coding(
+    forward: str,
+    backward: str,
+    shape: Sequence[int],
+    microbatches: int,
+    group: dist.ProcessGroup | None = None,
+) -> CodingCost:
+    """Measure how long a plan takes to code activations and their gradients at later visits.
+
+    ``shape``: of a micro-batch's float32 activations, [rows, positions, features]. ``group``: a
+    process group of this rank alone; None creates one if torch.distributed is not initialized.
+    """
+    rows = shape[0] * microbatches
+    x = torch.randn(rows, *shape[1:], generator=torch.Generator().manual_seed(0))
+    with _own_group(group) as own_group:
+        stages = [_stage(index, shape, own_group) for index in range(2)]
+        schedule = build_schedule("LoopedBFS", stages, microbatches, product_loss)
+        plan = Plan(forward, backward)
+        pipeline = Pipeline(schedule, stages, plan, transport=MemoryTransport(), skip_frozen=False)
+        try:
+            inputs = _inputs(x, pipeline.takes)
+            for _ in range(_VISITS):
+                pipeline.step(x, **inputs)
+            pipeline.take_timers()
+            before = _bytes(pipeline)
+            start = time.thread_time()
+            seconds_by_direction: dict[str, list[float]] = {
+                "forward": [0.0, 0.0],
+                "backward": [0.0, 0.0],
+            }
+            for _ in range(_STEPS):
+                pipeline.step(x, **inputs)
+                for (_, direction), took in pipeline.take_link_timers().items():
+                    seconds_by_direction[direction][0] += took["encode_s"]
+                    seconds_by_direction[direction][1] += took["decode_s"]
+            cpu_s = time.thread_time() - start
+            after = _bytes(pipeline)
+            timers = pipeline.take_timers()
+        finally:
+            pipeline.close()
+    timed_s = sum(timers[name] for name in ("compute_s", "encode_s", "decode_s"))
+    messages = _STEPS * microbatches
+    forward_message, backward_message = (
+        Message((after[direction] - before[direction]) / messages, *(s / messages for s in seconds))
+        for direction, seconds in seconds_by_direction.items()
+    )
+    return CodingCost(
+        Edge(forward_message, backward_message), max(cpu_s - timed_s, 0.0) / _STEPS / 2
+    )
+
+
+def _stage(index: int, shape: Sequence[int], group: dist.ProcessGroup) -> PipelineStage:
+    inputs = torch.empty(*shape, device="meta", requires_grad=index > 0)
+    outputs = torch.empty(*shape, device="meta", requires_grad=True)
+    return PipelineStage(
+        Through(shape[-1]), index, 2, input_args=(inputs,), output_args=(outputs,), group=group
+    )
+
+
+def _bytes(pipeline: Pipeline) -> dict[str, int]:
+    return {
+        counters.direction: counters.training.bytes
+        for counters in pipeline.link_counters()
+        if counters.edge == 0
+    }
+
+
+@contextlib.contextmanager
+def _own_group(group: dist.ProcessGroup | None) -> Iterator[Any]:
+    """Yield ``group``, or a new process group of this process alone."""
+    if group is not None or dist.is_initialized():
+        yield group
+        return
+    with process_group() as new_group:
+        yield new_group

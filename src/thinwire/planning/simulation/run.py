@@ -1,0 +1,378 @@
+"""The discrete-event simulator: every rank performs its schedule's actions as soon as possible.
+
+A transfer starts once it was sent and the sender knows of the posted receive, as with gloo. The
+notice of that receive travels in the opposite direction, behind everything already queued there: a
+send and a receive that are started together, in this order, therefore do not overlap. The transfer
+then passes three FIFO queues: the source's upstream, the connection between the two hosts, and the
+target's downstream. Its first byte arrives after the latency, its last when the slowest queue has
+passed it.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from thinwire.planning.simulation.costs import Edge, Job
+from thinwire.planning.simulation.order import FORWARD, Action, Transfer, What, in_flight, order
+
+_BUFFERED = 200e3  # bytes that the kernel buffers before sending
+_STEPS = 2  # only the last one is measured, as the first starts with idle links
+
+
+class Span(NamedTuple):
+    """Compute of one micro-batch, for plotting: seconds since the start of the step."""
+
+    rank: int
+    what: What
+    stage: int
+    microbatch: int
+    start: float
+    end: float
+
+
+@dataclass
+class SimulatedStep:
+    """The duration of a step in seconds, with the seconds of compute and of coding by rank.
+
+    ``sent``: bytes by host. ``in_flight``: by stage, the most micro-batches held at once.
+    """
+
+    seconds: float
+    compute: list[float]
+    coding: list[float]
+    sent: list[float]
+    in_flight: list[int]
+    exchange: float = 0.0
+    spans: list[Span] = field(default_factory=list)
+
+
+def simulate(job: Job, traced: bool = False) -> SimulatedStep:
+    """Simulate a step of ``job`` in the middle of training; ``traced``: record its spans.
+
+    Raises ValueError if the schedule does not support these numbers.
+    """
+    actions = order(
+        job.schedule, job.ranks, len(job.compute), job.microbatches, job.in_memory, job.ahead
+    )
+    simulator = _Simulator(job, actions)
+    began = ended = 0.0
+    for _ in range(_STEPS):
+        simulator.begin_step(traced)
+        began, ended = ended, simulator.run()
+    windows = {stage: most for rank in actions for stage, most in in_flight(rank).items()}
+    exchange = simulator.exchange_s
+    return SimulatedStep(
+        ended - began,
+        simulator.compute,
+        simulator.coding,
+        simulator.sent,
+        [windows[stage] for stage in range(len(job.compute))],
+        exchange,
+        [span._replace(start=span.start - began, end=span.end - began) for span in simulator.spans],
+    )
+
+
+# A rank's operations as tuples, for speed: (kind, seconds, transfer, action).
+_RUN, _POST, _SEND, _RECEIVE, _SENT = range(5)
+Operation = tuple[int, float, int, Action]
+
+
+def _operations(
+    actions: Sequence[Action], job: Job, number: dict[Transfer, int]
+) -> Iterator[Operation]:
+    """Yield the operations for a rank's actions that take time or transfer data."""
+    edges = job.edges
+    needed = {  # the inputs of a stage's compute that compressed links deliver
+        (n.transfer.direction, n.stage, n.microbatch): n.transfer
+        for n in actions
+        if n.what is What.RECEIVE and n.transfer and edges[n.transfer.edge].own
+    }
+    for action in actions:
+        transfer = action.transfer
+        if transfer is None:
+            direction = FORWARD if action.what is What.FORWARD else 1
+            arriving = needed.get((direction, action.stage, action.microbatch))
+            if arriving is not None and action.what is not What.BACKWARD_WEIGHT:
+                message = edges[arriving.edge].message(direction)
+                if message is not None:
+                    yield _RECEIVE, message.decode, number[arriving], action
+                    ahead = arriving._replace(microbatch=action.microbatch + job.window)
+                    if ahead in number:
+                        yield _POST, 0.0, number[ahead], action
+            yield _RUN, _seconds(action, job), 0, action
+            continue
+        message = edges[transfer.edge].message(transfer.direction)
+        if message is None:
+            continue
+        index = number[transfer]
+        if edges[transfer.edge].own:
+            if action.what is What.SEND:
+                yield _SEND, message.encode, index, action
+        elif action.what is What.BEGUN_SEND:
+            yield _SEND, 0.0, index, action
+        elif action.what is What.BEGUN_RECEIVE:
+            yield _POST, 0.0, index, action
+        elif action.what is What.AWAITED_RECEIVE:
+            yield _RECEIVE, 0.0, index, action
+        elif action.what is What.AWAITED_SEND:
+            yield _SENT, 0.0, index, action
+
+
+def _seconds(action: Action, job: Job) -> float:
+    compute = job.compute[action.stage]
+    match action.what:
+        case What.FORWARD:
+            return compute.forward
+        case What.BACKWARD:
+            return compute.backward
+        case What.BACKWARD_INPUT:
+            return compute.backward * (1 - compute.weight_share)
+        case _:
+            return compute.backward * compute.weight_share
+
+
+class _Simulator:
+    """The state of all ranks and links, across steps."""
+
+    def __init__(self, job: Job, actions: Sequence[Sequence[Action]]) -> None:
+        self.job = job
+        self.size = job.ranks * job.replicas
+        self.slowness = list(job.slowness or [1.0] * self.size)
+        self.hosts_a_replica = len(job.compute) if job.in_memory else job.ranks
+        number: dict[Transfer, int] = {}
+        ends: list[tuple[int, int]] = []
+        for rank, rank_actions in enumerate(actions):
+            for action in rank_actions:
+                if action.what is What.SEND and action.transfer is not None:
+                    number[action.transfer] = len(number)
+                    ends.append((action.stage if job.in_memory else rank, -1))
+        for rank, rank_actions in enumerate(actions):
+            for action in rank_actions:
+                if action.what is What.RECEIVE and action.transfer is not None:
+                    at = number[action.transfer]
+                    ends[at] = ends[at][0], action.stage if job.in_memory else rank
+        self.ends, self.count = ends, len(number)
+        self.nbytes = [_nbytes(job.edges, transfer) for transfer in number]
+        self.programs = [list(_operations(rank_actions, job, number)) for rank_actions in actions]
+        self.early = [  # standing receives, posted in the step before
+            at
+            for transfer, at in number.items()
+            if job.edges[transfer.edge].own and transfer.microbatch < job.window
+        ]
+        hosts = job.network.hosts
+        self.up_free, self.down_free = [0.0] * len(hosts), [0.0] * len(hosts)
+        self.route_free: dict[tuple[int, int], float] = {}
+        self.last_left: dict[
+            tuple[int, int], float
+        ] = {}  # by direction, when the last byte was sent
+        self.now = [0.0] * self.size
+        self.compute, self.coding = [0.0] * self.size, [0.0] * self.size
+        self.sent = [0.0] * len(hosts)
+        self.spans: list[Span] = []
+        self.exchange_s = 0.0
+        self.traced = False
+
+    def begin_step(self, traced: bool) -> None:
+        """Start a step: all ranks hear of it from the first of their replica."""
+        self.traced = traced
+        self.spans.clear()
+        self.compute, self.coding = [0.0] * self.size, [0.0] * self.size
+        self.sent = [0.0] * len(self.up_free)
+        total = self.count * self.job.replicas
+        self.sent_at = [math.nan] * total  # by transfer; NaN: not yet
+        self.known_at = [math.nan] * total  # when the sender knows of the posted receive
+        self.issued = [0] * total  # a sequence number
+        self.arrived: list[float] = [math.nan] * total
+        self.left: list[float] = [math.nan] * total
+        self.waiting: dict[int, int] = {}  # by transfer, the rank that waits for its arrival
+        self.draining: dict[int, int] = {}  # … or to have left
+        self.at = [0] * self.size
+        self.queue: list[
+            tuple[float, int, int, bool]
+        ] = []  # time, sequence number, transfer, whether it is a notice
+        self.events = 0
+        for replica in range(self.job.replicas):
+            root = replica * self.job.ranks
+            for rank in range(root, root + self.job.ranks):
+                if self.job.together:
+                    begins = self.now[root] + self._latency(root, rank)
+                    self.now[rank] = max(self.now[rank], begins)
+                self.now[rank] += self.job.overhead
+        for replica in range(self.job.replicas):
+            for at in self.early:
+                self.known_at[replica * self.count + at] = 0.0
+
+    def run(self) -> float:
+        """Run the step on all ranks, and return the time at which the last one finishes."""
+        for rank in range(self.size):
+            self._advance(rank)
+        while self.queue:
+            time, _, transfer, is_notice = heapq.heappop(self.queue)
+            if is_notice:
+                self._announce(time, transfer)
+                continue
+            self._carry(time, transfer)
+            for waits, times in ((self.waiting, self.arrived), (self.draining, self.left)):
+                if transfer in waits:
+                    rank = waits.pop(transfer)
+                    self.now[rank] = max(self.now[rank], times[transfer])
+                    self._advance(rank)
+        if self.job.exchange is not None:
+            self._exchange()
+        if self.job.tied:
+            self._sum_tied()
+        if self.job.together:
+            self._tell()
+        return max(self.now)
+
+    def _latency(self, one: int, other: int) -> float:
+        return self.job.network.between(one, other)
+
+    def _advance(self, rank: int) -> None:
+        """Run a rank's operations up to a transfer for which it must wait."""
+        replica, position = divmod(rank, self.job.ranks)
+        program, first = self.programs[position], replica * self.count
+        slowness, now, at = self.slowness[rank], self.now[rank], self.at[rank]
+        while at < len(program):
+            kind, seconds, transfer, action = program[at]
+            transfer += first
+            if kind == _RUN:
+                seconds *= slowness
+                self.compute[rank] += seconds
+                if self.traced:
+                    self.spans.append(
+                        Span(rank, action.what, action.stage, action.microbatch, now, now + seconds)
+                    )
+                now += seconds
+            elif kind == _SEND:
+                seconds += self.job.network.sending * self.nbytes[transfer - first]
+                self.coding[rank] += seconds
+                now += seconds
+                self.sent_at[transfer] = now
+                self.events += 1
+                self.issued[transfer] = self.events
+                self._begin(transfer)
+            elif kind == _POST:
+                self._post(now, transfer)
+            else:
+                times, waits = (
+                    (self.arrived, self.waiting) if kind == _RECEIVE else (self.left, self.draining)
+                )
+                done = times[transfer]
+                if done != done:  # NaN: not known yet
+                    waits[transfer] = rank
+                    break
+                now = max(now, done) + seconds
+                self.coding[rank] += seconds
+            at += 1
+        self.now[rank], self.at[rank] = now, at
+
+    def _post(self, when: float, transfer: int) -> None:
+        self.events += 1
+        heapq.heappush(self.queue, (when, self.events, transfer, True))
+
+    def _announce(self, when: float, transfer: int) -> None:
+        """Notify the sender of a posted receive, behind everything queued in that direction."""
+        sender, receiver = self._hosts(transfer)
+        left = max(when, self.last_left.get((receiver, sender), 0.0))
+        self.known_at[transfer] = left + self.job.network.between(receiver, sender)
+        self._begin(transfer)
+
+    def _begin(self, transfer: int) -> None:
+        """Queue a transfer once both of its ends are ready."""
+        sent, announced = self.sent_at[transfer], self.known_at[transfer]
+        if sent == sent and announced == announced:
+            # transfers that a rank starts at the same time leave in the order of starting
+            heapq.heappush(
+                self.queue, (max(sent, announced), self.issued[transfer], transfer, False)
+            )
+
+    def _hosts(self, transfer: int) -> tuple[int, int]:
+        replica, at = divmod(transfer, self.count)
+        source, target = self.ends[at]
+        first = replica * self.hosts_a_replica
+        return first + source, first + target
+
+    def _carry(self, ready: float, transfer: int) -> None:
+        """Pass a transfer through the queues on its route."""
+        source, target = self._hosts(transfer)
+        nbytes, network = self.nbytes[transfer % self.count], self.job.network
+        self.sent[source] += nbytes
+        bits, route = 8 * nbytes, (source, target)
+        start = max(ready, self.up_free[source])
+        end = self.up_free[source] = start + bits / network.hosts[source].up
+        if route in network.rates:
+            start = max(start, self.route_free.get(route, 0.0))
+            slowed = max(0.0, self.last_left.get((target, source), 0.0) - start)
+            seconds = _seconds_of(bits, network.rates[route], network.busy.get(route), slowed)
+            end = self.route_free[route] = max(end, start + seconds)
+        self.last_left[route] = end
+        # a send completes once the kernel has buffered the rest of it
+        self.left[transfer] = start + (end - start) * max(0.0, 1 - _BUFFERED / max(nbytes, 1.0))
+        latency = network.between(source, target)
+        start = max(start + latency, self.down_free[target])
+        end = max(end + latency, start + bits / network.hosts[target].down)
+        self.arrived[transfer] = self.down_free[target] = end
+
+    def _exchange(self) -> None:
+        """Average over replicas: each round waits for the slowest of those with the same stages."""
+        job = self.job
+        assert job.exchange is not None
+        longest = 0.0
+        for position in range(job.ranks):
+            members = range(position, self.size, job.ranks)
+            hosts = [job.network.hosts[rank] for rank in members]
+            slowest = min(min(host.up, host.down) for host in hosts)
+            farthest = max(job.network.between(position, rank) for rank in members)
+            seconds = 8 * job.exchange.nbytes / slowest + job.exchange.rounds * farthest
+            seconds /= job.exchange.every
+            ready = max(self.now[rank] for rank in members)
+            for rank in members:
+                self.now[rank] = ready + seconds
+                self.sent[rank] += job.exchange.nbytes / job.exchange.every
+            longest = max(longest, seconds)
+        self.exchange_s = longest
+
+    def _sum_tied(self) -> None:
+        """Sum the gradients of tied parameters at both ends of each replica, in two rounds."""
+        job, network = self.job, self.job.network
+        for first in range(0, self.size, job.ranks):
+            ends = first, first + job.ranks - 1
+            directions = ends, ends[::-1]
+            rate = min(
+                min(network.hosts[a].up, network.hosts[b].down, network.rates.get((a, b), math.inf))
+                for a, b in directions
+            )
+            latency = sum(network.between(*way) for way in directions)
+            ended = max(self.now[rank] for rank in ends) + 8 * job.tied / rate + latency
+            for rank in ends:
+                self.now[rank] = ended
+                self.sent[rank] += job.tied
+
+    def _tell(self) -> None:
+        """Exchange loss and norm among the ranks of each replica, and wait for them."""
+        ranks = self.job.ranks
+        for first in range(0, self.size, ranks):
+            group = range(first, first + ranks)
+            done = [self.now[rank] for rank in group]
+            for rank in group:
+                self.now[rank] = max(
+                    at + self._latency(other, rank) for other, at in zip(group, done, strict=True)
+                )
+
+
+def _seconds_of(bits: float, rate: float, busy: float | None, slowed: float) -> float:
+    """Return the seconds for sending ``bits`` at a rate that is ``busy`` for the first ``slowed``
+    seconds."""
+    if busy is None or bits <= slowed * busy:
+        return bits / (busy or rate)
+    return slowed + (bits - slowed * busy) / rate
+
+
+def _nbytes(edges: Sequence[Edge], transfer: Transfer) -> float:
+    message = edges[transfer.edge].message(transfer.direction)
+    return 0.0 if message is None else message.nbytes

@@ -1,0 +1,316 @@
+"""Choose codecs for a pipeline's links: as few bits as hide messages behind compute, no fewer.
+
+Fewer bits shorten a simulated step if its links limit it, and prolong training by the coding error:
+the choice minimizes the product of both. No codec may exceed an error limit, once errors have been
+measured. New samples are sent with as many bits as are hidden behind compute, or behind the slowest
+link. An edge where compression gains nothing is left to torch's own operations.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import math
+import re
+import time
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from thinwire.codecs import codec
+from thinwire.data_parallel.exchanges.knapsack import fewest_bytes
+from thinwire.pipeline import OFF
+from thinwire.planning.simulation.costs import Edge, Job, Message
+from thinwire.planning.simulation.depth import with_depth
+from thinwire.planning.simulation.run import simulate
+from thinwire.schemes import scheme
+from thinwire.schemes.delta import FIRST_VISIT
+
+#: Forward schemes, the finest first: for changes, and for values if samples have no references.
+CHANGES = (
+    "delta(int8)",
+    "delta(int6)",
+    "delta(int4)",
+    "delta(int3,second=int4)",
+    "delta(int2,second=int4)",
+)
+VALUES = ("bf16", "int8", "int6", "tile", "tile:bits=3")
+GRADIENTS = ("bf16", "int8", "int6", "int4", "int3")
+#: For several links in sequence, where biased errors would add up: stochastic rounding has no bias.
+GRADIENTS_FAR = (*GRADIENTS[:3], "int4:round=stochastic", "int3:round=stochastic")
+_FIRST = (str(FIRST_VISIT), "int6", "int4")
+#: Relative errors: the limit, the estimate for four bits in groups, and the estimated size of
+#: changes relative to values. The estimates are used until errors have been measured. The limit
+#: admits three bits, which reach a loss sooner than four where the link bounds, but not two.
+_MOST_ERROR, _OF_FOUR_BITS, _OF_CHANGES = 0.25, 0.1, 0.3
+_UNTRIED_BITS = 4  # the minimum until then
+#: How much longer a step may take to avoid a squared error. Larger than what small models need to
+#: reach the same loss (benchmarks/quality), since others gain less from longer training.
+_COST = 1.0
+_LOADS, _SWEEPS, _PATIENCE_S = 12, 3, 1.0  # limits of the search
+_AS_GOOD = 1.002
+_NEXT_TO_NOTHING = 0.01  # of a plan's squared errors
+#: The speed-up that compression must give on a link, and on all of them, to be used: more than the
+#: error of the simulation.
+_WORTH, _WORTH_AT_ALL = 1.01, 1.1
+
+Pair = tuple[str, str]
+Pairs = dict[int, Pair]
+LEFT: Pair = OFF, OFF
+
+
+@dataclasses.dataclass
+class Widths:
+    """The measurements of a pipeline's edges, from which the codecs follow.
+
+    ``job``: a step, whose edges are filled in. ``ladders``: the forward and backward schemes to
+    choose from, the finest first. ``coded``: by scheme, a micro-batch's message at each edge, and
+    ``raw`` the uncompressed one; ``overhead``: seconds that compressed messages add to a step.
+    ``errors``: by edge and direction (``order.FORWARD`` or ``BACKWARD``), a scheme and its measured
+    error; ``first_errors``: the same for first visits.
+    """
+
+    job: Job
+    ladders: tuple[Sequence[str], Sequence[str]]
+    coded: Mapping[str, Sequence[Message]]
+    raw: Sequence[Message]
+    overhead: float = 0.0
+    errors: dict[tuple[int, int], tuple[str, float]] = dataclasses.field(default_factory=dict)
+    first_errors: dict[int, tuple[str, float]] = dataclasses.field(default_factory=dict)
+
+    def seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
+        """Return the duration of a step under these pairs; ``first``: all samples are new."""
+        return simulate(self.job_of(pairs, first)).seconds
+
+    def job_of(self, pairs: Mapping[int, Pair], first: bool = False) -> Job:
+        """Return a step under these pairs."""
+        edges = [Edge(Message(0.0), Message(0.0))] * len(self.raw)
+        for number, pair in pairs.items():
+            edges[number] = self.edge(number, pair, first)
+        compressed = any(pair != LEFT for pair in pairs.values())
+        overhead = self.overhead if compressed else 0.0
+        return dataclasses.replace(self.job, edges=edges, overhead=overhead)
+
+    def edge(self, number: int, pair: Pair, first: bool = False) -> Edge:
+        """Return the messages on an edge under a pair of schemes."""
+        if pair == LEFT:
+            return Edge(self.raw[number], self.raw[number], own=False)
+        return Edge(self._forward(number, pair[0], first), self.coded[pair[1]][number])
+
+    def _forward(self, edge: int, spec: str, first: bool) -> Message:
+        usual, new = _split_first(spec)
+        message = self.coded[spec if spec in self.coded else usual][edge]
+        if first and new is not None:
+            nbytes = codec(new).row_nbytes(int(self.raw[edge].nbytes / 4), torch.float32)
+            message = dataclasses.replace(message, nbytes=float(nbytes))
+        return message
+
+    def choose(
+        self, pairs: Mapping[int, Pair], may_leave: bool = False, is_first: bool = True
+    ) -> Pairs:
+        """Return better pairs than these.
+
+        ``may_leave``: edges may be switched to torch's own operations, or back; ``is_first``:
+        samples are new, else the codec of their first visits stays.
+        """
+        edges = [edge for edge, pair in pairs.items() if may_leave or pair != LEFT]
+        if self.job.ahead is None:  # until a run has chosen it
+            coarsest = self.job_of({**pairs, **self._within(edges, 0.0)})
+            self.job = dataclasses.replace(self.job, ahead=with_depth(coarsest).ahead)
+        deadline = time.monotonic() + _PATIENCE_S
+        candidates = ({**pairs, **self._within(edges, seconds)} for seconds in self._loads(edges))
+        best = min(candidates, key=self._cost, default=dict(pairs))
+        for _ in range(_SWEEPS):
+            before = dict(best)
+            for edge, direction in itertools.product(edges, range(2)):
+                if time.monotonic() < deadline:
+                    self._improve(best, edge, self._fine(edge, direction), direction)
+            if best == before:
+                break
+        if may_leave:
+            best_cost, uncompressed = self._cost(best), dict.fromkeys(best, LEFT)
+            if self._cost(uncompressed) <= _WORTH_AT_ALL * best_cost:
+                return uncompressed
+            for edge in best:
+                if self._cost({**best, edge: LEFT}) <= _WORTH * best_cost:
+                    best[edge] = LEFT
+        best = self._with_fewest_bytes(best)
+        if is_first:
+            return self._with_first_visits(best)
+        for edge, pair in best.items():
+            first_codec = _split_first(pairs[edge][0])[1]
+            if first_codec is not None and pair != LEFT:
+                best[edge] = _first(pair, first_codec)
+        return best
+
+    def _loads(self, edges: Sequence[int]) -> list[float]:
+        """Return some of the transfer times that messages of these edges can have under any
+        scheme."""
+        loads = {
+            self._load(edge, direction, spec)
+            for edge, direction in itertools.product(edges, range(2))
+            for spec in self._fine(edge, direction)
+        }
+        ordered = sorted(loads)
+        return [*ordered[:: 1 + len(ordered) // _LOADS], *ordered[-1:]]
+
+    def _load(self, edge: int, direction: int, spec: str) -> float:
+        """Return the seconds for which a scheme's message occupies its link."""
+        return self._seconds(edge, direction, self.coded[spec][edge].nbytes)
+
+    def _seconds(self, edge: int, direction: int, nbytes: float) -> float:
+        network, ranks = self.job.network, self.job.ranks
+        source, target = (edge + direction) % ranks, (edge + 1 - direction) % ranks
+        rate = min(
+            network.hosts[source].up,
+            network.hosts[target].down,
+            network.rates.get((source, target), math.inf),
+        )
+        return 8 * nbytes / rate
+
+    def _within(self, edges: Sequence[int], seconds: float) -> Pairs:
+        """Return, for each edge, the finest schemes whose messages take at most ``seconds``, or the
+        coarsest."""
+        pairs = {}
+        for edge in edges:
+            pair = []
+            for direction in range(2):
+                fine = self._fine(edge, direction)
+                fast_enough = [
+                    spec for spec in fine if self._load(edge, direction, spec) <= seconds
+                ]
+                pair.append(fast_enough[0] if fast_enough else fine[-1])
+            pairs[edge] = pair[0], pair[1]
+        return pairs
+
+    def _improve(self, pairs: Pairs, edge: int, specs: Sequence[str], direction: int) -> None:
+        """Move one direction of an edge along its schemes while that lowers the cost.
+
+        Finer schemes are taken if they are as good.
+        """
+        cost = self._cost(pairs)
+        for step, margin in ((1, 1 / _AS_GOOD), (-1, _AS_GOOD)):
+            index = specs.index(pairs[edge][direction]) + step
+            while 0 <= index < len(specs):
+                pair = pairs[edge]
+                candidate = (pair[0], specs[index]) if direction else (specs[index], pair[1])
+                new_cost = self._cost({**pairs, edge: candidate})
+                if new_cost > margin * cost:
+                    break
+                pairs[edge], cost, index = candidate, new_cost, index + step
+
+    def _with_fewest_bytes(self, chosen: Pairs) -> Pairs:
+        """Send less where that loses next to nothing beside what the whole plan loses, by the
+        choice that L-GreCo makes for gradients. No message becomes larger."""
+        rows = []
+        for edge, pair in chosen.items():
+            for direction in () if pair == LEFT else range(2):
+                fine = self._fine(edge, direction)
+                rows.append((edge, direction, fine[fine.index(pair[direction]) :]))
+        choice = fewest_bytes(
+            [[self.coded[spec][edge].nbytes for spec in specs] for edge, _, specs in rows],
+            [[self._error(edge, way, spec) ** 2 for spec in specs] for edge, way, specs in rows],
+            [0] * len(rows),
+            _NEXT_TO_NOTHING,
+        )
+        taken = {row[:2]: row[2][k] for row, k in zip(rows, choice, strict=True)}
+        fewer = {
+            edge: (taken.get((edge, 0), forward), taken.get((edge, 1), backward))
+            for edge, (forward, backward) in chosen.items()
+        }
+        return fewer if self.seconds(fewer) <= _AS_GOOD * self.seconds(chosen) else chosen
+
+    def _with_first_visits(self, chosen: Pairs) -> Pairs:
+        """Add codecs for first visits: the finest that are hidden behind compute or the slowest
+        link."""
+        if len(self.ladders[0]) == 1:  # the user chose the scheme
+            return chosen
+        loads: dict[int, dict[str, float]] = {}
+        for edge, (forward, _) in chosen.items():
+            if _split_first(forward)[1] is not None:
+                fine = _tolerable(_FIRST, *self.first_errors.get(edge, ("", 0.0)))
+                pairs = {spec: _first(chosen[edge], spec) for spec in fine}
+                loads[edge] = {
+                    spec: self._seconds(edge, 0, self.edge(edge, pair, first=True).forward.nbytes)
+                    for spec, pair in pairs.items()
+                }
+        hidden = max(compute.forward + compute.backward for compute in self.job.compute)
+        limit = max([hidden, *(min(by_codec.values()) for by_codec in loads.values())])
+        for edge, by_codec in loads.items():
+            spec = next(spec for spec, load in by_codec.items() if load <= limit)
+            chosen[edge] = _first(chosen[edge], spec)
+        return chosen
+
+    def _cost(self, pairs: Mapping[int, Pair]) -> float:
+        """Return the seconds of a step, increased by the effect of the coding error."""
+        lost = sum(
+            self._error(edge, direction, pair[direction]) ** 2
+            for edge, pair in pairs.items()
+            for direction in range(2)
+            if pair != LEFT
+        )
+        return self.seconds(pairs) * (1 + _COST * lost)
+
+    def _error(self, edge: int, direction: int, spec: str) -> float:
+        """Return a scheme's relative error, measured or estimated."""
+        used, error = self.errors.get((edge, direction), ("", 0.0))
+        if used:
+            return _scaled(error, used, spec)
+        estimate = _OF_FOUR_BITS if _split_first(spec)[1] is None else _OF_FOUR_BITS * _OF_CHANGES
+        return _scaled(estimate, "int4", spec)
+
+    def _fine(self, edge: int, direction: int) -> list[str]:
+        """Return the schemes for a direction whose error is within the limit, the finest first."""
+        return _tolerable(self.ladders[direction], *self.errors.get((edge, direction), ("", 0.0)))
+
+
+def covering(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
+    """Return pairs that together include each scheme of the ladders, to measure their cost."""
+    forward, backward = ladders
+    return [
+        (upper or forward[-1], lower or backward[-1])
+        for upper, lower in itertools.zip_longest(forward, backward)
+    ]
+
+
+def _tolerable(specs: Sequence[str], used: str, error: float) -> list[str]:
+    """Return those of ``specs`` whose error is within the limit, given that ``used`` had
+    ``error``."""
+    tolerable = [
+        spec
+        for spec in specs
+        if (_scaled(error, used, spec) <= _MOST_ERROR if used else bits_of(spec) >= _UNTRIED_BITS)
+    ]
+    return tolerable or [specs[0]]
+
+
+def _scaled(error: float, used: str, spec: str) -> float:
+    """Estimate the error of ``spec`` from that of ``used``."""
+    return error * math.pow(2, _exact_bits(used) - _exact_bits(spec))
+
+
+def _first(pair: Pair, spec: str) -> Pair:
+    """Return the pair with another codec for first visits."""
+    return str(scheme(pair[0]).with_first(codec(spec))), pair[1]
+
+
+@functools.cache
+def _split_first(spec: str) -> tuple[str, str | None]:
+    """Return a scheme with the default codec for first visits, and its own one; None if it is
+    stateless."""
+    parsed = None if spec == OFF else scheme(spec)
+    if parsed is None or not parsed.has_first:
+        return spec, None
+    return str(parsed.with_first(FIRST_VISIT)), str(parsed.codec_at(0))
+
+
+def bits_of(spec: str) -> float:
+    """Return the approximate bits for each value under a scheme of the ladders."""
+    match = re.search(r"(?:int|bits=)(\d)", spec)
+    return float(match[1]) if match else 4.0 if "tile" in spec else 16.0
+
+
+def _exact_bits(spec: str) -> float:
+    """Return the bits that determine the error: a cast loses as much as ten bits in groups do."""
+    return min(bits_of(spec), 10.0)

@@ -1,0 +1,370 @@
+"""Record a run while it trains: timings, metrics and the status line."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import torch
+from rich.console import Console
+from torch import Tensor
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.checkpoint.metrics import MetricsWriter, read_metrics
+from thinwire.checkpoint.run_folder import RunFolder
+from thinwire.checkpoint.stop import Stopped
+from thinwire.console.screen import LiveLine, say
+from thinwire.report.details import shares_text
+from thinwire.report.loggers import Loggers, requested
+from thinwire.report.progress import Progress, interval
+from thinwire.report.scores import Best, Evaluation
+from thinwire.report.timeline import Timeline
+from thinwire.report.trace import Trace
+from thinwire.report.traffic import Traffic, traffic
+from thinwire.settings.config import PlanConfig
+
+if TYPE_CHECKING:
+    from thinwire.train.build import Run
+_COUNTED_EVERY = 10  # steps, unless train.log_every says otherwise
+_RECENT = 50  # steps, from which the time that is left is estimated
+
+
+@dataclass
+class Clock:
+    """Seconds that this rank spent in training steps, by what it did; evaluation left out.
+
+    ``cpu_s`` is the CPU time of the whole process, ``codec_s`` that of coding alone; the others
+    are of the clock on the wall. ``steps`` and ``tokens``, or images, are those that were timed.
+    """
+
+    steps: int = 0
+    tokens: int = 0
+    step_s: float = 0.0
+    cpu_s: float = 0.0
+    compute_s: float = 0.0
+    codec_s: float = 0.0
+    wait_s: float = 0.0
+    link_s: float = 0.0
+    exchange_s: float = 0.0  # with other replicas: a part of the wait, and of coding
+    hidden_s: float = 0.0  # the same beside the steps
+    steps_ms: list[float] = field(default_factory=list)
+
+    def add(
+        self, tokens: int, step_s: float, cpu_s: float, link_s: float, timers: dict[str, float]
+    ) -> None:
+        """Count a step; ``timers`` are the pipeline's, with ``optimizer_s`` beside them, and of
+        what replicas average ``exchange_s``, of which ``average_s`` is CPU time, and ``hidden_s``
+        beside the steps."""
+        self.steps += 1
+        self.tokens += tokens
+        self.step_s += step_s
+        self.cpu_s += cpu_s
+        self.compute_s += timers["compute_s"] + timers["optimizer_s"]
+        self.codec_s += timers["encode_s"] + timers["decode_s"] + timers["average_s"]
+        self.wait_s += timers["wait_s"] + timers["exchange_s"] - timers["average_s"]
+        self.link_s += link_s
+        self.exchange_s += timers["exchange_s"]
+        self.hidden_s += timers.get("hidden_s", 0.0)
+        self.steps_ms.append(1e3 * step_s)
+
+    @property
+    def median_ms(self) -> float:
+        """Of a step; the mean where single steps are not known any more."""
+        return statistics.median(self.steps_ms or [1e3 * self.step_s / self.steps])
+
+    def sums(self) -> dict[str, float]:
+        """The seconds by name."""
+        return {
+            name: seconds
+            for name, seconds in vars(self).items()
+            if name.endswith("_s") and (seconds or name != "hidden_s")
+        }
+
+    def of_all_ranks(self) -> list[dict[str, float]]:
+        """The sums of every rank, gathered over the default process group."""
+        return ranks.gather_json(self.sums())
+
+
+@dataclass
+class Saved:
+    """The checkpoints of a run so far: their number, bytes on all ranks, and seconds they took."""
+
+    count: int = 0
+    bytes: int = 0
+    seconds: float = 0.0
+
+    def add(self, nbytes: int, seconds: float) -> None:
+        self.count += 1
+        self.bytes += nbytes
+        self.seconds += seconds
+
+
+class Journal:
+    """Notes each step: a line in ``metrics.jsonl``, the live line, the clock.
+
+    Every rank keeps one, since gathering counters takes them all; only rank 0 writes and shows.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        home: RunFolder,
+        screen: Console,
+        done: int = 0,
+    ) -> None:
+        self.clock = Clock()
+        self.checkpoints, self.best, self.step = Saved(), Best(), done
+        self.tokens = 0
+        self.loss = math.nan  # of the last step that had anything to predict
+        self._run, self._busy_s, self._unit = run, run.busy_s, run.task.unit
+        self._home, folder = home, home.folder if run.place.rank == 0 else None
+        self._writer = None if folder is None else MetricsWriter(folder, done)
+        for record in read_metrics(folder) if folder is not None else []:
+            if "checkpoint" in record:
+                saved = record["checkpoint"]
+                self.checkpoints.add(saved["bytes"], saved["seconds"])
+        self._timeline, self._trace = Timeline(run, folder, done), Trace(run, home.folder, done)
+        logs = run.place.rank == run.place.shard == 0
+        self.loggers = Loggers(requested(run.config) if logs else [], home, run.config, done)
+        self._live = LiveLine(screen)
+        self._screen = screen
+        self._steps, self._epochs = run.steps, run.epochs
+        self._traffic = Traffic([], [], [], [])
+        log_every = run.config.train.log_every
+        self._counted_every, self._shown_every = (
+            log_every or _COUNTED_EVERY,
+            log_every or interval(run.steps),
+        )
+        self._logged = (0, 0.0)  # tokens and step seconds at the last log
+        self.compute_s = self.exchange_s = 0.0  # of the last step
+        self.plan = run.config.plan  # of the steps to come
+        self._lost: list[int] = []
+        self.depth, self._present = run.config.pipeline.ahead, run.config.parallel.data
+
+    def __enter__(self) -> Journal:
+        self._live.__enter__()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._live.__exit__(kind, error, trace)
+        if isinstance(error, Stopped):
+            self._timeline.write({"step": self.step, "stopped": True})
+        self._timeline.close()
+        if error is not None:  # else the closing evaluation is still to come
+            self.loggers.close()
+        if self._writer is not None:
+            self._writer.close()
+
+    def take_over(self) -> None:
+        """Keep the records and show the output from now on, if the rank that did so is lost."""
+        run, home = self._run, self._home
+        if self._writer is None and run.leads:
+            self._writer, home.has_taken_over = MetricsWriter(home.folder, self.step), True
+            self.loggers = Loggers(requested(run.config), home, run.config, self.step)
+            self._screen.quiet = False
+
+    def is_due(self, step: int) -> bool:
+        """Whether the links' counters are to be read after a step, alike on all ranks."""
+        return step % self._counted_every == 0 or self._is_shown(step)
+
+    def _is_shown(self, step: int) -> bool:
+        """Whether there is a line for a step where no terminal rewrites one."""
+        return step % self._shown_every == 0 or step in (1, self._steps)
+
+    def begin_step(self, step: int) -> None:
+        self._trace.begin_step(step)
+        self._shares = self._run.replicas.shares
+        self._link_s = self._busy_s() if self._busy_s else 0.0
+        self._began, self._cpu_began = time.perf_counter(), time.process_time()
+
+    def begin_optimizer(self) -> None:
+        self._stepped = time.perf_counter()
+
+    def end_step(
+        self,
+        step: int,
+        epoch: int,
+        lr: float,
+        result: tw.StepResult,
+        logged: bool,
+        measured: bool = False,
+    ) -> None:
+        """Note step number ``step``; ``logged`` also reads the links' counters, on every rank, and
+        ``measured`` what coding has lost."""
+        self.take_over()
+        ended, self.step = time.perf_counter(), step
+        step_s, cpu_s = ended - self._began, time.process_time() - self._cpu_began
+        timers = self._timers(ended - self._stepped)
+        link_s = self._busy_s() - self._link_s if self._busy_s else 0.0
+        is_last = result.stop or step == self._steps
+        if traced := self._trace.end_step(step, is_last):
+            say(self._screen, f"trace: {traced}; open it at ui.perfetto.dev", whole=True)
+        before = self.clock.sums()
+        self.clock.add(result.tokens, step_s, cpu_s, link_s, timers)
+        self._timeline.add(step, before, self.clock.sums(), is_last)
+        self.compute_s, self.exchange_s = timers["compute_s"], timers["exchange_s"]
+        self.tokens += result.tokens
+        self.loss = result.loss if result.tokens else self.loss
+        if logged:
+            self._traffic = traffic(self._run)
+        self._show(step, epoch, result, logged)
+        record = {
+            "step": step,
+            "epoch": epoch,
+            "loss": result.loss,
+            "grad_norm": result.grad_norm,
+            "lr": lr,
+            self._unit: result.tokens,
+            f"{self._unit}_per_s": result.tokens / step_s,
+            "step_ms": 1e3 * step_s,
+            "timers_ms": {name.removesuffix("_s"): 1e3 * s for name, s in timers.items()},
+        }
+        if result.aux_loss is not None:
+            record["aux_loss"] = result.aux_loss
+        if logged:
+            fields = ("edge", "direction", "messages", "rested", "payload_bytes", "header_bytes")
+            record["links"] = [{n: link[n] for n in fields} for link in self._traffic.links]
+            record["exchanges"] = [
+                {n: exchange[n] for n in ("rank", *fields[2:])}
+                for exchange in self._traffic.exchanges
+            ]
+            record["traffic"] = self._traffic.total
+            self.loggers.log(record)
+            self._logged = (self.tokens, self.clock.step_s)
+        if measured:
+            record["fidelity"] = self._run.pipeline.fidelity_reports()
+        self._write(record | self._news_of_replicas(step))
+
+    def _news_of_replicas(self, step: int) -> dict[str, Any]:
+        """Show what has changed between replicas in this step; returns it for the step's record."""
+        replicas = self._run.replicas
+        news: dict[str, Any] = {"round_steps": replicas.round_steps} if replicas.round_steps else {}
+        lines = []
+        if (shares := replicas.shares) != self._shares:
+            news["gradients"] = shares
+            lines.append(f"gradients {shares_text(shares)}")
+        if lost := [replica for replica in replicas.lost if replica not in self._lost]:
+            news["lost_replicas"], self._lost = lost, replicas.lost
+            lines += [f"replica {replica} has ended; the others go on" for replica in lost]
+        if self._run.place.hub and len(replicas.members) != self._present:
+            news["replicas"] = self._present = len(replicas.members)
+            slots = self._run.config.parallel.data
+            lines.append(
+                f"{self._present} of {slots} replicas train, each on its share of the samples"
+            )
+        for line in lines:
+            self._screen.print(f"step {step}: {line}", soft_wrap=True, markup=False)
+        return news
+
+    def _timers(self, after_s: float) -> dict[str, float]:
+        """Seconds of a step by what they went into; ``after_s``: those since the pipeline's."""
+        replicas = self._run.replicas
+        exchange = replicas.take_timers()
+        later = exchange["wall_s"] if replicas.exchanges_later else exchange.get("united_s", 0.0)
+        timers = self._run.pipeline.take_timers() | {
+            "optimizer_s": max(after_s, self._run.stopwatch.take()) - later,
+            "exchange_s": exchange["wall_s"],
+            "average_s": exchange["cpu_s"],
+        }
+        if "hidden_s" in exchange:
+            timers["hidden_s"] = exchange["hidden_s"]
+        if self._run.slices is not None:  # to the pipeline, their sums are a part of computing
+            for name, seconds in self._run.slices.collective.timers.take().items():
+                timers[name] += seconds
+                timers["compute_s"] -= seconds
+        return timers
+
+    def note_validation(self, step: int, epoch: int, validated: Evaluation) -> None:
+        """Note what validation, codec on, gave after an epoch or ``train.eval_steps``."""
+        apart = self._run.replicas.apart
+        more = "" if apart is None else f"; replicas were {100 * apart:.2g} % apart"
+        when = (
+            f"step {step}" if self._run.config.train.eval_steps else f"epoch {epoch}/{self._epochs}"
+        )
+        self._screen.print(f"{when}: validation loss {validated}{more}")
+        record: dict[str, Any] = {"step": step, "epoch": epoch, "val_loss_codec": validated.loss}
+        if apart is not None:
+            record["replicas_apart"] = apart
+        if validated.accuracy is not None:
+            record["val_accuracy_codec"] = validated.accuracy
+        self.loggers.log(record)
+        self._write(record)
+
+    def note_plan(self, step: int, plan: PlanConfig, text: str | None = None) -> None:
+        """Note the plan of the steps after this one; ``text`` is shown."""
+        self.plan = plan
+        self._home.note(plan=dataclasses.asdict(plan))
+        if text is not None:
+            self._screen.print(f"step {step}: {text}", soft_wrap=True, markup=False)
+        self._write({"step": step, "plan": dataclasses.asdict(plan)})
+
+    def note_depth(self, step: int, depth: int) -> None:
+        """Note how far stages run ahead in the steps after this one."""
+        if self.depth is None:  # later changes are small, and many
+            self._screen.print(f"from step {step + 1} stages run {depth} micro-batches ahead")
+        self.depth = depth
+        self._timeline.write({"step": step, "ahead": depth})
+
+    def end_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
+        """Note a checkpoint: its bytes on all ranks, and the seconds that it took."""
+        self.checkpoints.add(nbytes, seconds)
+        self._write({"step": step, "checkpoint": {"bytes": nbytes, "seconds": seconds}})
+
+    def sync(self) -> None:
+        """Have what was written on the disk before going on."""
+        if self._writer is not None:
+            self._writer.sync()
+
+    def state(self) -> dict[str, Any]:
+        """What ``restore`` takes, as JSON values."""
+        return {
+            "tokens": self.tokens,
+            "loss": self.loss,
+            "clock": {**self.clock.sums(), "steps": self.clock.steps, "tokens": self.clock.tokens},
+            **({"best": vars(self.best)} if self.best.step else {}),
+        }
+
+    @property
+    def steps_ms(self) -> Tensor:
+        """Milliseconds of each timed step, 1-D float64."""
+        return torch.tensor(self.clock.steps_ms, dtype=torch.float64)
+
+    def restore(self, state: Mapping[str, Any], steps_ms: Sequence[float]) -> None:
+        """Go on from ``state`` and ``steps_ms``."""
+        self.tokens, self.loss = state["tokens"], state["loss"]
+        self.best = Best(**state.get("best", {}))
+        self.clock = Clock(**state["clock"], steps_ms=list(steps_ms))
+        self._logged = (self.tokens, self.clock.step_s)
+
+    def _show(self, step: int, epoch: int, result: tw.StepResult, logged: bool) -> None:
+        tokens, seconds = self._logged
+        recent = self.clock.steps_ms[-_RECENT:]
+        progress = Progress(
+            epoch=epoch,
+            epochs=self._epochs,
+            step=step,
+            steps=self._steps,
+            loss=result.loss,
+            per_s=(self.tokens - tokens) / (self.clock.step_s - seconds),
+            unit=self._unit,
+            sent=self._traffic.total["sent_bytes"] * self._run.place.slices,
+            left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
+            replicas=self._run.place.replicas,
+        )
+        self._live.show(str(progress), logged and self._is_shown(step), progress)
+
+    def _write(self, record: dict[str, Any]) -> None:
+        if self._writer is not None:
+            self._writer.write(record)

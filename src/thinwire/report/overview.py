@@ -1,0 +1,305 @@
+"""What a run shows before its first step and after its last one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from rich.console import Console
+from rich.table import Table
+
+import thinwire as tw
+from thinwire import devices
+from thinwire.console.screen import LiveLine as LiveLine
+from thinwire.console.screen import console as console
+from thinwire.console.screen import say, small_table
+from thinwire.console.words import counted, listed, shell_line
+from thinwire.data_parallel.exchanges import exchange
+from thinwire.network.sealed.group import SealedGroup
+from thinwire.planning.choosing import course_of, may_rest
+from thinwire.planning.storage import bytes_text, no_room, remembers, slow_disk
+from thinwire.report.details import shares_text
+from thinwire.report.page import report
+from thinwire.report.scores import reached
+from thinwire.resolving.traffic import tensor_codecs
+from thinwire.settings.config import BY_REPLICAS, Config, ConfigError
+from thinwire.settings.plans import forward_text
+from thinwire.settings.quantities import link_rate, min_bytes
+from thinwire.tasks.base import Data, Model
+from thinwire.tasks.batches import Split
+from thinwire.tasks.registry import task_of
+
+_TELLING = 1000  # tokens to validate on, below which a difference may be chance
+_RELIES = 0.03  # nats that a model may lose with its codecs off before that is worth a word
+_LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
+_LEFT_OUT = 20
+_NOTES = 5  # on how files were read; thinwire data has all
+
+
+def note(config: Config, quiet: bool = False) -> Callable[[str], None]:
+    """Shows a line where a run talks to."""
+    screen = console(config.json, quiet)
+    return lambda line: say(screen, line)
+
+
+def _on_inputs(model: Model, data: Data) -> list[str]:
+    """Return the lines on how the model and the data are read, and on what is left out."""
+    lines = [f"note: {note}" for note in (*model.notes, *data.notes[:_NOTES])]
+    if others := len(data.notes[_NOTES:]):
+        lines.append(f"note: {others:,} more on how files were read: thinwire data {data.source}")
+    lines += [f"left out: {item}" for item in data.left_out[:_LEFT_OUT]]
+    if others := len(data.left_out[_LEFT_OUT:]):
+        lines.append(f"left out: {others:,} more, which thinwire data --json lists")
+    if data.skipped and not data.left_out:
+        reasons = ", ".join(f"{number:,} {why}" for why, number in data.skipped.items())
+        lines.append(f"note: files skipped in {data.source}: {reasons}")
+    return lines
+
+
+def opening(config: Config, data: Data, samples: Split, model: Model, steps: int) -> str:
+    """The lines with which a run begins: what is trained, on what data, over which links."""
+    pipeline, link = config.pipeline, config.link
+    task, training_samples = task_of(config), len(samples.training)
+    left_out = course_of(config, task, samples.training).left_out
+    counts = [f"{counted(training_samples, 'sample')} to train"]
+    counts += [
+        f"{len(samples.validation):,} to validate"
+        if len(samples.validation)
+        else "none to validate"
+    ]
+    counts += [] if samples.test is None else [f"{len(samples.test):,} to test"]
+    emulated = f"{link.rate}, {link.latency}, emulated"
+    if link_rate(link) is None:
+        emulated = "not emulated"
+    edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
+    schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
+    carrier = "sealed" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
+    shown = (
+        f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}\n"
+        f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}\n"
+        f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}\n"
+        f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
+        f"{devices.kind_of('auto') if config.device == 'auto' else config.device}"
+    )
+    if config.parallel.data > 1:
+        shown += f"\n{replicas_text(config)}"
+    if config.parallel.tensor > 1:
+        forward, backward = tensor_codecs(config)
+        shown += (
+            f"\ntensor: {config.parallel.tensor} processes share the matrices of a stage; sums "
+            f"forward {forward}, backward {backward}"
+        )
+        shown += f", but raw below {min_bytes(config):,} bytes" if min_bytes(config) else ""
+    if config.train.frozen:
+        shown += f"; {model.frozen} frozen"
+        variants = samples.training.variants
+        recurs = 0 < variants * training_samples < steps * config.train.batch
+        if recurs and may_rest(config, model) and not remembers(config.plan.forward):
+            shown += f"\nnote: no frozen stage can rest: {config.plan.forward} remembers no samples"
+    if not samples.training.variants and remembers(config.plan.forward):
+        shown += (
+            f"\nnote: {config.plan.forward} meets no sample again, since each epoch has new "
+            "variants of all; set --data.variants, as 4, or --forward tile"
+        )
+    if config.train.eval_steps and not len(samples.validation):
+        shown += "\nnote: --train.eval-steps has no effect, since nothing is held out"
+    shown += "".join(f"\n{line}" for line in _on_inputs(model, data))
+    if left_out:
+        shown += (
+            f"\nnote: each epoch leaves out {counted(left_out, 'sample')}, too few for "
+            f"{pipeline.microbatches} micro-batches, but not always the same"
+        )
+    return shown
+
+
+def shape_text(config: Config) -> str:
+    """The stages of a resolved configuration, their processes, and how these work."""
+    pipeline, replicas = config.pipeline, config.parallel.data
+    processes = counted(config.ranks * config.parallel.tensor, "process")
+    each = f"{counted(config.num_stages, 'stage')} on {processes}"
+    return (
+        f"{each if replicas == 1 else f'{replicas} replicas, each of {each}'}; "
+        f"{pipeline.schedule}, {counted(pipeline.microbatches, 'micro-batch')}"
+    )
+
+
+def replicas_text(config: Config) -> str:
+    """What several replicas share, and what they tell each other."""
+    parallel, every = config.parallel, config.parallel.sync_every
+    if config.plan.gradients == BY_REPLICAS:
+        what = f"as {config.train.optimizer} does"
+    else:
+        what = f"{exchange(config.plan.gradients).averages} in every step"
+        if every is not None:
+            what = f"what they have learned after every {counted(every, 'step')}"
+        what += f", in {config.plan.gradients}"
+        what += f", during the next {counted(parallel.overlap, 'step')}" if parallel.overlap else ""
+        what += "; a slow one leaves out steps" if parallel.sync_seconds else ""
+    kept = "the same ones" if parallel.shards == "fixed" else "any of them"
+    return (
+        f"replicas: {counted(config.replica_batch, 'sample')} of a step each, {kept} in all "
+        f"epochs; they average {what}"
+    )
+
+
+def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
+    """What a run shows at its end: what it reached, what crossed the links, and what bounds it."""
+    screen.print()
+    if summary["traffic"]["kinds"]:
+        sent, plain = (summary["traffic"][f"{name}_bytes"] for name in ("sent", "uncompressed"))
+        if plain >= 1.05 * sent:
+            amounts = f"{bytes_text(sent)} instead of {bytes_text(plain)}"
+            screen.print(f"{plain / sent:.1f}x fewer bytes: {amounts}", style="bold")
+        screen.print(traffic_table(summary["traffic"]))
+    chosen = gradients_sentences(summary)
+    for line in (*results(summary), *chosen, *notes(summary), summary["bound"]["brief"]):
+        say(screen, line)
+    say(screen, f"report: {folder / report.REPORT}", whole=True)
+    details = f"thinwire inspect {shell_line(str(folder))}"
+    say(screen, f"run folder: {folder}; details: {details}", whole=True)
+
+
+def write_report(folder: Path, screen: Console) -> None:
+    """Write a run's page into its folder; the run is no worse without it."""
+    try:
+        report.write([folder], folder / report.REPORT)
+    except ConfigError as error:
+        say(screen, f"note: no report: {error}")
+
+
+def traffic_table(total: Mapping[str, Any]) -> Table:
+    """All bytes on the links by what they were for, beside what torch would have sent."""
+    table = small_table("What crossed the links", "sent", "uncompressed", "")
+    unit, size = ("MB", 1e6) if total["sent_bytes"] < 1e10 else ("GB", 1e9)
+    digits = 1 if total["sent_bytes"] >= 10 * size else 2
+    for name, one in [*((one["kind"], one) for one in total["kinds"]), ("total", total)]:
+        sent, uncompressed = one["sent_bytes"], one["uncompressed_bytes"]
+        cells = [f"{count / size:,.{digits}f} {unit}" for count in (sent, uncompressed)]
+        less = f"{uncompressed / sent:.1f}x less" if uncompressed >= 1.05 * sent else ""
+        known = cells[1] if uncompressed else "–"
+        table.add_row(f"  {name}", cells[0], known, less, style="bold" if one is total else "")
+    return table
+
+
+def results(summary: Mapping[str, Any]) -> list[str]:
+    """A line for each part of the data on which the run was evaluated."""
+    lines = []
+    for part, name in (("val", "validation"), ("test", "test")):
+        if f"{part}_loss" in summary:
+            exact, coded = (
+                reached(
+                    summary[f"{part}_loss{codec}"],
+                    summary.get(f"{part}_accuracy{codec}"),
+                    summary.get(f"{part}_perplexity{codec}"),
+                    summary.get(f"{part}_f1{codec}"),
+                )
+                for codec in ("", "_codec")
+            )
+            more = "" if exact == coded else f"; over compressed links {coded}"
+            lines.append(f"{name} loss {exact}{more}")
+    return lines
+
+
+def notes(summary: Mapping[str, Any]) -> list[str]:
+    """What a user should know of the model, and of what the run lacked."""
+    adapted = part_of_the_model(summary["config"]["plan"]["forward"]) or relies_on(summary)
+    found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
+    found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
+    if best := summary.get("best_step"):
+        early = f"; stopped early after {summary['steps']}, by --train.early-stopping-patience" * (
+            summary["steps"] < summary["planned_steps"]
+        )
+        found.append(f"the model is that of step {best}, the best in validation{early}")
+    if merged := summary["config"]["plan"].get("merge"):
+        found.append(
+            f"note: all figures, 'uncompressed' too, are with {merged} tokens merged away before "
+            "each link; thinwire eval also tells the loss with all tokens"
+        )
+    apart = summary.get("replicas_apart")
+    if apart is not None:
+        found.append(
+            f"the model is the mean of its replicas, which were {100 * apart:.2g} % apart at last"
+        )
+    if (saturation := summary.get("saturation")) is not None:
+        advice = "; a lower mu makes it wider" if saturation > 0.01 else ""
+        found.append(
+            f"halp: {100 * saturation:.2g} % of all values met the end of the grid{advice}"
+        )
+    if lost := summary.get("lost_replicas"):
+        found.append(f"note: the run went on without replica {', '.join(map(str, lost))}")
+    if steps := summary.get("replica_steps"):
+        found.append(f"steps that the replicas took: {', '.join(map(str, steps))}")
+        if 2 * max(steps) < summary["steps"]:
+            found.append("note: even the fastest left out most; raise --parallel.sync-seconds")
+    if hidden := summary.get("bound", {}).get("hidden_ms"):
+        share = hidden / (hidden + summary["bound"]["exchange_ms"])
+        found.append(f"--parallel.overlap hid {100 * share:.0f} % of the exchanges' time")
+    return [line for line in found if line]
+
+
+def gradients_sentences(summary: Mapping[str, Any]) -> list[str]:
+    """What was chosen for gradients of replicas, and why; empty where a setting says it all."""
+    if not summary["exchanges"]:
+        return []
+    spec, shares, reason = map(summary["exchanges"][0].get, ("exchange", "shares", "reason"))
+    reasons = [reason] if reason else []
+    if "gradients" in summary["config"]["plan"]["auto"].split():
+        reasons.insert(0, "the finest that makes steps no slower over this link")
+    if not reasons:
+        return []
+    return [f"gradients: {shares_text(shares) if shares else spec}", f"why: {'; '.join(reasons)}"]
+
+
+def part_of_the_model(forward: str) -> str | None:
+    """What there is to know of a forward scheme that is a part of what the model computes."""
+    if forward == "off" or not tw.scheme(forward).sparse:
+        return None
+    return (
+        f"the model was trained with {forward} between its stages, which is a part of what it "
+        "computes: with the codec off it is another model. Use it as trained, or repair it "
+        "with thinwire compensate."
+    )
+
+
+def relies_on(summary: Mapping[str, Any]) -> str | None:
+    """What there is to know of a model that is better with its codecs than without them."""
+    lost = float(summary.get("val_loss", 0) - summary.get("val_loss_codec", 0))
+    if lost < _RELIES or summary["data"].get("validation_tokens", _TELLING) < _TELLING:
+        return None
+    return (
+        f"the model has adapted to its codecs: exported, its loss is {lost:.2f} higher than as "
+        "trained; a finer --forward, as int8 or bf16, keeps the two alike"
+    )
+
+
+def first_visits_only(summary: Mapping[str, Any]) -> str | None:
+    """A note where a scheme that sends changes has not sent one yet; else None."""
+    kinds = [link["kinds"].keys() for link in summary["links"]]
+    changes = any(k & {"change", "second", "reseed"} for k in kinds)
+    changes |= any(link["rested"] for link in summary["links"])
+    if not any("first" in k for k in kinds) or changes:
+        return None
+    return (
+        "note: no sample was visited twice since the links have begun to remember, so only first "
+        "visits were sent; traffic and speed of later epochs are not shown here"
+    )
+
+
+def unpaid_zstd(summary: Mapping[str, Any]) -> str | None:
+    """A note where lossless coding took longer than the bytes that it saved would have."""
+    sent = saved = 0
+    for link in (*summary["links"], *summary["exchanges"], *summary.get("tensor", ())):
+        sent += link["payload_bytes"]
+        if width := _LOSSLESS.get(link.get("exchange", link["codec"])):
+            saved += width * link["values"] - link["payload_bytes"]
+    if not saved:
+        return None
+    saved_ms, codec_ms = summary["bound"]["link_ms"] * saved / sent, summary["bound"]["codec_ms"]
+    if saved_ms >= codec_ms:
+        return None
+    return (
+        f"note: zstd does not pay on this link: coding takes {codec_ms:.1f} ms a step, and saves "
+        f"{saved_ms:.1f} ms of sending; leave :zstd out"
+    )

@@ -1,0 +1,51 @@
+"""The kind of a pretrained model, as far as its configuration tells."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from thinwire.settings.config import KINDS
+
+BUILT_IN = "thinwire_kind"  # in the configuration of a shrunk model
+_CONFIG = "config.json"
+_HEADS = {
+    "ForTokenClassification": "token-classifier",
+    "ForImageClassification": "image-classifier",
+}
+_OF_PICTURES = {"image_size", "num_channels"}
+
+
+def kind_of(source: str, has_label: bool) -> str:
+    """The kind of the model in ``source``, a folder or an id on the hub, where none was named.
+
+    ``has_label``: a column with classes was named.
+    """
+    config = configuration_of(source)
+    if str(config.get(BUILT_IN)) in KINDS:
+        return str(config[BUILT_IN])
+    names = config.get("architectures") or ["none"]
+    for head, kind in _HEADS.items():
+        if str(names[0]).endswith(head):
+            return kind
+    if config.keys() & _OF_PICTURES and str(names[0]).endswith("Model"):  # without a head
+        return "image-classifier"
+    if has_label:
+        return "classifier"
+    return "seq2seq" if config.get("is_encoder_decoder") else "causal-lm"
+
+
+def configuration_of(source: str) -> dict[str, Any]:
+    """Empty where it can't be had: what is wrong with it is told once it is needed."""
+    path = Path(source) / _CONFIG
+    try:
+        if not Path(source).exists():
+            from huggingface_hub import hf_hub_download  # which takes a while
+
+            name, _, revision = source.partition("@")
+            path = Path(hf_hub_download(name, _CONFIG, revision=revision or None))
+        found = json.loads(path.read_text(encoding="utf-8"))
+    except Exception:  # noqa: BLE001  also what the client's own HTTP library raises
+        return {}
+    return found if isinstance(found, dict) else {}

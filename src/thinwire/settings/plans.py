@@ -1,0 +1,47 @@
+"""Plans as settings spell them: one for all edges, and exceptions as ``0: off; 2: int8 / int4``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import thinwire as tw
+from thinwire.console.words import one_line
+from thinwire.settings.config import ConfigError, PlanConfig
+
+OFF = "off"
+
+
+def plan_of(plan: PlanConfig) -> tw.Plan:
+    """The schemes of every edge; raises ConfigError."""
+    try:
+        return tw.Plan(plan.forward, plan.backward, read_edges(plan.edges or ""), plan.tied)
+    except tw.SpecError as error:
+        raise ConfigError(
+            f"--forward, --backward, --plan.edges, --plan.tied: {one_line(error)}"
+        ) from None
+
+
+def read_edges(text: str) -> dict[int, tuple[str, str]]:
+    """(forward, backward) by edge; raises ConfigError."""
+    plans: dict[int, tuple[str, str]] = {}
+    for part in filter(None, (piece.strip() for piece in text.split(";"))):
+        number, colon, pair = part.partition(":")
+        forward, slash, backward = (word.strip() for word in pair.partition(" / "))
+        if not number.strip().isdecimal() or not colon or not (slash or forward == OFF):
+            raise ConfigError(f"--plan.edges: '{part}' is no edge; write 0: off; 1: int8 / int4")
+        plans[int(number)] = (forward, backward or OFF)
+    return plans
+
+
+def write_edges(edges: Mapping[int, tuple[str, str]]) -> str | None:
+    """What ``read_edges`` reads; None for none."""
+    texts = [
+        f"{edge}: {OFF if forward == OFF else f'{forward} / {backward}'}"
+        for edge, (forward, backward) in sorted(edges.items())
+    ]
+    return "; ".join(texts) or None
+
+
+def forward_text(plan: PlanConfig) -> str:
+    """What ``--forward`` would be given for a plan."""
+    return f"merge:{plan.merge}+{plan.forward}" if plan.merge else plan.forward

@@ -1,0 +1,71 @@
+"""The small GPT as other libraries know it: GPT-2's architecture, under the names that it has in
+the transformers library."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from thinwire.models.tensor_files import layout_of, write_tensors
+from thinwire.settings.config import ModelConfig
+
+_VOCABULARY = 256  # bytes
+#: Of a block: its names here and there; the matrices stand the other way round.
+_BLOCK = {
+    "attention_norm": "ln_1",
+    "qkv": "attn.c_attn",
+    "attention_out": "attn.c_proj",
+    "mlp_norm": "ln_2",
+    "mlp_in": "mlp.c_fc",
+    "mlp_out": "mlp.c_proj",
+}
+_OTHERS = {
+    "embedding.token.weight": "transformer.wte.weight",
+    "embedding.position.weight": "transformer.wpe.weight",
+    "head.norm.weight": "transformer.ln_f.weight",
+    "head.norm.bias": "transformer.ln_f.bias",
+    "head.output.weight": "lm_head.weight",
+}
+
+
+def save(
+    config: ModelConfig, weights: Mapping[str, Tensor], out: Path, dtype: torch.dtype | None = None
+) -> None:
+    """Write ``config.json`` and ``model.safetensors`` into ``out``; tokens are bytes."""
+    described = {
+        "architectures": ["GPT2LMHeadModel"],
+        "model_type": "gpt2",
+        "activation_function": "gelu",
+        "n_layer": config.layers,
+        "n_embd": config.dim,
+        "n_head": config.heads,
+        "n_positions": config.context,
+        "vocab_size": _VOCABULARY,
+        "tie_word_embeddings": config.tied,
+        "attn_pdrop": config.dropout,
+        "embd_pdrop": 0.0,
+        "resid_pdrop": config.dropout,
+        "bos_token_id": None,
+        "eos_token_id": None,
+        "dtype": str(dtype or torch.float32).removeprefix("torch."),
+    }
+    (out / "config.json").write_text(json.dumps(described, indent=2) + "\n", encoding="utf-8")
+    layout = dict(_renamed(*item) for item in layout_of(weights).items())
+    write_tensors(
+        layout, (_renamed(*item) for item in weights.items()), out / "model.safetensors", dtype
+    )
+
+
+def _renamed(name: str, tensor: Tensor) -> tuple[str, Tensor]:
+    if name in _OTHERS:
+        return _OTHERS[name], tensor
+    _, block, part, kind = name.split(".")
+    turned = tensor.ndim == 2
+    return (
+        f"transformer.h.{block}.{_BLOCK[part]}.{kind}",
+        tensor.T.contiguous() if turned else tensor,
+    )

@@ -1,0 +1,234 @@
+"""Adds LoRA adapters to a pretrained model, and chooses the layers that are trained whole."""
+
+from __future__ import annotations
+
+import copy
+import re
+import warnings
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from torch import nn
+
+from thinwire.console.words import one_line
+from thinwire.models.files import Files
+from thinwire.models.loading import classifies, missing, parameters_on_meta
+from thinwire.models.shrinking.layers import LAYOUT
+from thinwire.models.stored_weights import tied_names
+from thinwire.settings.config import Config, ConfigError, LoraConfig
+from thinwire.spec import nearest
+
+_ALL = "all-linear"
+_CLASSIFIERS = {  # PEFT's task types, by the ending of the model's class name
+    "ForSequenceClassification": "SEQ_CLS",
+    "ForTokenClassification": "TOKEN_CLS",
+    "ForImageClassification": None,
+}
+_USUAL_HEADS = ("classifier", "score")  # PEFT trains these in every text classifier
+
+
+def adapted(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
+    """Return ``model`` with the LoRA adapters of a run; frozen layers get none.
+
+    Args:
+        model: A model of the transformers library without weights. It is changed in place.
+        config: The run's settings. Without ``lora.rank`` the model is returned as it is.
+        adds_new_layers: Whether ``new_layers`` are trained too, which needs the base's files. An
+            export names them in ``lora.modules_to_save`` instead.
+
+    Raises:
+        ConfigError: A setting names a layer that the model lacks or that can't be trained so.
+    """
+    lora = config.lora
+    if lora.rank is None:
+        return model
+    new = new_layers(model, config) if adds_new_layers and config.data.rules >= 3 else ()
+    layers = [name for name, _ in model.named_modules()]
+    frozen = [*_frozen(model)]
+    targets = _targets(model, lora.targets, config.data.rules)
+    names = [] if isinstance(targets, str) else [name for name in targets if name != _ALL]
+    settings = _settings(model, lora, _saved(model, lora, new, frozen))
+    routers = [name for name, layer in model.named_modules() if _is_router(layer)]
+    if skipped := [*frozen, *(routers if _ALL in targets else ())]:
+        settings["exclude_modules"] = rf"({'|'.join(map(re.escape, skipped))})(\..*)?"
+    if isinstance(targets, list) and _ALL in targets:
+        targets = _ALL
+        if names:  # PEFT expands all-linear only where it stands alone
+            linear = _injected(copy.deepcopy(model), _ALL, settings).active_peft_config
+            targets = [*linear.target_modules, *names]
+            for key in ("target_parameters", "rank_pattern", "alpha_pattern"):
+                settings[key] = getattr(linear, key)
+    whole = _injected(model, targets, settings)
+    _check_targets(whole, names if lora.targets else (), layers)
+    if config.data.rules >= 3:  # exclude_modules does not apply to fused experts
+        for name in frozen:
+            model.get_submodule(name).requires_grad_(False)
+    return whole
+
+
+def new_layers(model: Any, config: Config) -> list[str]:
+    """Return a classifier's output layer and the layers that its checkpoint lacks.
+
+    The answer depends on names alone, so all ranks agree without fetching each other's shards.
+    """
+    if not classifies(model):
+        return []
+    try:
+        lacking = missing(model, Files(config.model.source))
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"--model.path: {one_line(error)}") from None
+    outputs = [
+        name
+        for name, layer in model.named_modules()
+        if getattr(layer, "out_features", None) == model.config.num_labels
+        and not name.startswith(f"{model.base_model_prefix}.")
+    ]
+    return sorted({*outputs, *(name.rpartition(".")[0] for name in lacking)} - {""})
+
+
+def is_within(name: str, layers: Iterable[str]) -> bool:
+    """Return whether ``name`` is one of ``layers`` or a part of one; PEFT matches endings."""
+    return any(f".{layer}." in f".{name}." for layer in layers)
+
+
+def _listed(text: str | None) -> list[str]:
+    return (text or "").replace(",", " ").split()
+
+
+def _matching(ending: str, names: Iterable[str]) -> list[str]:
+    return [name for name in names if f".{name}".endswith(f".{ending}")]
+
+
+def _unknown(setting: str, name: str, layers: Iterable[str]) -> ConfigError:
+    known = {layer.rpartition(".")[2]: layer for layer in layers}
+    return ConfigError(f"--lora.{setting}: the model has no layer '{name}'{nearest(name, known)}")
+
+
+def _frozen(module: nn.Module, prefix: str = "") -> Iterator[str]:
+    """Yield the largest modules whose parameters are all frozen, such as a vision tower."""
+    for name, child in module.named_children():
+        learning = {parameter.requires_grad for parameter in child.parameters()}
+        if learning == {False}:
+            yield prefix + name
+        elif False in learning:
+            yield from _frozen(child, f"{prefix}{name}.")
+
+
+def _is_router(layer: nn.Module) -> bool:
+    """Return whether a linear layer is a router that returns a tuple, which LoRA can't wrap."""
+    return isinstance(layer, nn.Linear) and type(layer).__name__.endswith("Router")
+
+
+def _targets(model: Any, text: str | None, rules: int) -> str | list[str]:
+    """Return the layers to adapt, as a regular expression or as a list of names."""
+    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
+
+    if text is None:
+        usual = USUAL.get(model.config.model_type)
+        if usual is None and rules >= 3:
+            usual = USUAL.get(model.config.get_text_config().model_type)
+        if usual is None or hasattr(model.config, LAYOUT):
+            return [_ALL]
+        return usual if isinstance(usual, str) else [*usual]
+    if re.search(r"[^\w.,\s-]", text):
+        return text
+    names = _listed(text)
+    if rules < 3 and len(names) > 1:  # these runs have trained the other names alone
+        return [name for name in names if name != _ALL]
+    return names
+
+
+def _saved(model: Any, lora: LoraConfig, new: Iterable[str], frozen: Sequence[str]) -> list[str]:
+    """Return PEFT's ``modules_to_save``, none of which lies within another."""
+    layers = [name for name, _ in model.named_modules()]
+    saved = [*new]
+    for name in _listed(lora.modules_to_save):
+        if not (found := _matching(name, layers)):
+            raise _unknown("modules-to-save", name, layers)
+        free = [layer for layer in found if not is_within(layer, frozen)]
+        if not free:
+            raise ConfigError(f"--lora.modules-to-save: '{name}' is frozen; name other layers")
+        saved += [name] if free == found else free
+    if type(model).__name__.endswith("ForImageClassification"):  # PEFT does not know their heads
+        saved += [name for name, _ in model.named_children() if name != model.base_model_prefix]
+    elif classifies(model):
+        saved += [name for name in _USUAL_HEADS if _matching(name, layers)]
+    outermost = {*saved}
+    for name in sorted(outermost, key=lambda name: (-len(name), name)):
+        if all(is_within(layer, outermost - {name}) for layer in _matching(name, layers)):
+            outermost.remove(name)
+    return sorted(outermost)
+
+
+def _settings(model: Any, lora: LoraConfig, saved: list[str]) -> dict[str, Any]:
+    """Return the arguments of PEFT's ``LoraConfig``, without the targets."""
+    settings = {
+        "r": lora.rank,
+        "lora_alpha": lora.alpha,
+        "lora_dropout": lora.dropout,
+        "modules_to_save": saved or None,
+        "task_type": _task_type(model),
+    }
+    for shared in tied_names(model):
+        if any(is_within(name, saved) for name in shared):
+            head = model.get_output_embeddings()
+            # PEFT knows the embedding by this name, and rebuilds the head without a bias.
+            is_known = len(shared) == 2 and _matching("embed_tokens.weight", shared[:1])
+            if not is_known or head is None or getattr(head, "bias", None) is not None:
+                raise ConfigError(
+                    f"--lora.modules-to-save: {' and '.join(shared)} are one matrix, which PEFT "
+                    "can't keep tied; name other layers, or train all weights"
+                )
+            layers = [name.removesuffix(".weight") for name in shared]
+            others = [name for name in saved if not _matching(name, layers)]
+            settings |= {"ensure_weight_tying": True, "modules_to_save": [*others, layers[0]]}
+    return settings
+
+
+def _task_type(model: Any) -> str | None:
+    """Return PEFT's task type; with None, an adapter names the class of its model instead."""
+    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+    name = type(model).__name__
+    if classifies(model):
+        return next(task for ending, task in _CLASSIFIERS.items() if name.endswith(ending))
+    if model.config.is_encoder_decoder:
+        return "SEQ_2_SEQ_LM"
+    is_usual = MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(model.config.model_type) == name
+    return "CAUSAL_LM" if is_usual else None
+
+
+def _injected(model: Any, targets: str | list[str], settings: dict[str, Any]) -> Any:
+    import peft
+
+    try:
+        with parameters_on_meta(), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT sets it right by itself
+            warnings.filterwarnings("ignore", "Model has `tie_word")  # _check_targets refuses it
+            config = peft.LoraConfig(target_modules=targets, **copy.deepcopy(settings))
+            return peft.get_peft_model(model, config)
+    except re.error as error:
+        raise ConfigError(f"--lora.targets {targets} is no regular expression: {error}") from None
+    except ValueError as error:
+        raise ConfigError(f"--lora.targets: {one_line(error)}") from None
+    except TypeError as error:  # PEFT's answer to a list of layers
+        raise ConfigError(f"--lora.modules-to-save: {one_line(error)}") from None
+
+
+def _check_targets(whole: Any, names: Sequence[str], layers: Sequence[str]) -> None:
+    """Refuse layers that the model lacks, and those whose adapter can't run or be merged."""
+    model, config = whole.get_base_model(), whole.active_peft_config
+    for name in names:
+        is_fused = config.target_parameters and name not in config.target_modules
+        if not is_fused and not _matching(name, layers):
+            raise _unknown("targets", name, layers)
+    for name in whole.base_model.targeted_module_names:
+        if _is_router(model.get_submodule(name).get_base_layer()):
+            raise ConfigError(f"--lora.targets: PEFT can't adapt the router {name}; leave it out")
+    for shared in tied_names(model):
+        if any(".base_layer." in name for name in shared):
+            raise ConfigError(
+                f"--lora.targets: {' and '.join(n.replace('.base_layer', '') for n in shared)} are "
+                "one matrix, to which no adapter can be merged; adapt other layers, and train it "
+                "with --lora.modules-to-save"
+            )

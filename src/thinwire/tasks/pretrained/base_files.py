@@ -1,0 +1,178 @@
+"""Copies the files of a base model, so that tools that read the base also read an export.
+
+The transformers library saves its newest layout, of which other tools miss parts: Ollama reads
+neither ``chat_template.jinja`` nor ``rope_parameters``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fnmatch
+import json
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from thinwire.console.words import one_line
+from thinwire.models.dequantizing import KEY, Dequantized
+from thinwire.models.files import INDEX, WHOLE, Files, opened
+from thinwire.models.hub import HubError
+from thinwire.models.loading import configuration
+from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
+from thinwire.settings.config import ConfigError
+
+_TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
+#: The files of tokenizers, processors and generation. Those without ``*`` are asked for by name
+#: where the hub does not list a model's files.
+INPUTS = (
+    *("generation_config.json", "preprocessor_config.json", "processor_config.json"),
+    *("*processor_config.json", _TEMPLATE, "chat_template.json", f"{_NAMED_TEMPLATES}/*.jinja"),
+    *(
+        "tokenizer*.json",
+        "tokenizer.model*",
+        "special_tokens_map.json",
+        "added_tokens.json",
+        "*vocab*.json",
+        "*vocab*.txt",
+    ),
+    *("merges.txt", "*.model", "*.spm", "*.tiktoken", "*.tokenizer", "tekken.json", "bpe.codes"),
+    *("dict.txt", "emoji.json", "byte_maps.json", "normalizer.json", "word_*.json"),
+)
+_LICENCES = ("LICENSE", "*licen[sc]e*", "notice*", "copying*", "*use_policy*")
+#: The entries of a configuration that a run can change; its dropout is no part of the model.
+_TRAINED = (
+    *("architectures", "id2label", "label2id", "problem_type"),
+    *("pad_token_id", "tie_word_embeddings"),
+)
+
+
+def is_among(name: str, patterns: Iterable[str]) -> bool:
+    """Return whether a file's path in a repository matches a pattern, in any letter case."""
+    return any(
+        name.count("/") == pattern.count("/") and fnmatch.fnmatch(name.lower(), pattern.lower())
+        for pattern in patterns
+    )
+
+
+def copy_inputs(source: str, out: Path) -> None:
+    """Copy the tokenizer, processor, generation and licence files of a model to ``out``."""
+    files, patterns = Files(source), (*INPUTS, *_LICENCES)
+    if not Path(source).is_dir():
+        with contextlib.suppress(HubError):  # the cache has the files that the run has read
+            for name in _listing(files) or [name for name in patterns if "*" not in name]:
+                if is_among(name, patterns):
+                    files.find(name)
+    folder = files.need("config.json").parent
+    for path in (*folder.iterdir(), *folder.glob(f"{_NAMED_TEMPLATES}/*")):
+        name = path.relative_to(folder).as_posix()
+        if path.is_file() and is_among(name, patterns):
+            (out / name).parent.mkdir(exist_ok=True)
+            shutil.copyfile(path, out / name)
+
+
+def _listing(files: Files) -> list[str]:
+    from huggingface_hub import HfApi
+
+    try:
+        return HfApi().list_repo_files(files.source, revision=files.revision)
+    except Exception:  # noqa: BLE001  offline, or a mirror that only serves files
+        return []
+
+
+def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None = None) -> None:
+    """Copy a model's ``config.json`` to ``out``, with the entries that differ in ``trained``.
+
+    Args:
+        source: The folder or id of the model.
+        trained: The configuration of the model as it was trained.
+        out: The folder to write to.
+        dtype: The type of the weights beside it, unless they are the base's own.
+    """
+    settings = json.loads(Files(source).need("config.json").read_bytes())
+    _update(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
+    _write(out / "config.json", settings)
+
+
+def _update(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
+    """Change the stored ``settings`` where the parsed ones have changed, in nested ones too."""
+    for key, value in after.items():
+        if key in _TRAINED and value != before.get(key):
+            settings[key] = value
+        elif all(isinstance(one.get(key), dict) for one in (settings, before, after)):
+            _update(settings[key], before[key], value, dtype)
+    for key in settings.keys() & {"num_labels", "_num_labels"}:
+        settings[key] = len(after.get("id2label") or ()) or settings[key]
+    if dtype is not None:
+        settings.pop(KEY, None)
+        keys = settings.keys() & {"dtype", "torch_dtype"}
+        settings.update(dict.fromkeys(keys, str(dtype).removeprefix("torch.")))
+
+
+def write_template(template: str, folder: Path) -> None:
+    """Replace the chat templates in ``folder`` wherever its tokenizer and processor have one."""
+    for name in ("tokenizer_config.json", "processor_config.json", "chat_template.json"):
+        if (path := folder / name).is_file():
+            settings = json.loads(path.read_bytes())
+            is_usual = name == "tokenizer_config.json" and not (folder / _TEMPLATE).exists()
+            if is_usual or "chat_template" in settings:
+                _write(path, settings | {"chat_template": template})
+    shutil.rmtree(folder / _NAMED_TEMPLATES, ignore_errors=True)
+    (folder / _TEMPLATE).write_bytes(template.encode())  # transformers reads this file first
+
+
+def write_pad_token(tokenizer: Any, pad: int | None, folder: Path) -> None:
+    """Let the tokenizer in ``folder`` pad with the token by which a classifier finds a text's end.
+
+    An ordinary token is not taken, since texts that contain it would then be split in another way.
+    """
+    token = tokenizer.added_tokens_decoder.get(pad)
+    if token is not None and pad != tokenizer.pad_token_id:
+        for path in (folder / "tokenizer_config.json", folder / "special_tokens_map.json"):
+            if path.is_file():
+                _write(path, json.loads(path.read_bytes()) | {"pad_token": token.content})
+
+
+def add_stop_token(token: int, config: Any, folder: Path) -> None:
+    """Let generation with the model in ``folder``, which has ``config``, stop at ``token`` too."""
+    from transformers import GenerationConfig
+
+    path = folder / "generation_config.json"
+    if not path.is_file():
+        GenerationConfig.from_model_config(config).to_json_file(path)
+    settings = json.loads(path.read_bytes())
+    named = settings.get("eos_token_id")
+    ends = named if isinstance(named, list) else [] if named is None else [named]
+    if token not in ends:
+        settings.pop("_from_model_config", None)  # with it, config.json would override the tokens
+        _write(path, settings | {"eos_token_id": [*ends, token]})
+
+
+def copy_weights(files: Files, model: Any, out: Path) -> None:
+    """Copy a base's weights file by file, without a head that has another shape in ``model``."""
+    shapes = {name: [*tensor.shape] for name, tensor in model.state_dict().items()}
+    try:
+        weights, quantized = files.weights(), Dequantized(files).parts
+        paths = [files.need(name) for name in sorted({*weights.values()})]
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"--model.path: {one_line(error)}") from None
+    check_space(out, sum(path.stat().st_size for path in paths))
+    for path in paths:
+        with opened(path) as file:
+            common = (shapes.keys() & file.keys()) - quantized.keys()  # whose shapes are packed
+            unfit = {name for name in common if file.get_slice(name).get_shape() != shapes[name]}
+        if unfit:
+            stored = TensorFiles([path])
+            layout = {name: x for name, x in layout_of(stored).items() if name not in unfit}
+            write_tensors(layout, ((name, stored[name]) for name in layout), out / path.name)
+            weights = {name: shard for name, shard in weights.items() if name not in unfit}
+        else:
+            shutil.copyfile(path, out / path.name)
+    if [path.name for path in paths] != [WHOLE]:
+        _write(out / INDEX, {"metadata": {}, "weight_map": weights})
+
+
+def _write(path: Path, settings: Any) -> None:
+    path.write_bytes(json.dumps(settings, indent=2).encode() + b"\n")

@@ -1,0 +1,227 @@
+"""Writes a fine-tuned model as transformers and PEFT read it."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.console.words import one_line
+from thinwire.disk import patiently
+from thinwire.models.dequantizing import quantization_of
+from thinwire.models.files import SHRUNK, WHOLE, Files
+from thinwire.models.loading import classifies
+from thinwire.models.shrinking.layers import LAYOUT
+from thinwire.models.tensor_files import check_space, write_tensors
+from thinwire.settings.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
+from thinwire.settings.resumed_settings import KEPT
+from thinwire.tasks.pretrained import base_files
+from thinwire.tasks.pretrained.adapters import is_within, new_layers
+from thinwire.tasks.pretrained.model import Pretrained, bare, configured, dropouts, untie
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.tasks.pretrained.trained import SAVED, TrainedModel
+
+_SHARD_BYTES = 5 * 10**9
+
+
+def export(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    form: str,
+    folder: Path,
+    out: Path,
+    dtype: torch.dtype | None = None,
+) -> None:
+    """Write the run in ``folder`` to ``out``, as a model of transformers or an adapter of PEFT.
+
+    A model is written block by block, in ``dtype`` if that is given.
+
+    Raises:
+        ConfigError: The run has trained no adapter, or the base that it is merged into is gone.
+    """
+    if form == "adapter" and config.lora.rank is None:
+        raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
+    if config.model.dtype in QUANTIZED:  # adapters are merged into the weights of the source
+        config = dataclasses.replace(
+            config, model=dataclasses.replace(config.model, dtype="float32")
+        )
+    out.mkdir(parents=True, exist_ok=True)
+    if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
+        weights = dict(weights)
+    if form == "adapter":
+        _write_adapter(config, weights, folder, out)
+    else:
+        _write_model(config, weights, folder, out, dtype)
+
+
+def _write_model(
+    config: Config,
+    weights: Mapping[str, Tensor],
+    folder: Path,
+    out: Path,
+    dtype: torch.dtype | None,
+) -> None:
+    source = _files_source(config, folder)
+    trained = TrainedModel(_restored(config, weights, folder), weights)
+    model, original = trained.skeleton, configured(config, source=source)
+    if getattr(model.config, LAYOUT, None):
+        write_tensors(*trained.as_saved(), out / SHRUNK, dtype)
+        _note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
+    else:
+        write_tensors(*trained.as_saved(), out / WHOLE, dtype, _SHARD_BYTES)
+    for name, rate in dropouts(original).items():
+        setattr(model.config, name, rate)  # the run's own is no part of the model
+    model.config.dtype, model.config.architectures = dtype or model.dtype, [type(model).__name__]
+    if model.can_generate():
+        model.generation_config.save_pretrained(out)
+    base_files.copy_inputs(source, out)
+    if model.config.model_type == original.model_type:
+        base_files.copy_config(source, model.config, out, dtype=model.config.dtype)
+    else:  # It is a part of the checkpoint.
+        model.config.save_pretrained(out)
+
+
+def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
+    source, base = _files_source(config, folder), Files(config.model.source)
+    model = bare(config, source=kept_source(config, folder))
+    name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
+    revision = base.revision
+    if classifies(model) and not _is_readable(base):
+        _note(f"{base.source} can't be read; load the base with the adapter's config.json")
+        dtype = torch.float32 if quantization_of(Files(source)) is None else None
+        base_files.copy_config(source, model.config, out, dtype)
+    elif classifies(model):
+        weights = {**weights, **_untrained(config, weights, folder, new_layers(model, config))}
+        if _needs_own_base(model.config, configured(config, source=config.model.source)):
+            # PEFT and transformers take the classes from the base alone, so the folder holds one.
+            model.config.architectures = [type(model).__name__]
+            base_files.copy_config(source, model.config, out)
+            base_files.copy_weights(base, model, out)
+            name, revision = str(out.absolute()), None
+    run = _restored(config, weights, folder)
+    whole, state = run.whole, TrainedModel(run, weights).adapter()
+    whole.active_peft_config.base_model_name_or_path = name
+    whole.active_peft_config.revision = revision
+    if name == str(out.absolute()) and whole.active_peft_config.target_parameters:
+        _note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
+    check_space(out, sum(tensor.nbytes for tensor in weights.values()))
+    whole.save_pretrained(out, state_dict=state, save_embedding_layers=False)
+    base_files.copy_inputs(source, out)
+
+
+def _needs_own_base(trained: Any, base: Any) -> bool:
+    keys = () if hasattr(base, LAYOUT) else ("id2label", "pad_token_id")  # PEFT reads no shrunk one
+    return any(getattr(trained, key, None) != getattr(base, key, None) for key in keys)
+
+
+def _is_readable(base: Files) -> bool:
+    with contextlib.suppress(OSError, ValueError):
+        return bool(base.weights())
+    return False
+
+
+def _untrained(
+    config: Config, weights: Mapping[str, Tensor], folder: Path, new: Sequence[str]
+) -> dict[str, Tensor]:
+    """Return the ``new`` layers that a run of earlier rules has drawn but not trained whole.
+
+    They are named as if it had, and adapters on them are merged.
+    """
+    saved = _saved_layers(weights)
+    if not (layers := [layer for layer in new if not is_within(layer, saved)]):
+        return {}
+    trained = TrainedModel(_restored(config, weights, folder), weights)
+    names = {
+        f"{layer}.{name}": layer + SAVED + name
+        for layer in layers
+        for name in trained.skeleton.get_submodule(layer).state_dict()
+    }
+    return {names[name]: tensor for name, tensor in trained.tensors(names)}
+
+
+def _saved_layers(weights: Mapping[str, Tensor]) -> list[str]:
+    return sorted({name.partition(SAVED)[0] for name in weights if SAVED in name})
+
+
+def _restored(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
+    """Return the run's model in one stage, with the layers that ``weights`` has trained whole."""
+    saved = ",".join([config.lora.modules_to_save or "", *_saved_layers(weights)])
+    lora = dataclasses.replace(config.lora, modules_to_save=saved)
+    return restored(dataclasses.replace(config.draft(), lora=lora), folder, 1)
+
+
+def _note(message: str) -> None:
+    print(f"note: {message}", file=sys.stderr)
+
+
+def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
+    """Copy the base's files but its weights into a run's folder, with the run's classes and chat
+    template, so that the run can be exported when the base is gone."""
+    if (folder / KEPT).exists():
+        return
+    source = config.model.source
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
+        (kept := Path(temporary, KEPT)).mkdir()
+        base_files.copy_inputs(source, kept)
+        trained = configured(config, classes, source)
+        if KINDS[config.model.kind] == CAUSAL:
+            untie(model := bare(config), config)
+            trained = model.config
+        base_files.copy_config(source, trained, kept)
+        if KINDS[config.model.kind] == CLASSIFIER:
+            pad = getattr(trained.get_text_config(), "pad_token_id", None)
+            base_files.write_pad_token(Tokenizer.of(config).own, pad, kept)
+        if config.data.chat_template is not None:
+            tokenizer = Tokenizer.of(config)
+            base_files.write_template(tokenizer.own.chat_template, kept)
+            if tokenizer.end_of_turn is not None:
+                base_files.add_stop_token(tokenizer.end_of_turn, trained, kept)
+        try:
+            patiently(kept.rename, folder / KEPT)
+        except OSError:
+            if not (folder / KEPT).exists():  # else a machine that shares the folder was first
+                raise
+
+
+def _files_source(config: Config, folder: Path) -> str:
+    """Return where an export takes its configuration and tokenizer files from.
+
+    Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
+    long as it is there and has the same configuration.
+    """
+    kept = kept_source(config, folder)
+    if config.data.rules < 3:
+        with contextlib.suppress(ConfigError):
+            base, own = (configured(config, source=s) for s in (config.model.source, kept))
+            base.id2label, base.label2id = own.id2label, own.label2id
+            if base.to_diff_dict() == own.to_diff_dict():
+                return config.model.source
+    return kept
+
+
+def kept_source(config: Config, folder: Path) -> str:
+    """Return where the configuration and the tokenizer of the run in ``folder`` are."""
+    kept = folder / KEPT
+    return str(kept) if kept.is_dir() else config.model.source
+
+
+def restored(config: Config, folder: Path, stages: int) -> Pretrained:
+    """Return the model of the run in ``folder`` in so many stages, without its weights."""
+    pipeline = dataclasses.replace(config.pipeline, stages=stages, cuts=None)
+    try:
+        return Pretrained(
+            dataclasses.replace(config.draft(), pipeline=pipeline),
+            1,
+            (),
+            kept_source(config, folder),
+        )
+    except OSError as error:
+        raise ConfigError(f"{folder}: {one_line(error)}") from None

@@ -1,0 +1,78 @@
+"""Pretrained models on pictures: what they take, and what belongs to them beside weights."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.console.words import one_line
+from thinwire.models.files import Files
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.vision.images import Images, Scale
+from thinwire.tasks.vision.parts import Part
+
+PROCESSOR = "preprocessor_config.json"
+
+
+def processor(source: str) -> dict[str, Any]:
+    """How pictures are prepared for the model in ``source``, as its folder says."""
+    file = Files(source).find(PROCESSOR)
+    found: dict[str, Any] = {} if file is None else json.loads(file.read_text(encoding="utf-8"))
+    return found
+
+
+def side_of(source: str, usual: int) -> int:
+    """The pixels a side that the model in ``source`` was trained on; ``usual``: if it does not
+    say."""
+    known = processor(source)
+    size = (known.get("do_center_crop") and known.get("crop_size")) or known.get("size")
+    if isinstance(size, dict):
+        size = size.get("height") or size.get("shortest_edge")
+    return size if isinstance(size, int) else usual
+
+
+def prepared(images: Images, source: str) -> Images:
+    """``images`` in colour, scaled as those that the model in ``source`` was trained on."""
+    known = processor(source)
+    mean, std = (tuple(known.get(name) or (0.5,) * 3) for name in ("image_mean", "image_std"))
+    if len(mean) != 3 or len(std) != 3:
+        raise ConfigError(f"--model.path: {source} takes pictures of {len(mean)} channels, not 3")
+    digest = hashlib.sha256(f"{images.sha256} {mean} {std}".encode()).hexdigest()
+    return dataclasses.replace(
+        images,
+        train=_in_colour(images.train),
+        test=None if images.test is None else _in_colour(images.test),
+        scale=Scale(mean, std),
+        sha256=digest,
+    )
+
+
+def _in_colour(part: Part) -> Part:
+    return Part(part.pixels.expand(-1, 3, -1, -1), part.labels)
+
+
+class PretrainedOnImages(Pretrained):
+    """A pretrained model that takes pictures of one ``shape``."""
+
+    def __init__(self, config: Config, shape: Sequence[int], classes: Sequence[str]) -> None:
+        self._shape = shape
+        super().__init__(config, 0, classes)
+        try:
+            for stage in self._stages:
+                stage.merge_tokens(config.plan.merge)
+            self.outputs(1)
+        except ValueError as error:
+            raise ConfigError(f"merge:{config.plan.merge}: {one_line(error)}") from None
+
+    def _example(self) -> Tensor:
+        return torch.zeros(1, *self._shape)
+
+    def inputs(self, rows: int) -> Tensor:
+        return torch.empty(rows, *self._shape, device="meta")

@@ -1,0 +1,58 @@
+"""The task of pretrained models that tell the class of a picture."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from thinwire.settings.config import Config
+from thinwire.tasks.base import Data, Model
+from thinwire.tasks.pretrained.task import Classifier
+from thinwire.tasks.vision.task import Vision
+
+if TYPE_CHECKING:
+    from thinwire.tasks.batches import Split
+
+
+class ImageClassifier(Classifier):
+    """A model of the transformers library on pictures, in the size that it knows."""
+
+    unit, noun = "images", "images"
+    other_data = Vision.other_data
+    path = Vision.path
+    context = frozenset({"target"})
+    outlines = False
+    to_lower = "--train.batch, or set --train.recompute, or --lora.rank with --model.dtype nf4"
+
+    def load(self, config: Config, shared: Path | None = None) -> Data:
+        from thinwire.models.watched import example_of
+        from thinwire.tasks.pretrained.image_model import prepared, side_of
+        from thinwire.tasks.pretrained.model import check_weights, cuttable
+        from thinwire.tasks.vision import images
+
+        model = cuttable(config)
+        size = config.data.size or side_of(config.model.source, example_of(model).shape[-1])
+        found = images.load(dataclasses.replace(config.data, size=size))
+        check_weights(config)  # last: it may fetch them
+        return prepared(found, config.model.source)
+
+    def check_samples(self, config: Config, data: Data, count: int) -> None:
+        Vision.check_samples(Vision(), config, data, count)
+
+    def split(self, config: Config, data: Data) -> Split:
+        return Vision.split(Vision(), config, data)
+
+    def model(self, config: Config, data: Data) -> Model:
+        from thinwire.tasks.pretrained.image_model import PretrainedOnImages
+        from thinwire.tasks.vision.images import Images
+
+        assert isinstance(data, Images)
+        return PretrainedOnImages(config, data.shape, data.names)
+
+    def keep(self, config: Config, data: Data, folder: Path) -> None:
+        from thinwire.tasks.pretrained.exporting import keep
+        from thinwire.tasks.vision.images import Images
+
+        assert isinstance(data, Images)
+        keep(config, data.names, folder)

@@ -1,0 +1,89 @@
+"""Which records are trained on: not those that are held out, and several data sets by weights."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+
+from thinwire.data import leaks
+from thinwire.data.record import Record, RecordList
+from thinwire.data.records import Records
+from thinwire.settings.config import ConfigError, DataConfig
+
+_PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
+
+
+def held_out(
+    found: Sequence[Record], fraction: float, seed: int
+) -> tuple[list[Record], list[Record]]:
+    """Texts to train on and to validate on; equal ones are always in the same part."""
+
+    def place(record: Record) -> bytes:
+        content = json.dumps(record.content, sort_keys=True)
+        return hashlib.sha256(f"{seed}:{content}".encode()).digest()
+
+    places = [place(record) for record in found]
+    distinct = sorted(set(places))
+    held = set(distinct[: min(max(1, round(fraction * len(distinct))), len(distinct) - 1)])
+    if not held:
+        often = f", {len(found)} times" if len(found) > 1 else ""
+        raise ConfigError(
+            f"{found[0].where}: there is one text only{often}; give more, so that some can be kept "
+            "for validation, or others with --data.validation"
+        )
+    return (
+        [record for record, at in zip(found, places, strict=True) if at not in held],
+        [record for record, at in zip(found, places, strict=True) if at in held],
+    )
+
+
+def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False) -> Records:
+    """As many records as all data sets have, each set repeated or thinned to its share.
+
+    What is validated on is taken out before. ``packed``: a long text counts as its passages.
+    """
+    sets = {path: read(path) for path in data.weights}
+    training: dict[str, Sequence[Record]] = {}
+    validation, notes = RecordList(), [note for found in sets.values() for note in found.notes]
+    for path, found in sets.items():
+        training[path] = [*_passages(found.train)] if packed else found.train
+        if found.validation is None and data.validation != 0 and len(training[path]) > 1:
+            training[path], held = held_out(training[path], data.held_out, data.seed)
+            validation += held
+        elif not (validation and data.validation_path):  # which all have read
+            validation += found.validation or ()
+    left_out = [one for found in sets.values() for one in found.left_out]
+    test = RecordList(record for found in sets.values() for record in found.test or ())
+    for path, records in training.items() if data.rules > 3 else ():
+        training[path] = kept = RecordList(records)
+        left_out += leaks.removed(kept, [validation, test]) or []
+    unit, placed = sum(map(len, training.values())) / sum(data.weights.values()), []
+    for path, records in training.items():
+        count = max(1, round(unit * data.weights[path]))
+        rounds = -(-count // len(records)) * len(records)
+        placed += [
+            ((k + 0.5) / count, records[k * rounds // count % len(records)]) for k in range(count)
+        ]
+        notes.insert(0, f"{path}: {count:,} records an epoch, from its {len(records):,}")
+    return Records(
+        RecordList(record for _, record in sorted(placed, key=lambda pair: pair[0])),
+        validation or None,
+        test or None,
+        left_out=tuple(left_out),
+        unused=tuple(one for found in sets.values() for one in found.unused),
+        fields=tuple(one for found in sets.values() for one in found.fields),
+        notes=tuple(notes),
+    )
+
+
+def _passages(records: Sequence[Record]) -> Iterator[Record]:
+    for record in records:
+        if isinstance(record.content, str):
+            yield from (
+                dataclasses.replace(record, content=p) for p in _PASSAGE.findall(record.content)
+            )
+        else:
+            yield record

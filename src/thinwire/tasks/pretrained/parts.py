@@ -1,0 +1,171 @@
+"""Records as tokens and labels: what a part of a run's data is made of."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from thinwire.console.words import counted
+from thinwire.data.record import Record
+from thinwire.settings.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
+from thinwire.tasks.batches import IGNORED
+from thinwire.tasks.pretrained.tags import tagged
+from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+
+
+@dataclasses.dataclass(frozen=True)
+class Part:
+    """Some texts, with their labels if they have any: int64, one each."""
+
+    tokens: Tokens
+    labels: Tensor | None = None
+
+    @property
+    def described(self) -> str:
+        """How much it is."""
+        found = f"{len(self.tokens.ids):,} tokens of {counted(len(self.tokens), 'text')}"
+        if self.tokens.counts is not None:
+            found += f", of which {int(self.tokens.counts.sum()):,} count"
+        return found
+
+    @property
+    def tells(self) -> bool:
+        """Whether there is anything to predict."""
+        if self.labels is not None:
+            return len(self.labels) > 0
+        counts, targets = self.tokens.counts, self.tokens.targets
+        if targets is not None:
+            return bool((targets != IGNORED).any())
+        return len(self.tokens.ids) > 1 and (counts is None or bool(counts[1:].any()))
+
+
+@dataclasses.dataclass
+class Maker:
+    """Turns records into tokens and labels; ``cut`` counts the texts that end at ``context``.
+
+    ``split``, ``dropped`` and ``masked`` count the texts that became several samples, those left
+    out for their length, and those left out because none of their tokens counts;
+    ``unlearned`` counts packed ones of that kind.
+
+    With ``keeps_all``
+    every record stays a sample. ``skipped`` is the padding token of a decoder that classifies by
+    the last other token; texts end there, so that every stage knows that position.
+    """
+
+    config: Config
+    tokenizer: Tokenizer
+    classes: Sequence[str]
+    context: int
+    packed: bool
+    cut: int = 0
+    split: int = 0
+    dropped: int = 0
+    masked: int = 0
+    unlearned: int = 0
+    keeps_all: bool = False
+    skipped: int | None = None
+
+    def part(self, found: Sequence[Record]) -> Part:
+        """Raises ConfigError for a text that is too long, unless it was asked to be cut, and for a
+        label that is no class."""
+        if KINDS[self.config.model.kind] == TOKEN_CLASSIFIER:
+            tokens, sizes = tagged(self.tokenizer, found, self.classes, self.context)
+            self.cut += count_cut(self.config, found, sizes, self.context)
+            return Part(tokens)
+        if not self.classes:
+            return Part(self._fitted(found, self.tokenizer.continued(found, self.config.data.loss)))
+        tokens, sizes = self.tokenizer.classified(found, self.context)
+        self.cut += count_cut(self.config, found, sizes, self.context)
+        if self.skipped is not None:
+            tokens = _stripped(tokens, self.skipped)
+        return Part(tokens, torch.tensor(list(map(self.label, found))))
+
+    def short(self, found: Sequence[Record]) -> list[Record]:
+        """Return the records that fit into a sample, and count the others as dropped."""
+        sizes = self.tokenizer.continued(found, self.config.data.loss).starts.diff().tolist()
+        kept = [record for record, size in zip(found, sizes, strict=True) if size <= self.context]
+        self.dropped += len(found) - len(kept)
+        return kept
+
+    def _fitted(self, found: Sequence[Record], tokens: Tokens) -> Tokens:
+        """Return the tokens of texts to be continued, long ones as ``data.long_texts`` says."""
+        how, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
+        if tokens.counts is not None and self.packed and how in (None, "split"):
+            totals = functional.pad(tokens.counts.long().cumsum(0), (1, 0))
+            self.unlearned += int((totals[tokens.starts].diff() == 0).sum())
+        if how is None and self.packed:
+            self.split += int((sizes > context + 1).sum())
+            return tokens
+        if how is None:
+            self.cut += count_cut(self.config, found, sizes.tolist(), context)
+            if self.config.data.rules < 3:  # their samples keep one more token, as a target
+                return tokens
+        spans = [*itertools.pairwise(tokens.starts.tolist())]
+        if how == "split":
+            self.split += int((sizes > context + 1).sum())
+            if self.packed:
+                return tokens
+            # The last target of a piece is the first input of the next, so that no token is lost.
+            spans = [
+                (at, min(at + context + 1, end))
+                for first, end in spans
+                for at in range(first, max(first + 1, end - 1), context)
+            ]
+        elif how == "drop":
+            self.dropped += int((sizes > context).sum())
+            spans = [(first, end) for first, end in spans if end - first <= context]
+        else:
+            self.cut += int((sizes > context).sum()) if how else 0
+            spans = [(first, min(end, first + context)) for first, end in spans]
+        if tokens.counts is not None and not self.keeps_all:  # as TRL leaves them out
+            counts, before = tokens.counts, len(spans)
+            spans = [(first, end) for first, end in spans if counts[first + 1 : end].any()]
+            self.masked += before - len(spans)
+        return _pieces(tokens, spans)
+
+    def label(self, record: Record) -> int:
+        """The place of a record's class. Raises ConfigError where it is none."""
+        name = str(record.label)
+        if name in self.classes:
+            return self.classes.index(name)
+        shown = ", ".join(self.classes[:8]) + (", …" if len(self.classes) > 8 else "")
+        raise ConfigError(
+            f"{record.where}: label '{name}' is none of the {len(self.classes)} classes: {shown}"
+        )
+
+
+def _pieces(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
+    """Return the tokens between each first place and end as a text of its own."""
+
+    def taken(values: Tensor) -> Tensor:
+        return torch.cat([values[:0], *(values[first:end] for first, end in spans)])
+
+    starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
+    counts = None if tokens.counts is None else taken(tokens.counts)
+    return dataclasses.replace(tokens, ids=taken(tokens.ids), starts=starts, counts=counts)
+
+
+def _stripped(tokens: Tokens, pad: int) -> Tokens:
+    """Return the texts without the ``pad`` tokens at their ends; each keeps its first token."""
+    ids, spans = tokens.ids.tolist(), []
+    for first, end in itertools.pairwise(tokens.starts.tolist()):
+        kept = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
+        spans.append((first, next(kept, min(first + 1, end))))
+    return _pieces(tokens, spans)
+
+
+def count_cut(config: Config, found: Sequence[Record], sizes: Sequence[int], most: int) -> int:
+    """How many texts have more than ``most`` tokens. Raises ConfigError for one of them, unless
+    texts were asked to be cut."""
+    long = [place for place, size in enumerate(sizes) if size > most]
+    if long and not config.model.context:
+        raise ConfigError(
+            f"{found[long[0]].where} has {sizes[long[0]]:,} tokens, but {config.model.path} takes "
+            f"at most {most:,}; set --model.context {most} to cut texts there"
+        )
+    return len(long)

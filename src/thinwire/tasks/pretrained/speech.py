@@ -1,0 +1,119 @@
+"""Generates text with a fine-tuned model."""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.console.words import one_line
+from thinwire.data.conversations import USER
+from thinwire.models.cutting import base_of
+from thinwire.models.files import Files
+from thinwire.models.hub import HubError
+from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.base import Speech
+from thinwire.tasks.pretrained.chats import TemplateError
+from thinwire.tasks.pretrained.exporting import export as export
+from thinwire.tasks.pretrained.exporting import keep as keep
+from thinwire.tasks.pretrained.exporting import kept_source, restored
+from thinwire.tasks.pretrained.tokens import Tokenizer
+
+_GENERATION = "generation_config.json"
+#: Settings of generation_config.json that are not followed, and the values that turn them off.
+_IGNORED = {
+    "num_beams": 1,
+    "num_return_sequences": 1,
+    "guidance_scale": 1,
+    "stop_strings": None,
+    "penalty_alpha": None,
+}
+
+
+class Spoken(Speech):
+    """A causal language model with its tokenizer and its generation_config.json."""
+
+    def __init__(self, config: Config, folder: Path, limit: int) -> None:
+        source = kept_source(config, folder)
+        self._tokenizer = Tokenizer(source, config.data.chat_template)
+        self._own = self._tokenizer.own
+        model = restored(config, folder, config.num_stages)
+        self.model, self.end, self.limit = model, self._tokenizer.end, limit
+        self._whole: Any = base_of(model.whole)
+        self._whole.generation_config = settings = _generation_config(source, self._whole.config)
+        self.notes = [
+            f"{name} of {_GENERATION} is ignored"
+            for name, off in _IGNORED.items()
+            if getattr(settings, name, None) not in (None, off)
+        ]
+        for name, off in _IGNORED.items():
+            setattr(settings, name, off)
+        if self._needs_processor():
+            self.processor_for = self._processor_for
+
+    def _needs_processor(self) -> bool:
+        return bool(self._processor_for(torch.zeros(1, 1, dtype=torch.int64), 1))
+
+    def _processor_for(self, prompt: Tensor, most: int) -> Any:
+        """Return the logits processors that ``generate`` applies to greedy tokens. It prepares them
+        for a decoding loop of ours, which only hands them back: the model does not run."""
+
+        def loop(model: Any, input_ids: Tensor, logits_processor: Any, **others: Any) -> Any:
+            return logits_processor
+
+        options = {"max_new_tokens": most, "max_length": None, "do_sample": False}
+        try:
+            with warnings.catch_warnings(action="ignore"):  # of a model without its weights
+                return self._whole.generate(
+                    prompt,
+                    attention_mask=torch.ones_like(prompt),
+                    custom_generate=loop,
+                    use_cache=False,
+                    cache_implementation=None,
+                    **options,
+                )
+        except (ValueError, TypeError) as error:
+            raise ConfigError(f"{_GENERATION}: {one_line(error)}") from None
+
+    def ends(self, as_message: bool) -> Collection[int]:
+        """Return the tokens at which ``generate`` stops, and those that training ends a text or an
+        answer with, which ``Trainer`` and TRL add to them."""
+        named = self._whole.generation_config.eos_token_id
+        found = {*(named if isinstance(named, list) else [named]), self.end}
+        found.add(self._tokenizer.end_of_turn if as_message else None)
+        return {token for token in found if token is not None}
+
+    def encode(self, text: str, as_message: bool) -> Tensor:
+        if not as_message:
+            return torch.tensor(self._tokenizer.ids([text])[0], dtype=torch.int64)
+        if not self._own.chat_template:
+            raise ConfigError("--chat: the model's tokenizer has no chat template")
+        try:
+            text = self._tokenizer.template.text([{"role": USER, "content": text}], prompt=True)
+        except TemplateError as error:
+            raise ConfigError(f"--chat: {error}") from None
+        return torch.tensor(self._tokenizer.as_written(text), dtype=torch.int64)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        text: str = self._own.decode(list(tokens), skip_special_tokens=True)
+        return text
+
+
+def _generation_config(source: str, config: Any) -> Any:
+    """Return the generation settings of the model in ``source``, as ``from_pretrained`` does."""
+    from transformers import GenerationConfig
+
+    file = None
+    with contextlib.suppress(HubError):  # many models have none, and need no hub for that
+        file = Files(source).find(_GENERATION)
+    if file is None:
+        return GenerationConfig.from_model_config(config)
+    try:
+        return GenerationConfig.from_pretrained(file.parent)
+    except (OSError, ValueError, TypeError) as error:
+        raise ConfigError(f"{file}: {one_line(error)}") from None

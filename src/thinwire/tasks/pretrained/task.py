@@ -1,0 +1,256 @@
+"""The tasks of pretrained models: to continue texts, and to tell their classes."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import importlib.util
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from thinwire.console.words import counted
+from thinwire.settings.config import CAUSAL, KINDS, Config, ConfigError
+from thinwire.tasks.base import Data, Model, Speech, Task, limits
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+    import thinwire as tw
+    from thinwire.tasks.batches import Split
+
+_NEEDED = ("transformers", "huggingface_hub")
+
+
+class Causal(Task):
+    """A causal language model of the transformers library."""
+
+    unit, noun = "tokens", "text"
+    other_data = "the texts are not those that it was trained on"
+    path = "a text file, a table as .jsonl, .csv or .parquet, or a folder of them"
+    context = frozenset({"token", "target"})
+    predicts, outlines, perplexity = False, True, True
+    to_lower = (
+        "--model.context or --train.batch, or set --train.recompute, or --lora.rank with "
+        "--model.dtype nf4"
+    )
+
+    def check(self, config: Config) -> None:
+        lacking = [name for name in _NEEDED if importlib.util.find_spec(name) is None]
+        lacking += [] if config.lora.rank is None or importlib.util.find_spec("peft") else ["peft"]
+        if lacking:
+            raise ConfigError(
+                f"model.kind {config.model.kind} needs {' and '.join(lacking)}; "
+                "pip install 'thinwire[models]'"
+            )
+        if not config.model.path:
+            raise ConfigError(
+                f"model.kind {config.model.kind} is a pretrained model; name its folder, or its id "
+                "on the hub, with --model.path"
+            )
+        source = Path(config.model.path)
+        is_path = source.is_absolute() or config.model.path[0] in ".~" or len(source.parts) > 2
+        if is_path and not (source / "config.json").is_file():
+            raise ConfigError(
+                f"--model.path: there is no {source / 'config.json'}; name the folder of a model, "
+                "or its id on the hub"
+            )
+        if config.data.path is None:
+            raise ConfigError(
+                f"model.kind {config.model.kind} needs texts; name them with --data.path"
+            )
+        if config.lora.rank is None and config.model.dtype != "float32":
+            raise ConfigError(
+                f"in model.dtype {config.model.dtype} small changes of weights would be lost; "
+                "train adapters beside them with --lora.rank 8, or leave --model.dtype out"
+                + " and take --train.precision bf16"
+                * (config.train.precision in ("auto", "fp32"))
+            )
+        from thinwire.models.releases import outdated  # last: it imports torch
+
+        if (old := outdated()) is not None:
+            raise ConfigError(old)
+
+    def blocks(self, config: Config) -> int:
+        from thinwire.models import adapter_of
+        from thinwire.tasks.pretrained.model import bare
+
+        model = bare(config)
+        return adapter_of(model).pieces(model)
+
+    def check_stages(self, config: Config) -> None:
+        """``load`` does, once the model is known."""
+
+    def more_compute(self, config: Config) -> str:
+        return f"--train.batch {2 * config.train.batch}"
+
+    def load(self, config: Config, shared: Path | None = None) -> Data:
+        from thinwire.models.model_inputs import pools_last_token
+        from thinwire.tasks.pretrained import outline, texts
+        from thinwire.tasks.pretrained.large import LargePart
+        from thinwire.tasks.pretrained.model import check_weights, cuttable
+
+        tokens = None if shared is None else shared / f"tokens-{_digest(config)}"
+        if tokens is not None and tokens.exists():
+            return outline.from_bytes(tokens.read_bytes())
+        model = cuttable(config)
+        own, known = model.config.get_text_config(), self.known(config, model.config)
+        words = getattr(own, "vocab_size", None)
+        skipped = own.pad_token_id if pools_last_token(model) and config.data.rules > 2 else None
+        found = texts.load(config, self.limit(model.config), known, words, shared, skipped)
+        check_weights(config)  # last: it may fetch them
+        if tokens is not None and not isinstance(found.train, LargePart):
+            own = tokens.with_name(f"{tokens.name}-{os.getpid()}")
+            own.write_bytes(outline.to_bytes(found, with_tokens=True))
+            own.rename(tokens)
+        return found
+
+    def limit(self, configuration: Any) -> int:
+        """The longest sequence that a model takes; some number positions from behind a padding."""
+        config = configuration.get_text_config()
+        limit = int(getattr(config, "max_position_embeddings", 1 << 30))
+        shifted = config.model_type in ("roberta", "xlm-roberta")
+        return limit - (config.pad_token_id + 1 if shifted else 0)
+
+    def known(self, config: Config, configuration: Any) -> list[str] | None:
+        """Return the classes that the model has already."""
+        return None
+
+    def outline(self, data: Data) -> bytes:
+        from thinwire.tasks.pretrained import outline
+        from thinwire.tasks.pretrained.texts import Texts
+
+        assert isinstance(data, Texts)
+        return outline.to_bytes(data)
+
+    def outlined(self, told: bytes) -> Data:
+        from thinwire.tasks.pretrained import outline
+
+        return outline.from_bytes(told)
+
+    def check_samples(self, config: Config, data: Data, count: int) -> None:
+        if count < config.pipeline.microbatches:
+            raise ConfigError(
+                f"{data.source}: {counted(count, 'sample')} to train on, fewer than the "
+                f"{config.pipeline.microbatches} micro-batches of a step; give more text, or lower "
+                "--model.context or --pipeline.microbatches"
+            )
+
+    def split(self, config: Config, data: Data) -> Split:
+        from thinwire.tasks.batches import Samples as AnySamples
+        from thinwire.tasks.batches import Split
+        from thinwire.tasks.gpt.text import Samples as Packed
+        from thinwire.tasks.pretrained.large import LargePart
+        from thinwire.tasks.pretrained.parts import Part
+        from thinwire.tasks.pretrained.samples import Samples, packed
+        from thinwire.tasks.pretrained.texts import Texts
+
+        assert isinstance(data, Texts)
+        train, held = limits(config)
+        packs, apart = not data.classes and config.data.pack, config.data.rules > 2
+
+        def samples(part: Part | LargePart, limit: int | None) -> AnySamples:
+            if isinstance(part, LargePart):
+                return part.samples(data.pad, limit)
+            if data.whole or (packs and apart):
+                spans = packed(part.tokens, data.context)
+                return Samples(part.tokens, data.context, data.pad, None, limit, spans, apart)
+            if packs:
+                return Packed(part.tokens.ids, data.context, limit, part.tokens.counts)
+            return Samples(part.tokens, data.context, data.pad, part.labels, limit, apart=apart)
+
+        test = None if data.test is None else samples(data.test, held)
+        return Split(samples(data.train, train), samples(data.validation, held), test)
+
+    def model(self, config: Config, data: Data) -> Model:
+        from thinwire.models.cutting import base_of
+        from thinwire.tasks.pretrained.model import Pretrained
+        from thinwire.tasks.pretrained.segments import mark_segments
+        from thinwire.tasks.pretrained.texts import Texts
+
+        assert isinstance(data, Texts)
+        model = Pretrained(config, data.context, data.classes)
+        if data.separator is not None:
+            mark_segments(base_of(model.whole), data.separator)
+        return model
+
+    def early_model(self, config: Config) -> Model | None:
+        from thinwire.tasks.pretrained.model import Pretrained, configured
+        from thinwire.tasks.pretrained.texts import context_of
+
+        with contextlib.suppress(ConfigError):  # which loading the data reports
+            if KINDS[config.model.kind] == CAUSAL:
+                limit = self.limit(configured(config))
+                return Pretrained(config, context_of(config, limit, config.data.pack), ())
+        return None
+
+    def speech(self, config: Config, folder: Path) -> Speech:
+        from thinwire.tasks.pretrained.model import bare
+        from thinwire.tasks.pretrained.speech import Spoken
+
+        return Spoken(config, folder, self.limit(bare(config).config))
+
+    def keep(self, config: Config, data: Data, folder: Path) -> None:
+        from thinwire.tasks.pretrained.exporting import keep
+        from thinwire.tasks.pretrained.texts import Texts
+
+        assert isinstance(data, Texts)
+        keep(config, data.classes, folder)
+
+    def export(
+        self,
+        config: Config,
+        weights: Mapping[str, Tensor],
+        form: str,
+        folder: Path,
+        out: Path,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        from thinwire.tasks.pretrained.exporting import export
+
+        export(config, weights, form, folder, out, dtype)
+
+    def loss(self, model: Model) -> tw.TokenLoss:
+        import thinwire as tw
+        from thinwire.tasks.batches import IGNORED
+
+        return tw.TokenLoss(IGNORED)
+
+
+class Classifier(Causal):
+    """An encoder of the transformers library with a head that tells the class of a text."""
+
+    unit, perplexity = "texts", False
+    path = "a table as .jsonl, .csv or .parquet, or a folder of texts for each class"
+    #: What the names of classes have in them that come with such a head.
+    head: ClassVar[str] = "SequenceClassification"
+
+    def known(self, config: Config, configuration: Any) -> list[str] | None:
+        """The classes that were named, or those of a model that has a head for them already."""
+        if config.data.classes:
+            return list(config.data.classes)
+        own = configuration
+        if not any(self.head in name for name in own.architectures or []):
+            return None
+        numbers = [str(place) for place in range(own.num_labels)]
+        names = [str(own.id2label.get(int(place), place)) for place in numbers]
+        return numbers if names == [f"LABEL_{place}" for place in numbers] else names
+
+    def speech(self, config: Config, folder: Path) -> Speech:
+        return Task.speech(self, config, folder)
+
+    def loss(self, model: Model) -> tw.TokenLoss:
+        import thinwire as tw
+        from thinwire.tasks.batches import IGNORED
+
+        return tw.ClassLoss(IGNORED)
+
+
+def _digest(config: Config) -> str:
+    """What tells the tokens of two configurations apart."""
+    settings = dataclasses.asdict(config.model) | {"data": dataclasses.asdict(config.data)}
+    return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]

@@ -1,0 +1,26 @@
+"""The task of pretrained models that find names in texts: a tag for each word."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from thinwire.tasks.base import Model
+from thinwire.tasks.pretrained.task import Classifier
+
+if TYPE_CHECKING:
+    import thinwire as tw
+
+
+class TokenClassifier(Classifier):
+    """An encoder of the transformers library with a head that tells the tag of each word."""
+
+    path = "a CoNLL file, or a table as .jsonl or .parquet with 'tokens' and 'ner_tags'"
+    head = "TokenClassification"
+
+    def loss(self, model: Model) -> tw.TokenLoss:
+        from thinwire.tasks.batches import IGNORED
+        from thinwire.tasks.pretrained.entities import EntityLoss
+        from thinwire.tasks.pretrained.model import Pretrained
+
+        assert isinstance(model, Pretrained)
+        return EntityLoss(model.classes, IGNORED)

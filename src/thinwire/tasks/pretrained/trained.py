@@ -1,0 +1,136 @@
+"""Reads the model that a run has trained tensor by tensor, with its adapters merged."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.models.cutting import base_of
+from thinwire.models.stored_weights import plain_name
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.model import Pretrained
+
+SAVED = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
+_LORA = ".lora_"
+
+
+class TrainedModel:
+    """The model of a run, whose tensors are read from its checkpoint and its base on demand.
+
+    Args:
+        run: The run's model in one stage, without weights.
+        weights: The tensors of the run's checkpoint.
+    """
+
+    def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
+        self._run, self._weights, self._adapted = run, weights, base_of(run.whole)
+        self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
+        self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
+
+    @functools.cached_property
+    def skeleton(self) -> Any:
+        """The model of the transformers library, without weights.
+
+        A merged model is float32, since bfloat16 would round most of an adapter away.
+        """
+        if self._run.config.lora.rank is None:
+            return self._adapted
+        model = copy.deepcopy(self._run.whole).float().merge_and_unload()
+        head = model.get_output_embeddings()
+        is_tied = getattr(model.config, "tie_word_embeddings", False) and head is not None
+        if is_tied and head.weight is not model.get_input_embeddings().weight:
+            model.config.tie_word_embeddings = False  # PEFT compares addresses, which are all 0.
+        return model
+
+    @functools.cached_property
+    def layout(self) -> dict[str, Tensor]:
+        """The tensors of ``skeleton`` that transformers saves; a tied one has one name."""
+        from transformers.core_model_loading import dot_natural_key
+        from transformers.modeling_utils import remove_tied_weights_from_state_dict
+
+        ignored = self.skeleton._keys_to_ignore_on_save or ()
+        state = {n: x.to("meta") for n, x in self.skeleton.state_dict().items() if n not in ignored}
+        state = remove_tied_weights_from_state_dict(state, self.skeleton)
+        return {name: state[name] for name in sorted(state, key=dot_natural_key)}
+
+    def tensors(self, names: Iterable[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+        """Yield the named tensors of ``skeleton`` layer by layer, by default those of ``layout``.
+
+        Raises:
+            ConfigError: The checkpoint or the base lacks a tensor, or has it in another shape.
+        """
+        layers: dict[str, dict[str, str]] = {}
+        for name in self.layout if names is None else names:
+            wrapped = self._wrapped[name]
+            layers.setdefault(wrapped.partition(".base_layer.")[0], {})[name] = wrapped
+        for layer, wanted in layers.items():
+            values = {layer: self._value(layer)} if layer in self._tensors else self._merged(layer)
+            for name, wrapped in wanted.items():
+                yield name, values.pop(wrapped).to(self.layout[name].dtype)
+
+    def as_saved(self) -> tuple[dict[str, Tensor], Iterator[tuple[str, Tensor]]]:
+        """Return the layout and the tensors that ``save_pretrained`` would write.
+
+        transformers reverts its conversions, for example into one tensor for each expert. These may
+        join the tensors of several layers, so they are given a block at a time.
+        """
+        from transformers.core_model_loading import revert_weight_conversion
+
+        blocks: dict[str, list[str]] = {}
+        for name in self.layout:
+            block = re.match(r".*?\.\d+\.", name)
+            blocks.setdefault(block[0] if block else name.rsplit(".", 2)[0], []).append(name)
+
+        def tensors() -> Iterator[tuple[str, Tensor]]:
+            for names in blocks.values():
+                yield from revert_weight_conversion(
+                    self.skeleton, dict(self.tensors(names))
+                ).items()
+
+        return revert_weight_conversion(self.skeleton, self.layout), tensors()
+
+    def adapter(self) -> dict[str, Tensor]:
+        """Return the state dict of PEFT's model, in which only the adapter has values."""
+        prefix = next(n for n, m in self._run.whole.named_modules() if m is self._adapted)
+        return {
+            f"{prefix}.{name}": self._value(name) if _LORA in name or SAVED in name else x
+            for name, x in self._tensors.items()
+        }
+
+    @functools.cached_property
+    def _wrapped(self) -> dict[str, str]:
+        """The name among PEFT's layers of each tensor of ``skeleton``."""
+        return {plain_name(name): name for name in self._tensors if ".original_module." not in name}
+
+    def _merged(self, path: str) -> dict[str, Tensor]:
+        """Let PEFT merge a copy of one of its layers, and return the tensors of that."""
+        layer: Any = copy.deepcopy(self._adapted.get_submodule(path))
+        values = {name: self._value(f"{path}.{name}", copies=True) for name in layer.state_dict()}
+        layer.load_state_dict(values, assign=True)
+        del values  # which may be narrower than float32
+        for module in layer.float().modules():  # Each tensor of fused experts has its own wrapper.
+            if hasattr(module, "base_layer"):
+                module.merge()
+        return dict(layer.state_dict(prefix=f"{path}."))
+
+    def _value(self, name: str, copies: bool = False) -> Tensor:
+        """Return a tensor as the run had it, from the checkpoint if it was trained."""
+        tensor = self._tensors[name]
+        saved_as = self._saved_as.get(id(tensor))
+        if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
+            return torch.zeros(tensor.shape, dtype=tensor.dtype)
+        if saved_as is None:
+            return self._run.base_tensor(name, tensor).to(tensor.dtype, copy=copies)
+        value = self._weights.get(saved_as)
+        if value is None or value.shape != tensor.shape:
+            raise ConfigError(
+                f"the checkpoint has no {saved_as} of shape {tuple(tensor.shape)}, which the "
+                "configuration of its model asks for"
+            )
+        return value.detach().to(tensor.dtype, copy=copies)

@@ -1,0 +1,48 @@
+"""How the texts of a run are read, for every kind of model and for ``thinwire data``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from thinwire.data.columns import Wanted
+from thinwire.data.large import Request
+from thinwire.data.rows import Field
+from thinwire.settings.config import CAUSAL, KINDS, SEQ2SEQ, TOKEN_CLASSIFIER, Config, DataConfig
+
+_FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
+
+
+def of_bytes(data: DataConfig) -> Request:
+    """Return what the small GPT reads."""
+    assert data.path is not None
+    wanted = Wanted(labelled=False, plain=True, rules=data.rules)
+    return Request(data.path, wanted, data.format, fraction=data.held_out, seed=data.seed)
+
+
+def of_pretrained(config: Config, known: Sequence[str] | None = None) -> Request:
+    """Return what a pretrained model reads; ``known``: the classes that it has already."""
+    data, kind, form = config.data, KINDS[config.model.kind], config.data.format
+    assert data.path is not None
+    is_first, labelled = data.rules == 1 and kind != SEQ2SEQ, kind not in (CAUSAL, SEQ2SEQ)
+    if is_first and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
+        form = "text"
+    wanted = Wanted(
+        data.text,
+        data.label if labelled else None,
+        labelled,
+        answers=data.loss == "assistant" or kind == SEQ2SEQ,
+        by_name=is_first,
+        tagged=kind == TOKEN_CLASSIFIER,
+        pairs=kind == SEQ2SEQ,
+        rules=data.rules,
+        completions=data.loss == "completion",
+        has_classes=bool(known),
+    )
+    validation = data.validation_path
+    return Request(data.path, wanted, form, validation, (*(known or ()),), data.held_out, data.seed)
+
+
+def beside_contents(field: Field) -> str | None:
+    """Return why a field of messages is lost if only their contents are used."""
+    return None if field.key == "content" else "only the contents of messages are used"

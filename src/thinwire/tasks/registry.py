@@ -1,0 +1,37 @@
+"""Which task a run is: that of its model's kind."""
+
+from __future__ import annotations
+
+from thinwire.settings.config import (
+    CAUSAL,
+    CLASSIFIER,
+    IMAGE_CLASSIFIER,
+    KINDS,
+    LANGUAGE,
+    SEQ2SEQ,
+    TOKEN_CLASSIFIER,
+    VISION,
+    Config,
+)
+from thinwire.tasks.base import Task
+from thinwire.tasks.gpt.task import Language
+from thinwire.tasks.pretrained.image_task import ImageClassifier
+from thinwire.tasks.pretrained.seq2seq_task import Seq2Seq
+from thinwire.tasks.pretrained.task import Causal, Classifier
+from thinwire.tasks.pretrained.token_task import TokenClassifier
+from thinwire.tasks.vision.task import Vision
+
+_TASKS: dict[str, Task] = {
+    LANGUAGE: Language(),
+    CAUSAL: Causal(),
+    CLASSIFIER: Classifier(),
+    TOKEN_CLASSIFIER: TokenClassifier(),
+    SEQ2SEQ: Seq2Seq(),
+    IMAGE_CLASSIFIER: ImageClassifier(),
+    VISION: Vision(),
+}
+
+
+def task_of(config: Config) -> Task:
+    """The task of a run with these settings."""
+    return _TASKS[KINDS[config.model.kind]]

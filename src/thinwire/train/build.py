@@ -1,0 +1,402 @@
+"""What a run is made of on one rank: samples, stages, links, pipeline and optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+import thinwire as tw
+from thinwire import devices, optimizers, ranks
+from thinwire.checkpoint import checkpoint_part, weights
+from thinwire.console.words import counted
+from thinwire.network.sealed.group import transport_of
+from thinwire.optimizers.registry import OptimizerSpec
+from thinwire.planning import memory, storage
+from thinwire.planning.choosing import course_of
+from thinwire.settings.config import (
+    Config,
+    ConfigError,
+    ResolvedConfig,
+    TrainConfig,
+)
+from thinwire.settings.plans import OFF, plan_of
+from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks.base import Data, Model, Task
+from thinwire.tasks.batches import Batch, Course, Samples, Split
+from thinwire.tasks.registry import task_of
+from thinwire.tasks.stage import BuiltInStage
+from thinwire.train import fast_edges, out_of_memory, precision
+from thinwire.train.place import RankPlace
+from thinwire.train.replicas import Groups, Replicas, groups_of
+from thinwire.train.slices import Slices
+
+_LOOKED_AT = 256  # samples at a time
+
+
+class ReplicaBatch(NamedTuple):
+    """This replica's part of a step: its epoch, the samples' numbers, and how many valid targets
+    all replicas have."""
+
+    epoch: int
+    numbers: Tensor
+    targets: int
+
+
+@dataclass(frozen=True)
+class Run:
+    """What a run is made of on this rank."""
+
+    config: ResolvedConfig
+    place: RankPlace
+    task: Task
+    data: Data
+    samples: Split
+    model: Model
+    stages: list[BuiltInStage]
+    pipeline: tw.Pipeline
+    optimizer: torch.optim.Optimizer
+    replicas: Replicas
+    groups: Groups
+    busy_s: Callable[[], float] | None  # how long the emulated link was busy sending
+    remembered: str | None  # what this rank will remember, and where
+    scale: precision.Scale
+    slices: Slices | None = None
+    need: memory.Need | None = None  # of this rank, as estimated
+
+    def entries(self) -> dict[str, weights.Entry]:
+        """The weights and optimizer state of this rank's stages (collective among their slices)."""
+        tensors = self.model.named_tensors(self.stages)
+        entries = weights.collect(tensors, self.optimizer)
+        return entries if self.slices is None else self.slices.whole(entries, tensors)
+
+    def adopt(self, entries: dict[str, weights.Entry]) -> None:
+        """Go on from saved weights and optimizer state; raises ValueError if they don't fit."""
+        tensors = self.model.named_tensors(self.stages)
+        own = entries if self.slices is None else self.slices.own(entries, tensors)
+        weights.apply(own, tensors, self.optimizer)
+
+    def accounted(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which a failed allocation says what holds the memory."""
+        return out_of_memory.accounted(self.place.device, self.stages, self.optimizer)
+
+    @functools.cached_property
+    def stopwatch(self) -> devices.Stopwatch:
+        """Times the optimizer on the device."""
+        return devices.Stopwatch(self.place.device)
+
+    @functools.cached_property
+    def course(self) -> Course:
+        """The order in which samples are trained on."""
+        return course_of(self.config, self.task, self.samples.training)
+
+    def upcoming(self, done: int = 0) -> Iterator[ReplicaBatch]:
+        """What this replica trains on after the first ``done`` steps, for ever."""
+        for epoch, numbers in self.course.steps(done):
+            every = self.samples.training.targets(torch.cat(numbers))
+            yield ReplicaBatch(epoch, numbers[self.place.shard], every)
+
+    @property
+    def steps_per_epoch(self) -> int:
+        return self.course.steps_per_epoch
+
+    @property
+    def leads(self) -> bool:
+        """Whether this is the first rank of the first remaining replica, and keeps records."""
+        lost, size = self.replicas.lost, self.place.world_size // self.place.replicas
+        return self.place.rank == size * next(k for k in itertools.count() if k not in lost)
+
+    @functools.cached_property
+    def takes_closures(self) -> bool:
+        """Whether the optimizer computes the gradients itself, as HALP does."""
+        return optimizers.optimizer(self.config.train.optimizer).takes_closures
+
+    def surviving(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which ``parallel.keep_going`` holds for all ranks (collective)."""
+        place, deadline = self.place, self.config.pipeline.first_deadline
+        if not self.config.parallel.keep_going or place.replicas == 1:
+            return contextlib.nullcontext()
+        everyone = transport_of([*range(place.world_size)], deadline)
+        return ranks.surviving(everyone, place.world_size // place.replicas, deadline)
+
+    def is_due(self, step: int, interval: int) -> bool:
+        """Return whether something that happens every ``interval`` steps is due after ``step``.
+
+        With local steps it waits for the end of the round, when the replicas are equal.
+        """
+        round_ = self.config.parallel.sync_every or 1
+        return step % round_ == 0 and step // interval > (step - round_) // interval
+
+    def sized(self, batch: Batch, samples: Samples) -> Batch:
+        """``batch`` as it goes into the pipeline: full size where edges are torch's own.
+
+        Those take one shape only, that of a full batch in equal micro-batches.
+        """
+        if self.config.plan.forward != OFF and OFF not in (self.config.plan.edges or ""):
+            return batch
+        parts = self.config.pipeline.microbatches
+        return samples.filled(batch, self.config.microbatch_rows * parts)
+
+    def context_of(self, batch: Batch) -> dict[str, Tensor] | None:
+        """What both ends of a link may predict ``batch`` by, if the plan does."""
+        return batch.context if self.pipeline.takes else None
+
+    @property
+    def steps(self) -> int:
+        return self.config.train.steps or self.config.train.epochs * self.steps_per_epoch
+
+    @property
+    def dense_steps(self) -> int:
+        """So many steps are trained on values as they are, before compression begins."""
+        plan = self.config.plan
+        return max(plan.dense_steps, plan.dense_epochs * self.steps_per_epoch)
+
+    @property
+    def epochs(self) -> int:
+        return math.ceil(self.steps / self.steps_per_epoch)
+
+    def close(self) -> None:
+        """Release the transports."""
+        ranks.count_anew()
+        self.pipeline.close()
+        self.replicas.close()
+        if self.slices is not None:
+            self.slices.collective.close()
+
+
+def _check_samples(config: Config, data: Data, samples: Split) -> None:
+    """Refuse data with too few samples, or with nothing to predict in them."""
+    count, asked = len(samples.training), config.train.samples
+    if asked is not None and count < asked:
+        raise ConfigError(
+            f"train.samples is {asked}, but {data.source} has {counted(count, 'sample')} to train "
+            "on; lower it or leave it out"
+        )
+    replicas = config.parallel.data
+    try:  # those of the one with the fewest
+        task_of(config).check_samples(config, data, count // replicas)
+    except ConfigError as error:
+        raise ConfigError(f"replica {replicas - 1}: {error}") if replicas > 1 else error from None
+    if not len(samples.validation) and (config.train.keeps_best or config.compare):
+        what = "--compare" if config.compare else "keeping the best model, or stopping early,"
+        raise ConfigError(
+            f"{what} needs a validation loss, but nothing is held out; set --data.validation, as "
+            "0.05"
+        )
+    for what, part in (("train", samples.training), ("validate", samples.validation)):
+        some = torch.arange(len(part)).split(_LOOKED_AT)
+        if len(part) and not any(map(part.targets, some)):
+            raise ConfigError(
+                f"{data.source} has nothing to {what} on: no sample has anything to be predicted; "
+                "give more, or raise --model.context"
+            )
+
+
+def build(
+    config: ResolvedConfig,
+    data: Data,
+    place: RankPlace,
+    own: Path,
+    is_on_disk: bool = False,
+    check: Callable[[Model, Samples, int], memory.Need | None] = lambda *given: None,
+) -> Run:
+    """Cut the data into samples, and build this rank's stages, its pipeline and its optimizer.
+
+    ``own``: the folder of this rank alone, which need not be there yet. ``is_on_disk``: a resumed
+    run has rows of references elsewhere, which will be brought here. ``check`` is given the model
+    before it is loaded, its samples and the bytes of this rank's references, and returns the rank's
+    need.
+    """
+    task = task_of(config)
+    samples, model = task.split(config, data), task.model(config, data)
+    _check_samples(config, data, samples)
+    count, variants = len(samples.training), samples.training.variants
+    if config.parallel.shards == "fixed":  # it meets no others
+        count = -(-count // config.parallel.data)
+    need = storage.need_of(config, model, place.position, count, variants)
+    tables = storage.checked_tables(config, model, place.position, place.local_world_size)
+    kept = storage.storage_of(
+        config, need, own / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk
+    )
+    estimate = check(
+        model, samples.training, need.total if kept.ram is None else min(need.total, kept.ram)
+    )
+    groups = groups_of(config)
+    transport, among, busy_s = build_transports(config, place)
+    stages = build_stages(config, model, place)
+    slices = None
+    if place.slices > 1:
+        slices = Slices(
+            config, model.sliced(stages), _beside(transport, config, place.tensor_ranks)
+        )
+    optimizer = build_optimizer(
+        config.train,
+        stages,
+        transport=among or tw.MemoryTransport(1),
+        deadline=config.pipeline.first_deadline,
+        steps_of_epoch=course_of(config, task, samples.training).steps_per_epoch,
+    )
+    replicas = Replicas(config, model.named_tensors(stages), among, optimizer, groups, place.shard)
+    pipeline = build_pipeline(
+        config, place, task, model, stages, transport, kept, replicas, groups, slices
+    )
+    ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
+    kept_on = pipeline.references_device
+    storage.check_device(need, kept, kept_on)
+    lines = [storage.sentence(config, model, need, kept, stages, place.device, kept_on), tables]
+    return Run(
+        config,
+        place,
+        task,
+        data,
+        samples,
+        model,
+        stages,
+        pipeline,
+        optimizer,
+        replicas,
+        groups,
+        busy_s,
+        "\n".join(filter(None, lines)) or None,
+        precision.Scale(config.train.precision == "fp16"),
+        slices,
+        estimate,
+    )
+
+
+def build_transports(
+    config: Config, place: RankPlace
+) -> tuple[tw.Transport, tw.Transport | None, Callable[[], float] | None]:
+    """The transport within a replica, that between them if there are several, and where the link is
+    emulated how long this process was busy sending, in seconds."""
+    memory = config.link.transport == "memory"
+    deadline = config.pipeline.first_deadline
+    inner: tw.Transport = (
+        tw.MemoryTransport() if memory else transport_of(place.pipeline_ranks, deadline)
+    )
+    rate, latency = link_rate(config.link), link_latency(config.link)
+    emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
+    among: tw.Transport | None = None if place.hub is None else tw.MemoryTransport(1)
+    if place.replicas > 1:
+        among = _beside(emulated or inner, config, place.data_ranks)
+    if emulated is None:
+        return inner, among, None
+    hosts = [emulated]
+    if memory:  # each stage is a host of its own
+        hosts = [emulated.endpoint(stage) for stage in range(config.num_stages)]
+    return emulated, among, lambda: max(host.busy_seconds for host in hosts)
+
+
+def _beside(first: tw.Transport, config: Config, members: list[int]) -> tw.Transport:
+    return over_link(transport_of(members, config.pipeline.first_deadline), first)
+
+
+def over_link(transport: tw.Transport, first: tw.Transport) -> tw.Transport:
+    """Return ``transport``, over the emulated link of ``first`` if that has one."""
+    if not isinstance(first, tw.EmulatedTransport):
+        return transport
+    return tw.EmulatedTransport(transport, first.rate, first.latency, beside=first)
+
+
+def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltInStage]:
+    """This rank's stages on its device, with the weights that any other split would start from."""
+    indices = tw.stages_of_rank(
+        config.pipeline.schedule, place.position, config.ranks, config.num_stages
+    )
+    with out_of_memory.accounted(place.device):
+        stages = model.stages_on(indices, place.device)
+        model.economize(stages)
+    return [precision.prepared(stage, config, place.device) for stage in stages]
+
+
+def build_pipeline(
+    config: Config,
+    place: RankPlace,
+    task: Task,
+    model: Model,
+    stages: list[BuiltInStage],
+    transport: tw.Transport,
+    references: tw.Storage,
+    replicas: Replicas,
+    groups: Groups,
+    slices: Slices | None = None,
+) -> tw.Pipeline:
+    """torch's schedule over our stages, with the plan of the configuration on every link."""
+    rows = config.microbatch_rows
+    wrapped, edge_groups = [], fast_edges.groups(config, place.pipeline_ranks, place.device)
+    for stage in stages:
+        args, outputs = model.tensors(stage.stage_index, config.num_stages, rows)
+        wrapped.append(
+            tw.PipelineStage(
+                stage,
+                stage.stage_index,
+                config.num_stages,
+                place.device,
+                input_args=args,
+                output_args=outputs,
+                group=groups.pipeline,
+                edge_groups=edge_groups,
+            )
+        )
+    schedule = tw.build_schedule(
+        config.pipeline.schedule,
+        wrapped,
+        config.pipeline.microbatches,
+        task.loss(model),
+        config.pipeline.ahead,
+    )
+    return tw.Pipeline(
+        schedule,
+        wrapped,
+        plan_of(config.plan),
+        transport=transport,
+        max_grad_norm=config.train.clip or None,
+        deadline=config.pipeline.deadline,
+        first_deadline=config.pipeline.first_deadline,
+        window=config.pipeline.window,
+        tied=model.tied(stages),
+        references=references,
+        skip_frozen=config.pipeline.skip_frozen,
+        reducer=replicas.reducer,
+        slices=slices,
+        coding=config.pipeline.coding,
+    )
+
+
+def build_optimizer(
+    config: TrainConfig, stages: list[BuiltInStage], **given: Any
+) -> torch.optim.Optimizer:
+    """The optimizer of what this rank trains, each parameter once; weight decay on matrices and
+    convolutions only. ``given``: what there is for one that exchanges with other replicas."""
+    everyone = (p for stage in stages for p in stage.parameters())
+    parameters = {id(p): p for p in everyone if p.requires_grad}
+    matrices = [p for p in parameters.values() if p.ndim >= 2]
+    vectors = [p for p in parameters.values() if p.ndim < 2]
+    groups: list[dict[str, list[nn.Parameter] | float]] = [
+        {"params": matrices, "weight_decay": config.weight_decay},
+        {"params": vectors, "weight_decay": 0.0},
+    ]
+    chosen = _with_adam_settings(optimizers.optimizer(config.optimizer), config)
+    if not parameters and not chosen.takes_closures:  # a frozen stage, which some optimizers refuse
+        return torch.optim.SGD(groups, config.lr)
+    return chosen.over(groups, config.lr, seed=config.seed, **given)
+
+
+def _with_adam_settings(spec: OptimizerSpec, config: TrainConfig) -> OptimizerSpec:
+    given = config.adam_beta1, config.adam_beta2, config.adam_epsilon
+    if given == (None, None, None):
+        return spec
+    own = vars(spec)
+    if not {"betas", "eps"} <= own.keys():
+        raise ConfigError(f"{config.optimizer} has no betas and epsilon; leave --train.adam-… out")
+    pairs = zip(given, (*own["betas"], own["eps"]), strict=True)
+    *betas, eps = (old if new is None else new for new, old in pairs)
+    return type(spec)(**own | {"betas": tuple(betas), "eps": eps})

@@ -1,0 +1,95 @@
+"""Decide which ranks read the data, share its outline with the others, and check that all agree."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import socket
+
+import torch
+import torch.distributed as dist
+
+import thinwire as tw
+from thinwire import golden, plugins, ranks
+from thinwire.settings import by_name
+from thinwire.settings.config import BY_EPOCHS, Config, ConfigError, PlanConfig, ResolvedConfig
+from thinwire.tasks.base import Data
+from thinwire.tasks.registry import task_of
+
+
+def reads(config: Config, rank: int, world_size: int) -> bool:
+    """Return whether a rank needs the data: it has the first or last stage, or links use the data
+    for predictions."""
+    task, size = (
+        task_of(config),
+        world_size // (1 if config.parallel.elastic else config.parallel.data),
+    )
+    if not task.outlines or rank == 0 or _predicts(config.plan):
+        return True
+    stages = tw.stages_of_rank(config.pipeline.schedule, rank % size, size, config.num_stages)
+    return 0 in stages or config.num_stages - 1 in stages
+
+
+def _predicts(plan: PlanConfig) -> bool:
+    specs = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
+    return any(tw.scheme(spec).takes for spec in specs)
+
+
+def share(
+    config: ResolvedConfig, data: Data | None, rank: int, world_size: int
+) -> tuple[ResolvedConfig, Data]:
+    """Return the settings and data on every rank (collective). Ranks that have not read the data
+    receive its outline, and the plan chosen by it, from rank 0."""
+    task = task_of(config)
+    ranks_without_data = [r for r in range(world_size) if not reads(config, r, world_size)]
+    if rank in ranks_without_data:
+        config = ResolvedConfig.of(config, plan=PlanConfig(**json.loads(ranks.receive_bytes(0))))
+        return config, task.outlined(ranks.receive_bytes(0))
+    assert data is not None
+    if rank == 0 and ranks_without_data:
+        plan, outline = json.dumps(dataclasses.asdict(config.plan)).encode(), task.outline(data)
+        for target in ranks_without_data:
+            ranks.send_bytes(plan, target)
+            ranks.send_bytes(outline, target)
+    return config, data
+
+
+def agree(config: Config, data: Data | None) -> None:
+    """Raise ConfigError on all ranks if any has other settings, data or plugins than rank 0.
+
+    Ranks may have different releases of torch, if each gives the golden bytes.
+    """
+    shared = json.dumps([value for _, value in by_name.shared(config)])
+    digests = {
+        "torch": hashlib.sha256(torch.__version__.partition("+")[0].encode()).digest(),
+        "settings": hashlib.sha256(shared.encode()).digest(),
+        task_of(config).noun: bytes(32) if data is None else bytes.fromhex(data.sha256),
+        "plugins": plugins.digest(config.plugin),
+    }
+    digest_rows = torch.frombuffer(bytearray(b"".join(digests.values())), dtype=torch.uint8).view(
+        -1, 32
+    )
+    digests_of_ranks = [torch.empty_like(digest_rows) for _ in range(dist.get_world_size())]
+    dist.all_gather(digests_of_ranks, digest_rows)
+    if any(not torch.equal(rows[0], digest_rows[0]) for rows in digests_of_ranks):
+        _check_golden_bytes()
+    for rank, digests_of_rank in enumerate(digests_of_ranks):
+        for part, subject in [*enumerate(digests)][1:]:
+            # all ranks compare the same digests, so all raise the same error
+            if not torch.equal(digests_of_rank[part], digests_of_ranks[0][part]):
+                hosts = ranks.gather_json(socket.gethostname())
+                name, first_name = f"rank {rank}", "rank 0"
+                if hosts[rank] != hosts[0]:
+                    name, first_name = hosts[rank], hosts[0]
+                raise ConfigError(
+                    f"{name} has other {subject} than {first_name}; give all the same"
+                )
+
+
+def _check_golden_bytes() -> None:
+    """Raise ConfigError on all ranks if the codecs of any give other bytes (collective)."""
+    own = [golden.first_difference(), socket.gethostname(), torch.__version__]
+    for difference, host, release in ranks.gather_json(own):
+        if difference:
+            raise ConfigError(f"{host}, with torch {release}: {difference}; see thinwire selftest")

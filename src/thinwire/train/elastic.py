@@ -1,0 +1,102 @@
+"""Elastic training: replicas join a running group, and catch up with it.
+
+Each replica is a run of its own, with its own process group and run folder, except for its
+exchanges. The ``ReplicaGroup`` handles losses. At fixed steps its members ask the hub for a roster
+with the replicas that wait, and the oldest member sends those what they lack.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import torch
+
+from thinwire.checkpoint import weights
+from thinwire.data_parallel import ReplicaGroup
+from thinwire.data_parallel.averager import digest_of
+from thinwire.errors import LinkError
+from thinwire.train.build import Run, over_link
+from thinwire.train.place import Roster
+
+_ADMIT_EVERY = 10  # steps, if the replicas exchange in each
+_TRANSFER_S = 86400.0  # for a model to arrive; the hub notices a lost machine meanwhile
+
+
+def enter(run: Run, done: int) -> int:
+    """Join the other replicas after ``done`` steps, and return the step that they continue from."""
+    hub = run.place.hub
+    return done if hub is None else _regroup(run, hub.join(done), done, is_new=True)
+
+
+def admit(run: Run, step: int, is_last: bool) -> None:
+    """Admit the replicas that wait, if no exchange is under way after this step (collective)."""
+    hub, parallel = run.place.hub, run.config.parallel
+    interval = (parallel.sync_every or _ADMIT_EVERY) // parallel.fragments
+    if hub is not None and is_last:
+        hub.finish()
+    elif hub is not None and step % interval == parallel.overlap and (roster := hub.roster(step)):
+        _regroup(run, roster, step, is_new=False)
+
+
+def _regroup(run: Run, roster: Roster, done: int, is_new: bool) -> int:
+    replicas = run.replicas
+    group, averages, (saved_members, saved) = replicas.group, replicas.averages, replicas.saved
+    assert group is not None
+    assert averages is not None
+    averages.wait()
+    transport = over_link(roster.transport, run.pipeline.transport)
+    group.reform(transport, roster.members, roster.generation)
+    has_model = not is_new or (roster.is_first and group.rank == 0)
+    own = {
+        "step": done,
+        "is_new": is_new,
+        "has_model": has_model,
+        "fits": is_new and saved_members == [run.place.shard, *roster.members],
+        "scale": run.scale.state().tolist(),
+    }
+    deadline, group.deadline = group.deadline, _TRANSFER_S
+    first, is_unchanged = group.attempt(lambda: _catch_up(run, group, own))
+    group.deadline, replicas.saved = deadline, ([], {})
+    if is_unchanged and group.members == roster.members:
+        averages.load_state_dict(saved)
+    else:
+        averages.regroup(first["step"], is_new)
+    if replicas.reducer is not None:
+        run.scale.load(torch.tensor(first["scale"]))
+    return int(first["step"])
+
+
+def _catch_up(run: Run, group: ReplicaGroup, own: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+    """Send the first member's state to the new ones that lack it.
+
+    Returns:
+        The first member's facts, and whether all members resume the checkpoint that they saved
+        together, so that they can keep their error feedback.
+    """
+    averages = run.replicas.averages
+    assert averages is not None
+    common = averages.common()
+    tensors = common | run.replicas.buffers if common else run.replicas.tensors
+    is_compared = averages.agrees and (own["is_new"] or group.rank == 0)
+    state = [own["step"], is_compared and digest_of((common or tensors).values())]
+    first, *_ = facts = group.gather(own | {"state": state})
+    if not first["has_model"]:
+        raise LinkError("the replicas that had the model have left")
+    lacking = [r for r, one in enumerate(facts) if one["is_new"] and one["state"] != first["state"]]
+    if lacking and group.rank in (0, *lacking):
+        peers = group.without({*range(1, group.size)} - {*lacking})
+        entries = weights.collect(tensors, run.optimizer) if peers.rank == 0 else {}
+        parts = [*map(weights.to_bytes, entries.values())]
+        sizes = peers.gather([*map(len, parts)])[0]
+        data = bytearray(sum(sizes)) if peers.rank else bytearray().join(parts)
+        peers.broadcast(torch.frombuffer(data, dtype=torch.uint8) if data else torch.empty(0))
+        if peers.rank:
+            ends = itertools.pairwise(itertools.accumulate(sizes, initial=0))
+            received = (weights.from_bytes(bytes(data[start:end])) for start, end in ends)
+            entries = dict(zip(tensors, received, strict=True))
+            if common:  # With local steps, each replica has an inner optimizer of its own.
+                weights.fill(entries, tensors)
+            else:
+                weights.apply(entries, tensors, run.optimizer)
+    return first, not lacking and all(one["fits"] for one in facts)

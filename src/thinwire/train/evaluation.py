@@ -1,0 +1,80 @@
+"""Evaluation: the mean loss of samples that are not trained on, and where they are labelled, the
+accuracy."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+
+from thinwire.console.bar import tracked
+from thinwire.report.scores import Evaluation
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.batches import Samples, evaluation_batches
+from thinwire.tasks.pretrained.entities import f1
+from thinwire.train.build import Run
+
+
+def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
+    """Evaluate ``samples`` with the plan's codecs on the links or without.
+
+    Replicas that exchange in every step share the samples, unless they are elastic.
+    Raises ConfigError if there are no samples.
+    """
+    if not len(samples):
+        raise ConfigError(
+            "the run has no validation samples, since data.validation is 0; name other data with "
+            "--data.path, or take --split test if the data has that split"
+        )
+    config, replicas = run.config, run.replicas
+    shares = replicas.reducer is not None and run.place.hub is None
+    if run.slices is not None:
+        run.slices.begin(None, codec)
+    if replicas.are_in_step:
+        replicas.unite()
+    if replicas.reducer is not None:
+        replicas.share_buffers()
+    sums: list[float] = [0.0, 0]  # the loss and what it counts, then what is right, if that is told
+    batches = evaluation_batches(samples, config.replica_batch, config.pipeline.microbatches)
+    if shares:
+        present = replicas.members
+        batches = itertools.islice(batches, present.index(run.place.replica), None, len(present))
+    rows = config.train.batch if shares else config.replica_batch
+    for batch in tracked("validating", batches, len(samples) / rows):
+        part = run.sized(batch, samples)
+        result = run.pipeline.eval(
+            *part.entering(),
+            target=part.target,
+            lengths=part.lengths,
+            codec=codec,
+            context=run.context_of(part) if codec else None,
+        )
+        told = () if result.correct is None else (result.correct, *result.counts)
+        sums = _added([sums, [result.loss_sum, result.tokens, *told]])
+    run.pipeline.take_timers()  # starts them anew: evaluation is no part of a step
+    replicas.take_timers()
+    if shares:
+        sums = _added(replicas.gather(sums))
+    loss_sum, count, *right = sums
+    accuracy = right[0] / count if right and count else None
+    return Evaluation(loss_sum / max(count, 1), accuracy, run.task.perplexity, f1(right[1:]))
+
+
+def _added(rows: Iterable[Iterable[float]]) -> list[float]:
+    """The sums of columns, of which some rows may lack the last."""
+    return [sum(column) for column in itertools.zip_longest(*rows, fillvalue=0)]
+
+
+def final_numbers(run: Run) -> dict[str, float]:
+    """What a run has reached, as its summary names it: of validation and test samples the loss,
+    codec off and on, and the accuracy or the perplexity where there is one."""
+    found: dict[str, float] = {}
+    plan = run.config.plan
+    exact = plan.forward in ("raw", "off") and not plan.edges and run.slices is None
+    for name, samples in run.samples.parts.items():
+        if not len(samples):
+            continue
+        off = evaluate(run, samples, codec=False).numbers
+        on = off if exact else evaluate(run, samples, codec=True).numbers
+        for ending, numbers in (("", off), ("_codec", on)):
+            found |= {f"{name}_{key}{ending}": value for key, value in numbers.items()}
+    return found

@@ -1,0 +1,60 @@
+"""NCCL groups for the edges that are ``off``, between ranks whose GPUs it can join."""
+
+from __future__ import annotations
+
+import datetime
+import logging
+import socket
+
+import torch
+import torch.distributed as dist
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.network.sealed.group import SealedGroup
+from thinwire.settings.config import Config
+from thinwire.settings.plans import plan_of
+
+_BACKEND = "nccl"
+_LOG = logging.getLogger(__name__)
+
+
+def groups(config: Config, own: list[int], device: torch.device) -> dict[int, dist.ProcessGroup]:
+    """Create a group for each pair of ranks that needs one (collective on all ranks).
+
+    Args:
+        config: The run's settings. Encrypted runs get no groups, since NCCL does not encrypt.
+        own: The ranks of this rank's pipeline.
+        device: This rank's device.
+
+    Returns:
+        The groups of this rank by edge. The pipeline sends the other edges ``raw``.
+    """
+    plan, stages = plan_of(config.plan), config.num_stages
+    edges = [edge for edge in range(stages - 1) if plan.schemes(edge) is None]
+    if not edges or dist.get_world_size() == 1 or isinstance(dist.group.WORLD, SealedGroup):
+        return {}
+    rank_of = {
+        stage: rank
+        for position, rank in enumerate(own)
+        for stage in tw.stages_of_rank(config.pipeline.schedule, position, len(own), stages)
+    }
+    pairs = {edge: sorted((rank_of[edge], rank_of[edge + 1])) for edge in edges}
+    gpus, wanted = zip(*ranks.gather_json([_gpu(device), [*pairs.values()]]), strict=True)
+    timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
+    made = {
+        (a, b): dist.new_group([a, b], timeout, _BACKEND)
+        for a, b in sorted({tuple(pair) for of_rank in wanted for pair in of_rank})
+        if gpus[a] and gpus[b] and gpus[a] != gpus[b]  # NCCL refuses two ranks on one GPU
+    }
+    joined = {edge: pair for edge, pair in pairs.items() if (*pair,) in made}
+    for edge in joined if dist.get_rank() == 0 else ():
+        _LOG.warning("edge %d is off: NCCL carries it", edge)
+    return {edge: made[a, b] for edge, (a, b) in joined.items() if dist.get_rank() in (a, b)}
+
+
+def _gpu(device: torch.device) -> str | None:
+    """Return a name of the GPU that is unique among machines; None if NCCL cannot use it."""
+    if device.type != "cuda" or not dist.is_nccl_available():
+        return None
+    return f"{socket.gethostname()} {torch.cuda.get_device_properties(device).uuid}"

@@ -1,1 +1,0 @@
-"""Whether a run can go as its settings say, and what time and memory it takes."""

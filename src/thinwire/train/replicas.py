@@ -1,0 +1,334 @@
+"""Data parallelism of a run: the replicas of this rank's stages, and what they average."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.data_parallel import ReplicaGroup, averages_of
+from thinwire.data_parallel.averager import digest_of, square_of
+from thinwire.data_parallel.averages import Replicating
+from thinwire.data_parallel.exchanges import Exchange, Local, exchange
+from thinwire.data_parallel.synchronize import average_buffers
+from thinwire.optimizers.exchanging import OptimizerExchange, exchanges
+from thinwire.settings.config import Config
+from thinwire.train.rounds import Effort, TimedRounds
+
+_STATE = "exchange.safetensors"
+_OWN = "own."  # before the names of a replica's own tensors, where the saved model is the mean
+_MEMBERS = "members"  # in elastic training: this replica's slot, then those of its group
+_SLOWER = 4  # times as long as this replica, another one may take for a round
+
+
+@dataclasses.dataclass(frozen=True)
+class Groups:
+    """The process groups of this rank's pipeline, and of the tensor-parallel shards of its stages.
+
+    With a single pipeline both are None, and it uses torch's default group.
+    """
+
+    pipeline: dist.ProcessGroup | None = None
+    tensor: dist.ProcessGroup | None = None
+
+    def first(self, value: Any) -> Any:
+        """Return the JSON ``value`` of the first rank of this replica (collective in it)."""
+        value = ranks.gather_json(value, self.pipeline)[0]
+        return value if self.tensor is None else ranks.gather_json(value, self.tensor)[0]
+
+
+def groups_of(config: Config) -> Groups:
+    """Create this rank's groups (collective); consecutive ranks belong to one replica."""
+    if dist.get_world_size() in (1, config.ranks):
+        return Groups()
+    shards = config.parallel.tensor
+    shape = dist.get_world_size() // (config.ranks * shards), config.ranks, shards
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("data", "pipeline", "tensor"))
+    return Groups(mesh["pipeline"].get_group(), mesh["tensor"].get_group() if shards > 1 else None)
+
+
+def exchange_of(config: Config) -> Exchange:
+    """Return the exchange between replicas, wrapped in ``Local`` if they take local steps."""
+    chosen, parallel = exchange(config.plan.gradients), config.parallel
+    if parallel.sync_every is None:
+        return chosen
+    lr, momentum = chosen.outer
+    return Local(
+        parallel.sync_every,
+        chosen,
+        lr if parallel.outer_lr is None else parallel.outer_lr,
+        momentum if parallel.outer_momentum is None else parallel.outer_momentum,
+        parallel.overlap,
+        parallel.fragments,
+    )
+
+
+class Replicas:
+    """This rank among those that hold the same stages in other replicas. Creating it is collective.
+
+    Args:
+        config: The run's settings.
+        tensors: This rank's parameters and buffers by name.
+        transport: The transport among these ranks, or None if there is one replica. In elastic
+            training it has only this rank, until ``elastic.enter`` has found the others.
+        optimizer: The run's optimizer, which may exchange by itself.
+        groups: The process groups of this replica.
+        slot: The number of this replica.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        tensors: Mapping[str, Tensor],
+        transport: tw.Transport | None,
+        optimizer: torch.optim.Optimizer,
+        groups: Groups,
+        slot: int = 0,
+    ) -> None:
+        self._parallel = parallel = config.parallel
+        self._deadline, self._exchanged = config.pipeline.first_deadline, time.monotonic()
+        self.tensors, self._slot = dict(tensors), slot
+        parameters = [(name, x) for name, x in tensors.items() if isinstance(x, nn.Parameter)]
+        self._parameters = [x for _, x in parameters]
+        self.buffers = {n: x for n, x in tensors.items() if not isinstance(x, nn.Parameter)}
+        #: How far the models of replicas that never agree were from their mean, relative to it,
+        #: when they last became that.
+        self.apart: float | None = None
+        #: The steps of each replica in a round that ended by time, in the last step.
+        self.round_steps: list[int] = []
+        #: Whether all replicas have taken the last step, which they may skip within a round.
+        self.are_in_step = True
+        #: The slots and the state of the exchange in the checkpoint of an elastic replica.
+        self.saved: tuple[list[int], dict[str, Tensor]] = [], {}
+        self._own: dict[str, Tensor] = {}
+        self._left_out = 0
+        self._rounds = TimedRounds(parallel, groups.first) if parallel.sync_seconds else None
+        self.group: ReplicaGroup | None = None
+        self.averages: Replicating | None = None
+        if transport is not None and exchanges(optimizer):
+            self.averages = OptimizerExchange(optimizer, self._parameters)
+        elif transport is not None:
+            # A whole step of another replica may lie between two messages.
+            self.group = ReplicaGroup(
+                transport, self._deadline, parallel.is_tolerant, parallel.data
+            )
+            self.averages = averages_of(
+                parameters,
+                exchange_of(config),
+                group=self.group,
+                optimizer=optimizer,
+                seed=config.train.seed,
+                **({"weighted": True} if self._rounds else {}),
+            )
+        #: The pipeline's ``reducer``; None unless the replicas exchange within each step.
+        self.reducer = None if self.averages is None else self.averages.reducer
+
+    @property
+    def several(self) -> bool:
+        """Whether there can be more than one replica."""
+        return self.averages is not None
+
+    @property
+    def exchanges_later(self) -> bool:
+        """Whether the replicas exchange after the pipeline's part of a step."""
+        return self.several and self.reducer is not self.averages
+
+    @property
+    def members(self) -> list[int]:
+        """The replicas that are present."""
+        return self.group.members if self.group else [*range(self._parallel.data)]
+
+    @property
+    def lost(self) -> list[int]:
+        """The replicas that have ended for good; in elastic training any of them may return."""
+        if self.group is None or self._parallel.elastic:
+            return []
+        size = dist.get_world_size() // self._parallel.data
+        return sorted({*self.group.absent, *(rank // size for rank in ranks.lost())})
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the JSON ``value`` of each replica that is present (collective among them)."""
+        if self.averages is None:
+            return [value]
+        self.averages.wait()
+        peers = self.averages.peers
+        return peers.attempt(lambda: peers.gather(value))
+
+    def begin_step(self, step: int, last: int) -> int:
+        """Return how many steps this replica skips after ``step``, of those up to ``last``."""
+        if self._rounds is not None and self.averages is not None:
+            self.averages.leave_out(self._left_out)  # only now: the step before may be saved
+            self._left_out = self._rounds.begin_step(step, last) - step - 1
+        return self._left_out
+
+    def end_step(self, step: int, result: tw.StepResult, targets: int, last: bool) -> tw.StepResult:
+        """Run the exchange that is due after the optimizer's step; one is due after the ``last``.
+
+        Args:
+            step: The number of the step.
+            result: The pipeline's result.
+            targets: The number of targets in the batches of all replicas.
+            last: Whether the run ends with this step.
+
+        Returns:
+            The result as all replicas have it. With local steps, each has its own loss.
+        """
+        averages, rounds, self.round_steps = self.averages, self._rounds, []
+        if averages is None:
+            return result
+        self.are_in_step = last or step % (self._parallel.sync_every or 1) == 0
+        if rounds is not None:
+            rounds.end_step(result.tokens)
+        if self.reducer is None:
+            elapsed = time.monotonic() - self._exchanged
+            averages.peers.deadline = self._deadline + _SLOWER * elapsed
+            averages.message = [result.stop, *(() if rounds is None else rounds.effort)]
+        exchanged = averages.end_step(last, result.tokens)
+        if exchanged and averages.skipped:
+            raise tw.NonFiniteError("the parameters of a replica are not finite")
+        if self.reducer is None:
+            result = self._of_all_replicas(averages, result, targets, exchanged)
+        if averages.is_periodic and exchanged:
+            self.apart = None
+            if self.reducer is not None or (self._parallel.elastic and not averages.overlaps):
+                self.share_buffers()
+        may_stop = exchanged or not averages.is_periodic
+        return dataclasses.replace(result, stop=result.stop and may_stop)
+
+    def _of_all_replicas(
+        self, averages: Replicating, result: tw.StepResult, targets: int, exchanged: bool
+    ) -> tw.StepResult:
+        """Complete the result of a local step by what the other replicas have said."""
+        tokens, stop = targets * len(self.members) // self._parallel.data, False
+        if self._rounds is not None:
+            tokens = result.tokens  # those of the others are counted at the exchange
+        if exchanged:
+            self._exchanged = time.monotonic()
+            messages = averages.messages or self.gather(averages.message)
+            stop = any(asks for asks, *_ in messages)
+            if self._rounds is not None:
+                efforts = [Effort(*effort) for _, *effort in messages]
+                own = efforts[averages.peers.rank]
+                self._rounds.exchanged(own, efforts)
+                self.round_steps = [effort.steps for effort in efforts]
+                tokens += sum(effort.targets for effort in efforts) - own.targets
+        return dataclasses.replace(result, tokens=tokens, stop=stop)
+
+    @contextlib.contextmanager
+    def united(self) -> Iterator[None]:
+        """``unite`` for a checkpoint, and go on from this replica's own model afterwards: when a
+        run is saved must not change what it learns."""
+        if self.averages is None or self.averages.agrees:
+            yield
+            return
+        own, apart = {name: x.detach().clone() for name, x in self.tensors.items()}, self.apart
+        self.unite()
+        self._own = {n: x for n, x in own.items() if not torch.equal(x, self.tensors[n])}
+        yield
+        self._take(self._own)
+        self._own, self.apart = {}, apart
+
+    @torch.no_grad()
+    def _take(self, tensors: Mapping[str, Tensor]) -> None:
+        for name, x in tensors.items():
+            self.tensors[name].copy_(x)
+
+    def unite(self) -> None:
+        """Make the models of replicas that never agree by themselves their mean, as an evaluation
+        and a checkpoint need it (collective on all ranks)."""
+        if self.averages is None or self.averages.agrees:
+            return
+        before = [parameter.detach().clone() for parameter in self._parameters]
+        self._average(self.tensors)
+        pairs = list(zip(before, self._parameters, strict=True))
+        squares = (
+            sum(square_of(x - mean) for x, mean in pairs),
+            sum(map(square_of, self._parameters)),
+        )
+        apart, whole = map(sum, zip(*ranks.gather_json(squares), strict=True))
+        if apart:  # else nothing has happened since
+            self.apart = math.sqrt(apart / whole)
+
+    def share_buffers(self) -> None:
+        """Average the buffers of all replicas, such as running statistics (collective)."""
+        if self.buffers and self.several:
+            self._average(self.buffers)
+
+    def _average(self, tensors: Mapping[str, Tensor]) -> None:
+        assert self.averages is not None
+        self.averages.wait()
+        with self.averages.peers.shared():
+            finite = average_buffers(self.averages.peers, tensors)
+        if not finite:
+            raise tw.NonFiniteError("what replicas average of their models is not finite")
+
+    def take_timers(self) -> dict[str, float]:
+        """Return the wall-clock and CPU seconds of exchanges since the last call."""
+        nothing = {"wall_s": 0.0, "cpu_s": 0.0}
+        return nothing if self.averages is None else self.averages.take_timers()
+
+    @property
+    def shares(self) -> dict[str, float]:
+        """The share of all values by exchange, if layers use different ones."""
+        return {} if self.averages is None else self.averages.shares
+
+    def report(self) -> dict[str, Any] | None:
+        """Return the counters of traffic to other replicas; None with a single replica."""
+        return None if self.averages is None else self.averages.report()
+
+    # Checkpoints.
+
+    def save(self, folder: Path) -> dict[str, Any]:
+        """Write the state of the exchange to ``folder``; returns its section of the manifest."""
+        if self.averages is None:
+            return {}
+        own = {_OWN + name: x.contiguous() for name, x in self._own.items()}
+        state = self.averages.state_dict() | own
+        if self._parallel.elastic:
+            state[_MEMBERS] = torch.tensor([self._slot, *self.members])
+        save_file(state, folder / _STATE)
+        lost = {"lost": ranks.lost()} if ranks.lost() else {}
+        return {"exchange": self.averages.peers.counters.state(), **lost}
+
+    def load(self, folder: Path, manifest: Mapping[str, Any]) -> None:
+        """Go on from what ``save`` has written on this rank of as many replicas. Raises ValueError
+        where it does not fit."""
+        if self.averages is not None:
+            state = load_file(folder / _STATE)
+            self._take({n: state.pop(_OWN + n) for n in self.tensors if _OWN + n in state})
+            members = state.pop(_MEMBERS, torch.empty(0)).tolist()
+            if self._parallel.elastic:  # the rest fits only if the same replicas meet again
+                self.saved = members, state
+                for name, x in self.averages.common().items():
+                    x.copy_(state[name])
+            else:
+                self.averages.load_state_dict(state)
+            self.averages.peers.counters.add(manifest["exchange"])
+
+    def restart(self, done: int) -> None:
+        """Reset the state of the exchange after ``done`` steps, since the parameters changed."""
+        if self.averages is not None:
+            self.averages.restart(done)
+
+    def compare(self) -> bool:
+        """Whether the replicas have the same parameters, or need not have them (collective)."""
+        if self.averages is None or not self.averages.agrees or self.averages.overlaps:
+            return True
+        return len(set(self.gather(digest_of(self._parameters)))) == 1
+
+    def close(self) -> None:
+        """Release the transport."""
+        if self.averages is not None:
+            self.averages.close()

@@ -1,0 +1,64 @@
+"""Rounds of local steps that end by time, for replicas of unequal speed.
+
+All replicas count the same steps, so that learning rates, epochs and checkpoints stay together. One
+that runs out of time leaves out steps, and goes on with the last one of the round.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from thinwire.settings.config import AUTO, ParallelConfig
+
+
+class Effort(NamedTuple):
+    """What a replica has trained on since the last exchange, and its recent seconds per step."""
+
+    steps: int = 0
+    targets: int = 0
+    step_s: float = 0.0
+
+
+class TimedRounds:
+    """Chooses the steps that this replica takes. ``first`` returns its first rank's value."""
+
+    def __init__(self, config: ParallelConfig, first: Callable[[bool], bool]) -> None:
+        assert config.sync_every is not None
+        assert config.sync_seconds is not None
+        self._interval, self._overlap = config.sync_every // config.fragments, config.overlap
+        self._follows_fastest, self._first = config.sync_seconds == AUTO, first
+        seconds = "inf" if self._follows_fastest else config.sync_seconds
+        self._seconds = float(seconds) / config.fragments
+        self._began = self._spent_s = 0.0  # of this step, and in the steps of this round
+        self._step = self._taken = 0
+        self.effort = Effort()
+
+    def begin_step(self, step: int, last: int) -> int:
+        """Return the step that follows this one (collective in the replica)."""
+        self._step, self._began = step, time.monotonic()
+        offset = step % self._interval
+        # this step and the round's last are taken anyway; one more is, if half of it fits
+        is_late = offset > 0 and self._spent_s + 2.5 * self.effort.step_s > self._seconds
+        if not self._first(is_late) or step == last:
+            return step + 1
+        # a run stops in the step in which an exchange ends, so all take that one too
+        common = self._overlap if offset < self._overlap else self._interval
+        return min(step - offset + common, last)
+
+    def end_step(self, targets: int) -> None:
+        """Count the step, before it waits for other replicas."""
+        self._spent_s += time.monotonic() - self._began
+        self._taken += 1
+        steps, earlier, _ = self.effort
+        self.effort = Effort(steps + 1, earlier + targets, self._spent_s / self._taken)
+        if self._step % self._interval == 0:
+            self._spent_s, self._taken = 0.0, 0
+
+    def exchanged(self, own: Effort, efforts: Sequence[Effort]) -> None:
+        """Take in the ``efforts`` that an exchange has carried, of which one is this replica's."""
+        steps, targets, step_s = self.effort
+        self.effort = Effort(steps - own.steps, targets - own.targets, step_s)
+        if self._follows_fastest:
+            self._seconds = self._interval * min(effort.step_s for effort in efforts)

@@ -1,1 +1,0 @@
-"""What one rank of a run is made of, and how the ranks keep together."""

@@ -1,1 +1,0 @@
-"""Checkpoints: when they are written, and how a run goes on from one."""

@@ -1,0 +1,124 @@
+"""Tensor parallelism of a run: the ranks of a stage each hold a slice of its matrices.
+
+Each of them is in a pipeline and among replicas of its own. Checkpoints hold whole matrices, so
+that whatever reads one need not know of slices.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+import thinwire as tw
+from thinwire.checkpoint.weights import Entry
+from thinwire.data_parallel.averager import square_of
+from thinwire.data_parallel.synchronize import broadcast
+from thinwire.model_parallel.collective import RAW, Collective
+from thinwire.model_parallel.tensor import FORWARD, TensorGroup
+from thinwire.resolving.traffic import tensor_codecs
+from thinwire.settings.config import Config
+from thinwire.settings.quantities import min_bytes
+from thinwire.tasks.base import SlicedLayer
+
+Entries = Mapping[str, Entry]
+
+
+class Slices:
+    """Cuts ``layers`` down to this rank's slices, among the ranks of ``transport`` (collective)."""
+
+    def __init__(
+        self, config: Config, layers: Sequence[SlicedLayer], transport: tw.Transport
+    ) -> None:
+        self.collective = Collective(
+            min_bytes=min_bytes(config),
+            deadline=config.pipeline.first_deadline,
+            transport=transport,
+        )
+        self._codecs, self._seed = tensor_codecs(config), config.train.seed
+        self._group = TensorGroup(self.collective, RAW, RAW)
+        self._sliced: dict[Tensor, SlicedLayer] = {}
+        for sliced in layers:
+            layer = sliced.layer
+            for parameter in [layer.weight] if sliced.dim else layer.parameters():
+                parameter.data = self._own(parameter.data, sliced)
+                self._sliced[parameter] = sliced
+            multiply = self._group.by_rows if sliced.dim else self._group.by_columns
+            layer.forward = functools.partial(multiply, weight=layer.weight, bias=layer.bias)  # type: ignore[method-assign]
+
+    def begin(self, step: int | None, codec: bool) -> None:
+        """Prepare a step, or with None an evaluation, with the codecs or without."""
+        self._group.forward, self._group.backward = self._codecs if codec else (RAW, RAW)
+        self._group.kind = "validation" if step is None else FORWARD
+        self.collective.reseed(self._seed, step or 0)
+        self.collective.timers.take()
+
+    def holds(self, parameter: nn.Parameter) -> bool:
+        return parameter in self._sliced
+
+    def agree(self, stop: bool) -> tuple[float, bool]:
+        grads = [p.grad for p in self._sliced if p.grad is not None]
+        own = sum(square_of(g) for g in grads)
+        self.collective.peers.counters = self.collective.counter("control", RAW)
+        squares, stops = zip(*self.collective.peers.tell([own, stop])(), strict=True)
+        return math.fsum(squares), any(stops)
+
+    def align(self, tensors: Mapping[str, Tensor]) -> None:
+        """Give all shards the first one's values of the tensors that are not sharded (collective).
+
+        They drift apart if an exchange codes them together with sharded ones, or if only some
+        shards have received the last message of a lost replica.
+        """
+        self.collective.peers.counters = self.collective.counter("control", RAW)
+        broadcast(
+            self.collective.peers, {n: x for n, x in tensors.items() if x not in self._sliced}
+        )
+
+    def abort(self, kind: str, why: str) -> None:
+        self.collective.peers.abort(kind, why)
+
+    def whole(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
+        """Return the entries of ``tensors`` with the slices of all ranks joined (collective)."""
+        return self._mapped(self._joined, entries, tensors)
+
+    def own(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
+        """Return this rank's slices of what ``whole`` has given, on any number of ranks."""
+        return self._mapped(self._own, entries, tensors)
+
+    def state(self) -> list[dict[str, Any]]:
+        """Return the counters as JSON values."""
+        return [counters.state() for counters in self.collective.counters.values()]
+
+    def load(self, state: Sequence[Mapping[str, Any]]) -> None:
+        """Go on counting from ``state``."""
+        for saved in state:
+            self.collective.counter(saved["direction"], saved["codec"]).add(saved)
+
+    def _mapped(
+        self,
+        change: Callable[[Tensor, SlicedLayer], Tensor],
+        entries: Entries,
+        tensors: Mapping[str, Tensor],
+    ) -> dict[str, Entry]:
+        changed = dict(entries)
+        for name, tensor in tensors.items():
+            if (sliced := self._sliced.get(tensor)) is not None:
+                value, kept = entries[name].value, dict(entries[name].kept)
+                for key, x in sorted(kept.items()):
+                    if isinstance(x, Tensor) and x.shape == value.shape:
+                        kept[key] = change(x, sliced)
+                changed[name] = Entry(change(value, sliced), kept)
+        return changed
+
+    def _own(self, x: Tensor, sliced: SlicedLayer) -> Tensor:
+        rank, ranks = self.collective.rank, self.collective.size
+        return torch.cat(x.chunk(sliced.fused * ranks, sliced.dim)[rank::ranks], sliced.dim)
+
+    def _joined(self, x: Tensor, sliced: SlicedLayer) -> Tensor:
+        slices = self.collective.all_gather(x.cpu(), RAW, "checkpoints")
+        by_part = zip(*(of_rank.chunk(sliced.fused, sliced.dim) for of_rank in slices), strict=True)
+        return torch.cat([piece for pieces in by_part for piece in pieces], sliced.dim)

@@ -1,0 +1,132 @@
+"""Re-estimate the running statistics of batch normalization on training samples.
+
+With another codec than in training, or none, the inputs of a layer have another mean and variance.
+One forward pass measures them: each layer normalizes by its micro-batch, as in training, while mean
+and variance over all samples are accumulated in float64.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from thinwire import devices, ranks
+from thinwire.settings.config import ConfigError
+from thinwire.train.build import Run
+
+NAMES = ("running_mean", "running_var")
+
+
+class _Sums:
+    """Per-channel sums of a layer's inputs."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.total: Tensor | float = 0.0
+        self.squares: Tensor | float = 0.0
+
+    def add(self, x: Tensor) -> None:
+        """``x`` [rows, channels, …]."""
+        over = [d for d in range(x.dim()) if d != 1]
+        wide = devices.in_float64(x.detach())
+        self.count += x.numel() // x.shape[1]
+        self.total = self.total + wide.sum(over)
+        self.squares = self.squares + wide.square().sum(over)
+
+
+def layers(modules: Iterable[nn.Module]) -> list[_BatchNorm]:
+    """Return the batch normalization layers that have running statistics."""
+    norms = (m for module in modules for m in module.modules() if isinstance(m, _BatchNorm))
+    return [layer for layer in norms if layer.running_mean is not None]
+
+
+def estimate(run: Run, codec: bool, samples: int) -> None:
+    """Replace the running statistics of all stages by those of ``samples`` training samples, with
+    or without the plan's codecs on the links (collective)."""
+    training = run.samples.training
+    norms = layers(run.stages)
+    sums = [_Sums() for _ in norms]
+    upcoming = run.upcoming()
+    with _collecting(norms, sums):
+        count = 0
+        while count < min(samples, len(training)):
+            epoch, numbers, _ = next(upcoming)
+            part = run.sized(training.batch(numbers, epoch), training)
+            run.pipeline.eval(
+                *part.entering(),
+                target=part.target,
+                lengths=part.lengths,
+                codec=codec,
+                context=run.context_of(part) if codec else None,
+            )
+            count += len(numbers)
+    for layer, layer_sums in zip(norms, sums, strict=True):
+        mean = layer_sums.total / layer_sums.count
+        # unbiased, as torch keeps it
+        variance = (
+            (layer_sums.squares / layer_sums.count - mean * mean)
+            * layer_sums.count
+            / max(layer_sums.count - 1, 1)
+        )
+        assert layer.running_mean is not None
+        assert layer.running_var is not None
+        layer.running_mean.copy_(torch.as_tensor(mean))
+        layer.running_var.copy_(torch.as_tensor(variance).clamp(min=0))
+
+
+@contextlib.contextmanager
+def _collecting(norms: Iterable[_BatchNorm], sums: Iterable[_Sums]) -> Iterator[None]:
+    """Inside, each layer normalizes by its current inputs, and adds them to its sums."""
+    changed = []
+    for layer, layer_sums in zip(norms, sums, strict=True):
+        layer.forward = partial(_normalize, layer, layer_sums)  # type: ignore[method-assign]
+        changed.append(layer)
+    try:
+        yield
+    finally:
+        for layer in changed:
+            del layer.forward
+
+
+def _normalize(layer: _BatchNorm, sums: _Sums, x: Tensor) -> Tensor:
+    sums.add(x)
+    return functional.batch_norm(
+        x, None, None, layer.weight, layer.bias, training=True, eps=layer.eps
+    )
+
+
+def gathered(run: Run) -> dict[str, Tensor]:
+    """Gather the running statistics of all stages, by global name (collective)."""
+    local_statistics = {
+        name: tensor.tolist()
+        for name, tensor in run.model.named_tensors(run.stages).items()
+        if name.rpartition(".")[2] in NAMES
+    }
+    return {
+        name: torch.tensor(values, dtype=torch.float32)
+        for rank_sums in ranks.gather_json(local_statistics)
+        for name, values in rank_sums.items()
+    }
+
+
+def put(run: Run, statistics: Mapping[str, Tensor]) -> None:
+    """Load ``statistics`` into this rank's stages; raises ConfigError if they don't fit."""
+    for name, tensor in run.model.named_tensors(run.stages).items():
+        if name.rpartition(".")[2] not in NAMES:
+            continue
+        if name not in statistics or statistics[name].shape != tensor.shape:
+            raise ConfigError(f"the statistics are those of another model: {name} does not fit")
+        values = statistics[name]
+        sound = values.dtype == tensor.dtype and bool(torch.isfinite(values).all())
+        if not sound or (name.endswith("running_var") and bool((values < 0).any())):
+            raise ConfigError(
+                f"the statistics are damaged: {name} has values that no layer can have"
+            )
+        with torch.no_grad():
+            tensor.copy_(statistics[name])

@@ -1,0 +1,79 @@
+"""One step of a run on this rank: the passes of the pipeline, and the optimizer's update."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+from thinwire.pipeline import StepResult
+from thinwire.train.build import ReplicaBatch, Run
+
+
+def take_step(
+    run: Run,
+    step: int,
+    part: ReplicaBatch,
+    following: ReplicaBatch | None,
+    measured: bool,
+    passed: Callable[[], None],
+) -> StepResult:
+    """Learn from this replica's ``part`` of a step; ``passed`` is called after a backward pass."""
+    optimizer: Any = run.optimizer
+    count = None if run.replicas.reducer is None else part.targets
+    if run.takes_closures:
+        following = None  # it passes the same samples twice
+
+    def closure() -> StepResult:
+        result = _passes(run, step, part, count, following, measured)
+        passed()
+        return result
+
+    if run.takes_closures:
+        optimizer.steps = step - 1  # a checkpoint has the state of parameters only
+        result: StepResult = optimizer.step(closure, lambda: _whole_epoch(run, step, part.epoch))
+        return result
+    optimizer.zero_grad(set_to_none=True)
+    result = closure()
+    if run.scale.fits(result.overflow):
+        run.stopwatch.begin_step()
+        with run.stopwatch.running():
+            optimizer.step()
+    return result
+
+
+def _whole_epoch(run: Run, step: int, epoch: int) -> None:
+    """Accumulate the gradient of the mean loss of an epoch, in which a short batch counts less."""
+    parts = list(itertools.islice(run.upcoming(epoch * run.steps_per_epoch), run.steps_per_epoch))
+    count = sum(part.targets for part in parts)
+    for part, following in zip(parts, [*parts[1:], None], strict=True):
+        _passes(run, step, part, count, following, measured=False)
+
+
+def _passes(
+    run: Run,
+    step: int,
+    part: ReplicaBatch,
+    count: int | None,
+    following: ReplicaBatch | None,
+    measured: bool,
+) -> StepResult:
+    """Run the forward and backward pass of a batch, whose loss is divided by ``count``."""
+    training = run.samples.training
+    samples = run.sized(training.batch(part.numbers, part.epoch), training)
+    if run.slices is not None:
+        run.slices.begin(step, codec=step > run.dense_steps)
+    return run.pipeline.step(
+        *samples.entering(),
+        target=samples.target,
+        sample_ids=samples.sample_ids,
+        lengths=samples.lengths,
+        next_sample_ids=(
+            None if following is None else training.ids(following.numbers, following.epoch)
+        ),
+        dense=step <= run.dense_steps,
+        measure=measured,
+        context=run.context_of(samples),
+        count=count,
+        loss_scale=run.scale.value,
+    )

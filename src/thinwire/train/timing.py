@@ -1,0 +1,45 @@
+"""Measure the links and stages of a run, each on its own ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import torch
+
+import thinwire as tw
+from thinwire import ranks
+from thinwire.planning import doctor
+from thinwire.settings.config import Config
+from thinwire.tasks.base import Model
+from thinwire.tasks.stage import BuiltInStage
+from thinwire.train.build import build_stages
+from thinwire.train.place import RankPlace
+
+
+def links_in_turn(
+    transports: Sequence[tw.Transport],
+    pairs: Iterable[tuple[int, int]],
+    say: Callable[[int, int, int], None] = lambda number, first, second: None,
+) -> dict[tuple[int, int], doctor.MeasuredLink]:
+    """Measure the links between pairs of ranks one after the other (collective); returns those
+    whose first rank is this one."""
+    rank, measured = transports[0].address, {}
+    for number, (first, second) in enumerate(pairs, 1):
+        say(number, first, second)
+        ranks.barrier()
+        if rank in (first, second):
+            link = doctor.measure_link(transports, first + second - rank)
+            if rank == first:
+                measured[first, second] = link
+    ranks.barrier()
+    return measured
+
+
+def stage_times(
+    config: Config, model: Model, place: RankPlace
+) -> Iterator[tuple[BuiltInStage, tuple[float, float]]]:
+    """Yield this rank's stages, each with its forward and backward seconds per micro-batch."""
+    for stage in build_stages(config, model, place):
+        inputs, _ = model.tensors(stage.stage_index, config.num_stages, config.microbatch_rows)
+        given = [torch.zeros_like(x, device=place.device) for x in inputs]
+        yield stage, doctor.stage_seconds(stage, *given)
