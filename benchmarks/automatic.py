@@ -18,7 +18,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from benchmarks.replicas import HOSTS, course_of, seconds_to
+from benchmarks.replicas import HOSTS, sampler_of, seconds_to
 from benchmarks.runs import document
 from thinwire.bench.pipeline.shaped import heed_signals, shape, shaped_hosts, why_not
 
@@ -65,7 +65,7 @@ def main() -> int:
                 forward, backward = PLANS[plan]
                 options = [*COMMON.split(), "--forward", forward, "--backward", backward]
                 options += ["--train.epochs", str(args.epochs), "--train.seed", str(turn)]
-                rows.append({"turn": turn, "plan": plan, **course_of(hosts, options)})
+                rows.append({"turn": turn, "plan": plan, **sampler_of(hosts, options)})
                 args.json.write_text(json.dumps(document("automatic", rows), indent=1) + "\n")
                 print(f"{plan:20} {rows[-1]['step_ms']:6.0f} ms a step", flush=True)
     print(table(rows))

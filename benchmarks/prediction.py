@@ -21,7 +21,7 @@ from torch.nn import functional
 from thinwire.commands.arguments import read_arguments
 from thinwire.resolving import consistency
 from thinwire.schemes.prediction import Map, Tables, on_grid
-from thinwire.tasks.batches import IGNORED, Batch, Course
+from thinwire.tasks.batches import IGNORED, Batch, BatchSampler
 from thinwire.tasks.registry import task_of
 from thinwire.train.loop import learning_rate
 
@@ -105,7 +105,7 @@ def main() -> None:
     forward = {"first visit": Predictor(2, width), "change": Predictor(2, width)}
     backward = Predictor(2, width)
     held: dict[int, Tensor] = {}
-    upcoming = Course(len(samples), config.train.batch, 8, config.train.seed).steps()
+    upcoming = BatchSampler(len(samples), config.train.batch, 8, config.train.seed).steps()
     for step in range(1, given.epochs * per_epoch + 1):
         batch = samples.batch(next(upcoming)[1][0])
         sent = stages[0](batch.inputs)

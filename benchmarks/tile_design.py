@@ -47,7 +47,7 @@ from thinwire.bench import machine
 from thinwire.codecs import codec
 from thinwire.native import hadamard, planes
 from thinwire.settings.config import DataConfig, ModelConfig
-from thinwire.tasks.batches import Batch, Course
+from thinwire.tasks.batches import Batch, BatchSampler
 from thinwire.tasks.gpt import model
 from thinwire.tasks.gpt import text as data
 
@@ -150,7 +150,7 @@ def real(steps: int) -> dict[str, Tensor]:
         return x.detach().flatten(1), received.grad.flatten(1)
 
     found: dict[str, Tensor] = {}
-    upcoming = Course(len(samples), batch=16, least=8).steps()
+    upcoming = BatchSampler(len(samples), batch=16, least=8).steps()
     captures = {max(1, steps // 2): "half way", steps: "end"}
     for step in range(1, steps + 1):
         at_cut(samples.batch(next(upcoming)[1][0]))

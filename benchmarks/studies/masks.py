@@ -20,7 +20,7 @@ from torch.nn import functional
 
 from thinwire.commands.arguments import read_arguments
 from thinwire.resolving import consistency
-from thinwire.tasks.batches import IGNORED, Course
+from thinwire.tasks.batches import IGNORED, BatchSampler
 from thinwire.tasks.registry import task_of
 from thinwire.train.loop import learning_rate
 
@@ -51,7 +51,7 @@ def _train(share: float, steps: int, shared: bool, by_token: bool) -> None:
     stages = task.model(config, data).stages(range(4))
     parameters = [p for stage in stages for p in stage.parameters()]
     optimizer = torch.optim.AdamW(parameters, lr=config.train.lr)
-    upcoming = Course(len(samples), config.train.batch, 8, config.train.seed).steps()
+    upcoming = BatchSampler(len(samples), config.train.batch, 8, config.train.seed).steps()
     total = config.train.epochs * (len(samples) // config.train.batch)
     for step in range(1, steps + 1):
         batch = samples.batch(next(upcoming)[1][0])

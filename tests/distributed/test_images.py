@@ -64,7 +64,7 @@ def by_hand(options: list[str]) -> tuple[list[float], dict[str, str]]:
     samples, model = task.split(config, data).training, task.model(config, data)
     (network,) = stages = model.stages([0])
     optimizer = build.build_optimizer(config.train, stages)
-    course = batches.Course(len(samples), config.train.batch, 8, config.train.seed)
+    course = batches.BatchSampler(len(samples), config.train.batch, 8, config.train.seed)
     steps, found = config.train.epochs * course.steps_per_epoch, []
     upcoming = course.steps()
     for step in range(1, steps + 1):

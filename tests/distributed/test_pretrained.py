@@ -19,7 +19,7 @@ from thinwire.commands.arguments import read_arguments, read_train
 from thinwire.commands.export import export
 from thinwire.commands.generate import generate
 from thinwire.commands.requests import read_export, read_generate
-from thinwire.planning.choosing import course_of
+from thinwire.planning.choosing import sampler_of
 from thinwire.resolving import consistency
 from thinwire.settings.config import ConfigError
 from thinwire.tasks.registry import task_of
@@ -65,7 +65,7 @@ def as_a_whole(words: list[str], steps: int) -> tuple[list[float], Any]:
     model.train()
     optimizer = build_optimizer(config.train, [cast(Any, model)])
     found = []
-    course = course_of(config, task, training)
+    course = sampler_of(config, task, training)
     for step, (epoch, (numbers,)) in enumerate(course.steps(), 1):
         batch = training.batch(numbers, epoch)
         logits = model(batch.inputs).logits

@@ -20,7 +20,7 @@ def test_each_epoch_visits_each_sample_once_in_an_order_of_its_own() -> None:
 
 @given(count=st.integers(4, 100), batch=st.integers(4, 20), least=st.integers(1, 4))
 def test_only_a_rest_that_is_too_small_is_left_out(count: int, batch: int, least: int) -> None:
-    course = batches.Course(count, batch, least)
+    course = batches.BatchSampler(count, batch, least)
     steps = course.steps()
     sizes = [len(next(steps)[1][0]) for _ in range(course.steps_per_epoch)]
     assert next(steps)[0] == 1  # the next one is of the second epoch
@@ -31,19 +31,21 @@ def test_only_a_rest_that_is_too_small_is_left_out(count: int, batch: int, least
 
 @given(count=st.integers(8, 100), batch=st.integers(4, 20), least=st.integers(1, 4))
 def test_fixed_batches_come_again_in_another_order(count: int, batch: int, least: int) -> None:
-    course = batches.Course(count, batch, least, fixed=True)
+    course = batches.BatchSampler(count, batch, least, fixed=True)
     first, second = epochs_of(course, 2)
     assert sorted(first) == sorted(second)
-    assert epochs_of(batches.Course(count, batch, least), 1) == [first]
+    assert epochs_of(batches.BatchSampler(count, batch, least), 1) == [first]
     assert epochs_of(course, 1, course.steps_per_epoch) == [second]
 
 
 def test_the_order_of_fixed_batches_changes() -> None:
-    first, second = epochs_of(batches.Course(100, 4, 1, fixed=True), 2)
+    first, second = epochs_of(batches.BatchSampler(100, 4, 1, fixed=True), 2)
     assert first != second
 
 
-def epochs_of(course: batches.Course, epochs: int, done: int = 0) -> list[list[list[list[int]]]]:
+def epochs_of(
+    course: batches.BatchSampler, epochs: int, done: int = 0
+) -> list[list[list[list[int]]]]:
     """The samples of some epochs by step and replica."""
     steps = course.steps(done)
     return [
@@ -62,7 +64,7 @@ def epochs_of(course: batches.Course, epochs: int, done: int = 0) -> list[list[l
 def test_replicas_share_an_epoch_and_keep_their_samples(
     replicas: int, count: int, part: int, shards: bool, fixed: bool
 ) -> None:
-    course = batches.Course(
+    course = batches.BatchSampler(
         count, replicas * part, 1, fixed=fixed, replicas=replicas, shards=shards
     )
     owned: list[list[set[int]]] = []

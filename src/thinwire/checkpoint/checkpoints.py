@@ -71,9 +71,9 @@ def key_of(part: checkpoint_part.CheckpointPart) -> Key:
 class Checkpoints:
     """Writes this rank's parts of a run's checkpoints; ``done``: the last saved step."""
 
-    def __init__(self, run: Run, home: RunFolder, journal: Journal, done: int) -> None:
-        self._run, self._home, self._journal = run, home, journal
-        self._rank_folder = checkpoint_part.rank_folder(home.parts, run.place.rank)
+    def __init__(self, run: Run, run_folder: RunFolder, journal: Journal, done: int) -> None:
+        self._run, self._run_folder, self._journal = run, run_folder, journal
+        self._rank_folder = checkpoint_part.rank_folder(run_folder.parts, run.place.rank)
         self._saved = done
         together = run.config.parallel.sync_every or 1  # replicas meet no more often
         self._lag = -(-_LAG // together) * together
@@ -148,10 +148,10 @@ class Checkpoints:
         for rank, report in enumerate(reports):
             if report["problem"] is not None:
                 raise tw.LinkError(f"rank {rank}: {report['problem']}")
-        self._home.note(committed=step, **({"best": best} if best else {}))
+        self._run_folder.note(committed=step, **({"best": best} if best else {}))
         saved_parts = [(w, Key(*key)) for report in reports for w, key in report["held"]]
         # parts of this or a later step from an earlier attempt were skipped on resume as damaged
-        attempt = self._home.attempt
+        attempt = self._run_folder.attempt
         complete = _complete(
             (w, k) for w, k in saved_parts if k.step < step or k.attempt == attempt
         )
@@ -164,9 +164,9 @@ class Checkpoints:
         """Yield the folders that this rank manages: its own, including those of earlier attempts,
         and on the first rank of a machine those of ranks that no longer exist."""
         place = self._run.place
-        for parts in self._home.all_parts():
+        for parts in self._run_folder.all_parts():
             for rank, folder in checkpoint_part.rank_folders(parts).items():
-                is_orphaned = rank >= place.world_size and self._home.local_rank == 0
+                is_orphaned = rank >= place.world_size and self._run_folder.local_rank == 0
                 if rank == place.rank or is_orphaned:
                     yield folder
 
@@ -174,7 +174,9 @@ class Checkpoints:
         """Yield the intact parts of this run that this rank manages."""
         for folder in self._folders():
             yield from (
-                p for p in checkpoint_part.parts(folder) if p.manifest["run"] == self._home.run
+                p
+                for p in checkpoint_part.parts(folder)
+                if p.manifest["run"] == self._run_folder.run
             )
 
     def _prune(
@@ -233,8 +235,8 @@ class Checkpoints:
         }
         save_file(progress, folder / PROGRESS_FILE)
         return {
-            "run": self._home.run,
-            "attempt": self._home.attempt,
+            "run": self._run_folder.run,
+            "attempt": self._run_folder.attempt,
             "rank": place.rank,
             "world_size": place.world_size,
             "num_stages": config.num_stages,

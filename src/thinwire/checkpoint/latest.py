@@ -64,7 +64,7 @@ class _VisibleParts:
 
 
 def choose(
-    home: RunFolder, rank: int, world_size: int, fits: Fits | None = None
+    run_folder: RunFolder, rank: int, world_size: int, fits: Fits | None = None
 ) -> tuple[LatestCheckpoint | None, list[str]]:
     """Return the newest complete checkpoint, and notes on newer incomplete ones (collective).
 
@@ -73,7 +73,7 @@ def choose(
     checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
     back behind a result of which only the weights are here.
     """
-    everything, facts = look(home), read(home.folder)
+    everything, facts = look(run_folder), read(run_folder.folder)
     own_view = everything.holding(Content.TRAINING) if fits else everything
     results = [key for key, parts in everything.parts.items() if parts != own_view.parts[key]]
     views = ranks.gather_json(
@@ -111,13 +111,13 @@ def choose(
             return choice
     if oldest and missing:
         raise ConfigError(
-            f"--resume {home.folder}: the optimizer state of {missing} is missing, since the end "
-            f"of the run fetched only weights; let the same machines join, or copy {missing} from "
-            "their run folders here"
+            f"--resume {run_folder.folder}: the optimizer state of {missing} is missing, since the "
+            "end of the run fetched only weights; let the same machines join, or copy "
+            f"{missing} from their run folders here"
         )
     if committed:
         raise ConfigError(
-            f"{home.folder}: no checkpoint is complete on the machines of this run, "
+            f"{run_folder.folder}: no checkpoint is complete on the machines of this run, "
             f"though step {committed} was; {'; '.join(lines) or 'no part is here'}"
         )
     return None, lines
@@ -144,18 +144,18 @@ def replica_size(part: checkpoint_part.CheckpointPart) -> int:
     return max(1, int(part.manifest["world_size"] // replicas))
 
 
-def look(home: RunFolder) -> _VisibleParts:
+def look(run_folder: RunFolder) -> _VisibleParts:
     """List the parts of this run on this machine, by their manifests alone; of two copies of
     a part, the fuller one."""
     parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]] = {}
     damaged = []
-    for folder in _step_folders([home.parts / checkpoint_part.COPY, *home.all_parts()]):
+    for folder in _step_folders([run_folder.parts / checkpoint_part.COPY, *run_folder.all_parts()]):
         try:
             part = checkpoint_part.read(folder)
         except checkpoint_part.DamagedError as error:
             damaged.append(f"{folder.parent.name}/{folder.name}: {error}")
             continue
-        if part.manifest["run"] == home.run:
+        if part.manifest["run"] == run_folder.run:
             by_writer, writer = parts.setdefault(key_of(part), {}), part.manifest["rank"]
             if part.content >= by_writer.get(writer, part).content:
                 by_writer[writer] = part
@@ -163,8 +163,8 @@ def look(home: RunFolder) -> _VisibleParts:
 
 
 def _step_folders(homes: list[Path]) -> Iterator[Path]:
-    for home in homes:
-        for rank_path in checkpoint_part.rank_folders(home).values():
+    for run_folder in homes:
+        for rank_path in checkpoint_part.rank_folders(run_folder).values():
             yield from checkpoint_part.step_folders(rank_path).values()
 
 

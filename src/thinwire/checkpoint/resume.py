@@ -58,15 +58,15 @@ class ResumedProgress:
 _SHARED = ("text", "config", "steps", "steps_per_epoch", "threads", "versions", "journal")
 
 
-def resume(run: Run, home: RunFolder, screen: Console) -> ResumedProgress:
+def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
     """Restore this rank from the run's newest complete checkpoint (collective).
 
     Raises ConfigError on all ranks if the run is complete, or its data or settings have changed.
     """
     place = run.place
     try:
-        fits = functools.partial(_has_our_stages, run, home)
-        choice, lines = choose(home, place.rank, place.world_size, fits)
+        fits = functools.partial(_has_our_stages, run, run_folder)
+        choice, lines = choose(run_folder, place.rank, place.world_size, fits)
     except ConfigError:
         if not place.follows:
             raise
@@ -76,21 +76,21 @@ def resume(run: Run, home: RunFolder, screen: Console) -> ResumedProgress:
     if choice is None:
         _say(screen, "there is no complete checkpoint yet: the run begins anew")
         return ResumedProgress()
-    facts = _facts(choice, home, place.rank)
-    before = settings_of(facts, home.folder)
+    facts = _facts(choice, run_folder, place.rank)
+    before = settings_of(facts, run_folder.folder)
     facts["replicas"] = before.parallel.data
-    _check(run, home, facts, before, choice.key.step)
+    _check(run, run_folder, facts, before, choice.key.step)
     for line in _notes(run, facts):
         _say(screen, line)
     if choice.same and _can_use_own_parts(before, run.config):
-        progress, lines = _restore_own_part(run, home, choice, before)
+        progress, lines = _restore_own_part(run, run_folder, choice, before)
     else:
-        progress, lines = _restore_by_name(run, home, choice, facts)
+        progress, lines = _restore_by_name(run, run_folder, choice, facts)
     for line in lines:
         _say(screen, line)
     # machines of two kinds may round differently
     if not all(ranks.gather_json(run.replicas.compare())):
-        fetch_weights(run, home, choice)
+        fetch_weights(run, run_folder, choice)
         run.replicas.restart(progress.step)
         _say(screen, "the replicas' weights differ: all go on with those of the first one")
     _say(screen, f"goes on after step {progress.step} of {run.steps}")
@@ -102,21 +102,21 @@ def settings_of(manifest: Mapping[str, Any], folder: Path) -> Config:
     return by_name.build(resumed_settings.begun(spelling.from_toml(manifest["config"], folder)))
 
 
-def _has_our_stages(run: Run, home: RunFolder, manifest: Mapping[str, Any]) -> bool:
+def _has_our_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
     """Return whether a part has the stages that this rank has now, cut at the same places."""
     if manifest["stages"] != [stage.stage_index for stage in run.stages]:
         return False
-    return run.task.cut_at(settings_of(manifest, home.folder)) == run.task.cut_at(run.config)
+    return run.task.cut_at(settings_of(manifest, run_folder.folder)) == run.task.cut_at(run.config)
 
 
 def _say(screen: Console, line: str) -> None:
     screen.print(f"resume: {line}", soft_wrap=True, markup=False)
 
 
-def _facts(choice: LatestCheckpoint, home: RunFolder, rank: int) -> dict[str, Any]:
+def _facts(choice: LatestCheckpoint, run_folder: RunFolder, rank: int) -> dict[str, Any]:
     """Return the facts that all manifests share, from the first rank that has one (collective)."""
     facts_of_rank: dict[str, Any] = {
-        "complete": (home.folder / metrics.SUMMARY).exists() and rank == 0
+        "complete": (run_folder.folder / metrics.SUMMARY).exists() and rank == 0
     }
     if choice.parts:
         manifest = choice.parts[min(choice.parts)].manifest
@@ -130,9 +130,11 @@ def _facts(choice: LatestCheckpoint, home: RunFolder, rank: int) -> dict[str, An
     return shared_facts | {"complete": all_facts[0]["complete"]}
 
 
-def _check(run: Run, home: RunFolder, facts: Mapping[str, Any], before: Config, step: int) -> None:
+def _check(
+    run: Run, run_folder: RunFolder, facts: Mapping[str, Any], before: Config, step: int
+) -> None:
     """Raise ConfigError if the data or settings have changed, or no steps are left."""
-    prefix = f"--resume {home.folder}"
+    prefix = f"--resume {run_folder.folder}"
     if facts["text"] != run.data.sha256:
         raise ConfigError(f"{prefix}: {run.task.other_data}")
     for entry in resumed_settings.changed(before, run.config):
@@ -184,7 +186,7 @@ def _notes(run: Run, facts: Mapping[str, Any]) -> list[str]:
 
 
 def _restore_own_part(
-    run: Run, home: RunFolder, choice: LatestCheckpoint, before: Config
+    run: Run, run_folder: RunFolder, choice: LatestCheckpoint, before: Config
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore everything from this rank's own part; ``before``: the settings that wrote it."""
     part = choice.parts[run.place.rank]
@@ -200,7 +202,9 @@ def _restore_own_part(
             run.scale.load(progress["loss_scale"])
         if is_same_exchange := _exchange_settings(before) == _exchange_settings(run.config):
             run.replicas.load(part.folder, part.manifest)
-    _copy_references(part.folder.parent, checkpoint_part.rank_folder(home.parts, run.place.rank))
+    _copy_references(
+        part.folder.parent, checkpoint_part.rank_folder(run_folder.parts, run.place.rank)
+    )
     lines = run.pipeline.restore(part.folder, part.manifest["pipeline"])
     if any(ranks.gather_json(part.content < Content.WHOLE)):
         lines.append(
@@ -210,9 +214,9 @@ def _restore_own_part(
     if not is_same_exchange:
         run.replicas.restart(choice.key.step)
         lines += ["replicas average in another way now: what they keep of it begins anew"]
-    _protect_checkpoints(run, home, part.folder)
+    _protect_checkpoints(run, run_folder, part.folder)
     noted = dict(part.manifest["journal"])
-    stopped = part.manifest["attempt"] != home.attempt  # else the same process continues
+    stopped = part.manifest["attempt"] != run_folder.attempt  # else the same process continues
     if (
         stopped
         and choice.key.step < run.steps
@@ -256,12 +260,14 @@ def _timing_settings(config: Config) -> tuple[Any, ...]:
     )
 
 
-def _protect_checkpoints(run: Run, home: RunFolder, except_folder: Path | None = None) -> None:
+def _protect_checkpoints(
+    run: Run, run_folder: RunFolder, except_folder: Path | None = None
+) -> None:
     """Keep the references that this rank's other checkpoints need until those are deleted, since
     the run may still be resumed from one of them."""
-    for parts in home.all_parts():
+    for parts in run_folder.all_parts():
         for part in checkpoint_part.parts(checkpoint_part.rank_folder(parts, run.place.rank)):
-            if part.folder != except_folder and part.manifest["run"] == home.run:
+            if part.folder != except_folder and part.manifest["run"] == run_folder.run:
                 run.pipeline.hold(part.folder, part.manifest["pipeline"])
 
 
@@ -289,11 +295,11 @@ def _reporting_damage(part: checkpoint_part.CheckpointPart) -> Iterator[None]:
 
 
 def _restore_by_name(
-    run: Run, home: RunFolder, choice: LatestCheckpoint, facts: Mapping[str, Any]
+    run: Run, run_folder: RunFolder, choice: LatestCheckpoint, facts: Mapping[str, Any]
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore weights and optimizer state by name; all state of the old processes is reset."""
     step = choice.key.step
-    fetch_weights(run, home, choice)
+    fetch_weights(run, run_folder, choice)
     run.replicas.restart(step)
     # generator states can't be carried over: seed a stream that no new run uses
     digest = hashlib.sha256(f"resumed:{run.config.train.seed}:{step}".encode()).digest()
@@ -307,7 +313,7 @@ def _restore_by_name(
         effects += "; what links expect is learned anew"
     if run.replicas.several:
         effects += "; replicas keep nothing of earlier gradients"
-    _protect_checkpoints(run, home)
+    _protect_checkpoints(run, run_folder)
     line = (
         f"written by {stages} stages on {processes} processes, now {run.config.num_stages} on "
         f"{run.place.world_size}{_replicas_now(facts['replicas'], run.place.replicas)}: {effects}"
@@ -322,7 +328,7 @@ def _replicas_now(before: int, now: int) -> str:
     return "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
 
 
-def fetch_weights(run: Run, home: RunFolder, choice: LatestCheckpoint) -> None:
+def fetch_weights(run: Run, run_folder: RunFolder, choice: LatestCheckpoint) -> None:
     """Load the weights and optimizer state of this rank's stages from the checkpoint's first
     replica, whose parts may be on any machine (collective)."""
     tensors = run.model.named_tensors(run.stages)

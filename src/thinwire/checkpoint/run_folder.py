@@ -72,7 +72,7 @@ class RunFolder:
         return plan.get("gradients") if isinstance(plan, dict) else None
 
     @contextlib.contextmanager
-    def alone(self, rank: int) -> Iterator[None]:
+    def locked(self, rank: int) -> Iterator[None]:
         """Lock the run, so that no other process can resume it (collective).
 
         Raises the same ConfigError on all ranks if another process has locked it.
@@ -141,7 +141,7 @@ def create(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = metrics.create_folder(config)
     try:
-        found(folder)
+        write_id(folder)
     except OSError as error:
         discard_unbegun(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
@@ -157,23 +157,23 @@ def discard_unbegun(folder: Path) -> None:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
-def found(folder: Path, run: str | None = None) -> None:
+def write_id(folder: Path, run: str | None = None) -> None:
     """Write ``run.json`` with this run id, or a new one, to ``folder``."""
     metrics.write_json(folder / _RUN, {"run": run or secrets.token_hex(8), "parts": []})
 
 
-def sub_folder(home: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
-    """The home of one of several runs that are compared, below theirs (collective)."""
-    folder = home.folder / name
+def sub_folder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
+    """The folder of one of several runs that are compared, below theirs (collective)."""
+    folder = run_folder.folder / name
     if rank == 0:
         folder.mkdir()
         metrics.write_config(folder, config)
-        found(folder)
-    return begin(config, folder, rank, home.local_rank)
+        write_id(folder)
+    return begin(config, folder, rank, run_folder.local_rank)
 
 
 def begin(config: Config, folder: Path | None, rank: int, local_rank: int) -> RunFolder:
-    """The home of a new run (collective); rank 0 has made ``folder``, others may have None.
+    """The folder of a new run (collective); rank 0 has made ``folder``, others may have None.
 
     Raises the same ConfigError on all ranks where a machine has other files in its place.
     """
@@ -186,29 +186,29 @@ def begin(config: Config, folder: Path | None, rank: int, local_rank: int) -> Ru
             "attempt": secrets.token_hex(8),
         }
     identity = ranks.gather_json(identity_of_run)[0]
-    home = _home(
+    run_folder = _opened(
         config, Path(identity["folder"]), identity["run"], identity["attempt"], local_rank, False
     )
-    _raise_first(_problem(rank, lambda: _join(config, home)))
-    if not config.compare:  # each run that is compared has a home of its own
-        _raise_first(_problem(rank, lambda: _prepare_parts(home, rank)))
-    return home
+    _raise_first(_problem(rank, lambda: _join(config, run_folder)))
+    if not config.compare:  # each run that is compared has a folder of its own
+        _raise_first(_problem(rank, lambda: _prepare_parts(run_folder, rank)))
+    return run_folder
 
 
 def resume(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
-    """The home of a run that goes on (collective); ``folder`` is on every machine.
+    """The folder of a run that goes on (collective); ``folder`` is on every machine.
 
     Raises the same ConfigError on all ranks if it isn't, or is another run's.
     """
-    home = visit(config, folder, rank, local_rank)
+    run_folder = visit(config, folder, rank, local_rank)
     if "compensated" in read(folder):
         raise ConfigError(f"{folder} is compensated for use; resume the run that it was made of")
-    _raise_first(_problem(rank, lambda: _prepare_parts(home, rank)))
-    return home
+    _raise_first(_problem(rank, lambda: _prepare_parts(run_folder, rank)))
+    return run_folder
 
 
 def visit(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
-    """The home of a run that is looked at, and left as it is; otherwise as ``resume``."""
+    """The folder of a run that is looked at, and left as it is; otherwise as ``resume``."""
     facts: dict[str, Any] = {"attempt": secrets.token_hex(8)}
     try:
         facts["run"] = read(folder)["run"]
@@ -219,38 +219,38 @@ def visit(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder
     for other, facts_of_rank in enumerate(facts_of_ranks):
         if facts_of_rank["run"] != facts_of_ranks[0]["run"]:
             raise ConfigError(f"--resume {folder} is another run on rank {other} than on rank 0")
-    return _home(
+    return _opened(
         config, folder, facts_of_ranks[0]["run"], facts_of_ranks[0]["attempt"], local_rank, True
     )
 
 
-def _home(
+def _opened(
     config: Config, folder: Path, run: str, attempt: str, local_rank: int, resumed: bool
 ) -> RunFolder:
     parts = Path(config.checkpoint.dir) if config.checkpoint.dir else folder
     return RunFolder(folder, parts, run, attempt, local_rank, resumed)
 
 
-def _join(config: Config, home: RunFolder) -> None:
+def _join(config: Config, run_folder: RunFolder) -> None:
     """Make the run's folder on this machine, unless rank 0 has made it here."""
-    if home.local_rank != 0:
+    if run_folder.local_rank != 0:
         return
     try:
-        if read(home.folder)["run"] == home.run:
+        if read(run_folder.folder)["run"] == run_folder.run:
             return
     except ConfigError:
         pass
-    consistency.check_out(dataclasses.replace(config.draft(), out=str(home.folder)))
-    metrics.create_folder(dataclasses.replace(config.draft(), out=str(home.folder)))
-    found(home.folder, home.run)
+    consistency.check_out(dataclasses.replace(config.draft(), out=str(run_folder.folder)))
+    metrics.create_folder(dataclasses.replace(config.draft(), out=str(run_folder.folder)))
+    write_id(run_folder.folder, run_folder.run)
 
 
-def _prepare_parts(home: RunFolder, rank: int) -> None:
+def _prepare_parts(run_folder: RunFolder, rank: int) -> None:
     """Make this rank's folder, unless another run has it."""
-    rank_folder = checkpoint_part.rank_folder(home.parts, rank)
-    if not home.resumed and checkpoint_part.step_folders(rank_folder):
+    rank_folder = checkpoint_part.rank_folder(run_folder.parts, rank)
+    if not run_folder.resumed and checkpoint_part.step_folders(rank_folder):
         raise ConfigError(
-            f"--checkpoint.dir {home.parts} holds checkpoints of another run in "
+            f"--checkpoint.dir {run_folder.parts} holds checkpoints of another run in "
             f"{rank_folder.name}; name a new folder"
         )
     try:

@@ -37,7 +37,7 @@ def compare(
     config: ResolvedConfig,
     data: Data,
     place: RankPlace,
-    home: RunFolder,
+    stored: RunFolder,
     screen: Console,
     stop: Stop,
 ) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def compare(
                 config.checkpoint.every, None if parts is None else str(Path(parts) / name)
             ),
         )
-        sub_folder = run_folder.sub_folder(home, name, run_config, place.rank)
+        sub_folder = run_folder.sub_folder(stored, name, run_config, place.rank)
         if runs:
             say(screen, f"\nThe same steps {_NAMES.get(name, f'in {name}')}:")
         runs[name] = train(
@@ -64,10 +64,10 @@ def compare(
     screen.print()
     say(screen, sentence(runs).replace("; ", ";\n"))
     screen.print(table(runs))
-    say(screen, f"run folders: {home.folder}", whole=True)
+    say(screen, f"run folders: {stored.folder}", whole=True)
     if place.rank == 0:
-        metrics.write_json(home.folder / "comparison.json", document["comparison"])
-        write_report(home.folder, screen)
+        metrics.write_json(stored.folder / "comparison.json", document["comparison"])
+        write_report(stored.folder, screen)
     return document
 
 

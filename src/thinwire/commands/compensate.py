@@ -92,8 +92,8 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
         except (ValueError, tw.NonFiniteError) as error:
             raise ConfigError(f"{folder} can't be compensated: {one_line(error)}") from None
         score("compensated", run)
-        home = _save(run, temporary, parts[0].manifest, screen)
-        home.note(compensated=forward_text(trained), scores=scores)
+        stored = _save(run, temporary, parts[0].manifest, screen)
+        stored.note(compensated=forward_text(trained), scores=scores)
     if scores["compensated"]["loss"] > scores["bare"]["loss"]:
         say(screen, "note: the bare model has the lower loss; keep it, or try another --lr")
     say(screen, f"run folder: {options.out}; eval and export take it", whole=True)
@@ -180,11 +180,11 @@ def _save(
     run = dataclasses.replace(
         run, config=ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
     )
-    run_folder.found(folder)
-    home = run_folder.begin(run.config, folder, 0, 0)
-    home.keep(run.config, manifest["step"], run.config.plan)
+    run_folder.write_id(folder)
+    stored = run_folder.begin(run.config, folder, 0, 0)
+    stored.keep(run.config, manifest["step"], run.config.plan)
     run.task.keep(run.config, run.data, folder)
-    with Journal(run, home, screen) as journal:
+    with Journal(run, stored, screen) as journal:
         journal.restore(manifest["journal"] | {"best": {}}, ())
-        Checkpoints(run, home, journal, 0).save(manifest["step"], references=False)
-    return home
+        Checkpoints(run, stored, journal, 0).save(manifest["step"], references=False)
+    return stored

@@ -38,7 +38,7 @@ def score(
     config: Config,
     data: Data,
     place: RankPlace,
-    home: RunFolder,
+    run_folder: RunFolder,
     request: EvalRequest,
     screen: Console,
 ) -> dict[str, Any]:
@@ -48,9 +48,9 @@ def score(
     recalibrate.
     """
     trained = config.plan
-    choice, lines = choose(home, place.rank, place.world_size)
+    choice, lines = choose(run_folder, place.rank, place.world_size)
     if choice is None:
-        raise ConfigError(f"{home.folder} has no complete checkpoint to evaluate")
+        raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:
         _say(screen, f"note: {line}")
     scores = []
@@ -59,15 +59,15 @@ def score(
         codec_config = ResolvedConfig.of(config, plan=plan, ref=RefConfig())
         spec_checks.check_plan(codec_config)
         with waiting(screen, "building the model …"):
-            run = build(codec_config, data, place, home.folder / f"rank-{place.rank}")
-            _load_weights(run, home, choice, request)
-        for line in _load_predictors(run, home, choice):
+            run = build(codec_config, data, place, run_folder.folder / f"rank-{place.rank}")
+            _load_weights(run, run_folder, choice, request)
+        for line in _load_predictors(run, run_folder, choice):
             _say(screen, f"note: {line}")
         samples = run.samples.parts.get(request.split)
         if samples is None:
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         if request.recalibrate:
-            _recalibrate(run, home, codec, request, screen)
+            _recalibrate(run, run_folder, codec, request, screen)
         with waiting(screen, "validating …"), run.accounted():
             evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()
@@ -75,7 +75,7 @@ def score(
         with_codec = f"with codec {_codec_text(codec, plan)}{_statistics_note(request)}"
         _say(screen, f"{request.split} loss {with_codec}: {evaluation}")
     document = {
-        "run": str(home.folder),
+        "run": str(run_folder.folder),
         "step": choice.key.step,
         "split": request.split,
         "recalibrated": bool(request.recalibrate or request.statistics),
@@ -131,10 +131,10 @@ def _codec_text(codec: str, plan: PlanConfig) -> str:
 
 
 def _load_weights(
-    run: Run, home: RunFolder, choice: LatestCheckpoint, request: EvalRequest
+    run: Run, run_folder: RunFolder, choice: LatestCheckpoint, request: EvalRequest
 ) -> None:
     """Load the weights of this rank's stages, and the requested statistics."""
-    fetch_weights(run, home, choice)
+    fetch_weights(run, run_folder, choice)
     if request.statistics is not None:
         path = Path(request.statistics)
         try:
@@ -143,7 +143,7 @@ def _load_weights(
             raise ConfigError(f"can't read the statistics {path}: {error}") from None
 
 
-def _load_predictors(run: Run, home: RunFolder, choice: LatestCheckpoint) -> list[str]:
+def _load_predictors(run: Run, run_folder: RunFolder, choice: LatestCheckpoint) -> list[str]:
     """Load the predictors of links from a checkpoint, if the scheme has any; returns notes on links
     without one (collective)."""
     scheme = tw.scheme(run.config.plan.forward)
@@ -153,13 +153,13 @@ def _load_predictors(run: Run, home: RunFolder, choice: LatestCheckpoint) -> lis
     parts = {
         part.folder: part.manifest["pipeline"]
         for part in first_replica(choice).values()
-        if run.task.cut_at(settings_of(part.manifest, home.folder)) == cut
+        if run.task.cut_at(settings_of(part.manifest, run_folder.folder)) == cut
     }
     return run.pipeline.expect(parts)
 
 
 def _recalibrate(
-    run: Run, home: RunFolder, codec: str, request: EvalRequest, screen: Console
+    run: Run, run_folder: RunFolder, codec: str, request: EvalRequest, screen: Console
 ) -> None:
     if not statistics.gathered(run):
         raise ConfigError("the model keeps no running statistics: there is nothing to recalibrate")
@@ -168,8 +168,8 @@ def _recalibrate(
         estimated = statistics.gathered(run)
         if run.place.rank == 0:
             name = STATISTICS.format("".join(c if c.isalnum() else "-" for c in codec))
-            save_file(estimated, home.folder / name)
-            _say(screen, f"statistics with codec {codec}: {home.folder / name}")
+            save_file(estimated, run_folder.folder / name)
+            _say(screen, f"statistics with codec {codec}: {run_folder.folder / name}")
 
 
 def _say(screen: Console, line: str) -> None:

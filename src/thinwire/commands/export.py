@@ -67,10 +67,10 @@ def check_targets(config: Config) -> None:
         publish.check_push(config.push)
 
 
-def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
+def export_at_end(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
     """Bring the model of a complete run to rank 0, which writes it to ``export_to``
     (collective)."""
-    choice, _ = choose(home, place.rank, place.world_size)
+    choice, _ = choose(run_folder, place.rank, place.world_size)
     assert choice is not None
     own = {n: part.folder / MODEL_FILE for n, part in resume.first_replica(choice).items()}
     held = ranks.gather_json([[n, path.stat().st_size] for n, path in own.items()])
@@ -86,11 +86,15 @@ def export_at_end(config: Config, place: RankPlace, home: RunFolder) -> None:
     if place.rank == 0:
         whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
         form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
-        alone = resumed_settings.evaluated(home.folder, {"push": config.push, "json": config.json})
-        _write(alone, home.folder, collected, choice.key.step, form, out)
-    if home.local_rank == 0:  # which is done: to repeat the run, or make it longer, uploads nothing
+        alone = resumed_settings.evaluated(
+            run_folder.folder, {"push": config.push, "json": config.json}
+        )
+        _write(alone, run_folder.folder, collected, choice.key.step, form, out)
+    if (
+        run_folder.local_rank == 0
+    ):  # which is done: to repeat the run, or make it longer, uploads nothing
         metrics.write_config(
-            home.folder, dataclasses.replace(config.draft(), export_to=None, push=None)
+            run_folder.folder, dataclasses.replace(config.draft(), export_to=None, push=None)
         )
 
 

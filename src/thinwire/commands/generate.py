@@ -18,7 +18,7 @@ from thinwire.console.words import counted
 from thinwire.launch.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
 from thinwire.settings.config import Config, ConfigError, PlanConfig
-from thinwire.tasks.base import Speech
+from thinwire.tasks.base import Generation
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.build import build_transports
@@ -26,24 +26,24 @@ from thinwire.train.place import RankPlace
 
 
 def generate(
-    config: Config, place: RankPlace, home: RunFolder, request: GenerateRequest
+    config: Config, place: RankPlace, run_folder: RunFolder, request: GenerateRequest
 ) -> dict[str, Any]:
     """Continue the prompt and print the text as it is generated; returns the results on rank 0.
 
     Raises ConfigError if the run has no complete checkpoint, or its model can't generate text.
     """
-    speech = task_of(config).speech(config, home.folder)
-    choice, _ = choose(home, place.rank, place.world_size)
+    generation = task_of(config).generation(config, run_folder.folder)
+    choice, _ = choose(run_folder, place.rank, place.world_size)
     if choice is None:
-        raise ConfigError(f"{home.folder} has no complete checkpoint to generate with")
+        raise ConfigError(f"{run_folder.folder} has no complete checkpoint to generate with")
     with out_of_memory.accounted(place.device):
-        (stage,) = speech.model.stages_on([place.rank], place.device)
+        (stage,) = generation.model.stages_on([place.rank], place.device)
     module: Any = stage.eval()
-    tensors = speech.model.named_tensors([stage])
+    tensors = generation.model.named_tensors([stage])
     weights.fill(fetched(tensors, first_replica(choice), place.rank), tensors)
     transport, _, _ = build_transports(config, place)
     codec = request.codec or _as_trained(config.plan)
-    local_generator = speech.generator(request.temperature, request.top_p, request.seed)
+    local_generator = generation.generator(request.temperature, request.top_p, request.seed)
     generator = local_generator or TextGenerator(
         module,
         transport,
@@ -52,13 +52,13 @@ def generate(
         top_p=request.top_p,
         seed=request.seed,
         deadline=config.pipeline.first_deadline,
-        processor_for=speech.processor_for,
+        processor_for=generation.processor_for,
     )
     document: dict[str, Any] = {}
     if place.rank == 0:
-        for note in speech.notes:
+        for note in generation.notes:
             print(f"note: {note}", file=sys.stderr)
-        answers = _generate_answer(generator, speech, request, quiet=config.json)
+        answers = _generate_answer(generator, generation, request, quiet=config.json)
         document = _facts(answers, generator, config, codec) | {"prompt": request.prompt}
         if not config.json:
             print("\n\n" + _sentence(document), flush=True)
@@ -78,40 +78,41 @@ class _Answer:
     """The text generated so far. It is decoded together with the prompt, since some tokenizers drop
     the first space of a text."""
 
-    def __init__(self, speech: Speech, prompt: Tensor) -> None:
-        self._speech, self._prompt = speech, prompt.tolist()
-        self._begins = len(speech.decode(self._prompt))
+    def __init__(self, generation: Generation, prompt: Tensor) -> None:
+        self._generation, self._prompt = generation, prompt.tolist()
+        self._begins = len(generation.decode(self._prompt))
         self.tokens: list[Token] = []
         self.first_bytes = 0  # sent for the first token, including the whole prompt
 
     @property
     def text(self) -> str:
         """The text after the prompt."""
-        whole = self._speech.decode(self._prompt + [token.id for token in self.tokens])
+        whole = self._generation.decode(self._prompt + [token.id for token in self.tokens])
         return whole[self._begins :]
 
 
 def _generate_answer(
-    generator: TextGenerator, speech: Speech, request: GenerateRequest, quiet: bool
+    generator: TextGenerator, generation: Generation, request: GenerateRequest, quiet: bool
 ) -> _Answer:
     """Generate the answer; text is printed once later tokens can't change it."""
-    prompt = speech.encode(request.prompt, request.chat)
-    room = speech.limit - len(prompt)
+    prompt = generation.encode(request.prompt, request.chat)
+    room = generation.limit - len(prompt)
     if room < 1 or not len(prompt):
         raise ConfigError(
-            f"the prompt has {len(prompt)} tokens, but the model takes 1 to {speech.limit - 1}, "
+            f"the prompt has {len(prompt)} tokens, but the model takes 1 to "
+            f"{generation.limit - 1}, "
             "to leave room for the answer"
         )
-    answer, shown = _Answer(speech, prompt if speech.continues else prompt[:0]), 0
+    answer, shown = _Answer(generation, prompt if generation.continues else prompt[:0]), 0
 
     def show(text: str) -> None:
         nonlocal shown
         print(text[shown:], end="", flush=True)
         shown = len(text)
 
-    if not quiet and not request.chat and speech.continues:
+    if not quiet and not request.chat and generation.continues:
         print(request.prompt, end="", flush=True)
-    for token in generator.tokens(prompt, min(request.tokens, room), speech.ends(request.chat)):
+    for token in generator.tokens(prompt, min(request.tokens, room), generation.ends(request.chat)):
         answer.tokens.append(token)
         answer.first_bytes = answer.first_bytes or generator.sent_bytes
         if not quiet and not answer.text.endswith("\ufffd"):  # half a character

@@ -29,7 +29,7 @@ class Copies:
     """Keeps one copy in ``folder/copy``, of the ``step`` that it says; 0: there is none."""
 
     def __init__(self, folder: Path, config: Config) -> None:
-        self._home, self._nproc = folder, config.nproc or 1
+        self._folder, self._nproc = folder, config.nproc or 1
         self._references = config.checkpoint.copy_references
         self._replica_size = config.processes // config.parallel.data
         self._whole, self._coming = folder / checkpoint_part.COPY, folder / ".copy"
@@ -71,7 +71,7 @@ class Copies:
             for name in [name for name in sizes[own] if checkpoint_part.REFERENCES not in name]:
                 (path := below(self._coming, name)).parent.mkdir(parents=True, exist_ok=True)
                 with contextlib.suppress(OSError):
-                    path.hardlink_to(self._home / name)
+                    path.hardlink_to(self._folder / name)
                     del sizes[own][name]
             contents = await self._contents(sizes, own, is_result, shown)
             await self._fetch(_selected(sizes, contents), shown)
@@ -156,7 +156,7 @@ class Copies:
     def settle(self) -> None:
         """Put the copy among this machine's own parts, as a run on one machine has them."""
         for part in [*self._whole.glob("rank-*/*")]:
-            if not (place := self._home / part.relative_to(self._whole)).exists():
+            if not (place := self._folder / part.relative_to(self._whole)).exists():
                 place.parent.mkdir(exist_ok=True)
                 patiently(part.rename, place)
         shutil.rmtree(self._whole, ignore_errors=True)

@@ -146,7 +146,7 @@ class Joiner(Member):
                     (folder / _CLAIM).mkdir(parents=True, exist_ok=True)
                     self._claim = FolderLock(folder / _CLAIM)
                     if is_new:
-                        run_folder.found(folder, run)
+                        run_folder.write_id(folder, run)
                     return folder
         raise ConfigError(f"--out {folder} has other files, or is in use; name a new folder")
 

@@ -17,7 +17,7 @@ from thinwire.console.bar import tracked
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.planning import doctor
-from thinwire.planning.choosing import course_of
+from thinwire.planning.choosing import sampler_of
 from thinwire.planning.simulation import Compute, Edge, Message
 from thinwire.settings.config import Config
 from thinwire.tasks import cuts
@@ -94,7 +94,7 @@ def work_of(
     doctor`` for the same run; without it, each block is timed on this machine."""
     task = task_of(config)
     samples = task.split(config, data)
-    course = course_of(_single_replica(config), task, samples.training)
+    course = sampler_of(_single_replica(config), task, samples.training)
     epoch = max(course.steps_per_epoch, 1)
     pipeline = dataclasses.replace(config.pipeline, stages=task.blocks(config), cuts=None)
     block_config = dataclasses.replace(config.draft(), pipeline=pipeline)

@@ -16,7 +16,7 @@ from thinwire.resolving.traffic import small_ones_raw
 from thinwire.settings.config import BY_EPOCHS, BY_REPLICAS, Config, ResolvedConfig
 from thinwire.settings.quantities import min_bytes
 from thinwire.tasks.base import Data, Model, Task
-from thinwire.tasks.batches import Course, Samples
+from thinwire.tasks.batches import BatchSampler, Samples
 from thinwire.tasks.registry import task_of
 
 _MOST_REMEMBERED = 16 << 30  # bytes of references that a rank has without being asked
@@ -51,7 +51,7 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
         return config
     task = task_of(config)
     training = task.split(config, data).training
-    epoch = max(1, course_of(config, task, training).steps_per_epoch)
+    epoch = max(1, sampler_of(config, task, training).steps_per_epoch)
     epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
     visits = epochs / training.variants if training.variants else 1
     if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
@@ -98,10 +98,10 @@ def may_rest(config: Config, model: Model) -> bool:
     return any(not model.has_gradients(link.edge) for link in step_time.links_of(config))
 
 
-def course_of(config: Config, task: Task, training: Samples) -> Course:
+def sampler_of(config: Config, task: Task, training: Samples) -> BatchSampler:
     """The batches of a run, as all its replicas take them."""
     train, parallel = config.train, config.parallel
-    return Course(
+    return BatchSampler(
         len(training),
         train.batch,
         task.least_rows * config.pipeline.microbatches,

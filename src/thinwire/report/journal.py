@@ -115,7 +115,7 @@ class Journal:
     def __init__(
         self,
         run: Run,
-        home: RunFolder,
+        run_folder: RunFolder,
         screen: Console,
         done: int = 0,
     ) -> None:
@@ -124,15 +124,18 @@ class Journal:
         self.tokens = 0
         self.loss = math.nan  # of the last step that had anything to predict
         self._run, self._busy_s, self._unit = run, run.busy_s, run.task.unit
-        self._home, folder = home, home.folder if run.place.rank == 0 else None
+        self._run_folder, folder = run_folder, run_folder.folder if run.place.rank == 0 else None
         self._writer = None if folder is None else MetricsWriter(folder, done)
         for record in read_metrics(folder) if folder is not None else []:
             if "checkpoint" in record:
                 saved = record["checkpoint"]
                 self.checkpoints.add(saved["bytes"], saved["seconds"])
-        self._timeline, self._trace = Timeline(run, folder, done), Trace(run, home.folder, done)
+        self._timeline, self._trace = (
+            Timeline(run, folder, done),
+            Trace(run, run_folder.folder, done),
+        )
         logs = run.place.rank == run.place.shard == 0
-        self.loggers = Loggers(requested(run.config) if logs else [], home, run.config, done)
+        self.loggers = Loggers(requested(run.config) if logs else [], run_folder, run.config, done)
         self._live = LiveLine(screen)
         self._screen = screen
         self._steps, self._epochs = run.steps, run.epochs
@@ -169,10 +172,13 @@ class Journal:
 
     def take_over(self) -> None:
         """Keep the records and show the output from now on, if the rank that did so is lost."""
-        run, home = self._run, self._home
+        run, run_folder = self._run, self._run_folder
         if self._writer is None and run.leads:
-            self._writer, home.has_taken_over = MetricsWriter(home.folder, self.step), True
-            self.loggers = Loggers(requested(run.config), home, run.config, self.step)
+            self._writer, run_folder.has_taken_over = (
+                MetricsWriter(run_folder.folder, self.step),
+                True,
+            )
+            self.loggers = Loggers(requested(run.config), run_folder, run.config, self.step)
             self._screen.quiet = False
 
     def is_due(self, step: int) -> bool:
@@ -305,7 +311,7 @@ class Journal:
     def note_plan(self, step: int, plan: PlanConfig, text: str | None = None) -> None:
         """Note the plan of the steps after this one; ``text`` is shown."""
         self.plan = plan
-        self._home.note(plan=dataclasses.asdict(plan))
+        self._run_folder.note(plan=dataclasses.asdict(plan))
         if text is not None:
             self._screen.print(f"step {step}: {text}", soft_wrap=True, markup=False)
         self._write({"step": step, "plan": dataclasses.asdict(plan)})

@@ -36,10 +36,10 @@ class Logger(NamedTuple):
     close: Callable[[], object]
 
 
-def _tensorboard(home: RunFolder, config: Config, done: int) -> Logger:
+def _tensorboard(run_folder: RunFolder, config: Config, done: int) -> Logger:
     from torch.utils.tensorboard import SummaryWriter
 
-    writer = SummaryWriter(home.folder / "tensorboard", purge_step=done + 1, flush_secs=10)
+    writer = SummaryWriter(run_folder.folder / "tensorboard", purge_step=done + 1, flush_secs=10)
 
     def log(values: dict[str, float], step: int) -> None:
         for name, value in values.items():
@@ -48,24 +48,29 @@ def _tensorboard(home: RunFolder, config: Config, done: int) -> Logger:
     return Logger(log, writer.close)
 
 
-def _wandb(home: RunFolder, config: Config, done: int) -> Logger:
+def _wandb(run_folder: RunFolder, config: Config, done: int) -> Logger:
     wandb = importlib.import_module("wandb")
     settings = wandb.Settings(console="off", quiet=True)
     run = wandb.init(
-        id=home.run, dir=home.folder, settings=settings, **_named("WANDB", home, config)
+        id=run_folder.run,
+        dir=run_folder.folder,
+        settings=settings,
+        **_named("WANDB", run_folder, config),
     )
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
-def _trackio(home: RunFolder, config: Config, done: int) -> Logger:
-    run = importlib.import_module("trackio").init(**_named("TRACKIO", home, config))
+def _trackio(run_folder: RunFolder, config: Config, done: int) -> Logger:
+    run = importlib.import_module("trackio").init(**_named("TRACKIO", run_folder, config))
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
-def _named(service: str, home: RunFolder, config: Config) -> dict[str, Any]:
+def _named(service: str, run_folder: RunFolder, config: Config) -> dict[str, Any]:
     return {
         "project": os.environ.get(f"{service}_PROJECT", "thinwire"),
-        "name": os.environ.get(f"{service}_NAME", f"{home.folder.absolute().name}-{home.run[:4]}"),
+        "name": os.environ.get(
+            f"{service}_NAME", f"{run_folder.folder.absolute().name}-{run_folder.run[:4]}"
+        ),
         "config": values_of(config),
         "resume": "allow",
     }
@@ -88,11 +93,11 @@ def requested(config: Config) -> list[str]:
 class Loggers:
     """Those with these ``names``, of a run that has ``done`` steps."""
 
-    def __init__(self, names: list[str], home: RunFolder, config: Config, done: int) -> None:
+    def __init__(self, names: list[str], run_folder: RunFolder, config: Config, done: int) -> None:
         self._open: dict[str, Logger] = {}
         for name in names:
             with self._guarded(name):
-                self._open[name] = _OPENERS[name](home, config, done)
+                self._open[name] = _OPENERS[name](run_folder, config, done)
 
     def log(self, record: Mapping[str, Any]) -> None:
         """Pass on the scalars of a record, as ``metrics.jsonl`` has them."""

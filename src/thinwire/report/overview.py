@@ -18,7 +18,7 @@ from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted, listed, shell_line
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network.sealed.group import SealedGroup
-from thinwire.planning.choosing import course_of, may_rest
+from thinwire.planning.choosing import may_rest, sampler_of
 from thinwire.planning.storage import bytes_text, no_room, remembers, slow_disk
 from thinwire.report.details import shares_text
 from thinwire.report.page import report
@@ -62,7 +62,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     """The lines with which a run begins: what is trained, on what data, over which links."""
     pipeline, link = config.pipeline, config.link
     task, training_samples = task_of(config), len(samples.training)
-    left_out = course_of(config, task, samples.training).left_out
+    left_out = sampler_of(config, task, samples.training).left_out
     counts = [f"{counted(training_samples, 'sample')} to train"]
     counts += [
         f"{len(samples.validation):,} to validate"

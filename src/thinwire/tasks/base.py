@@ -226,7 +226,7 @@ class Model(ABC):
         return self.boundary(edge, 1).requires_grad
 
 
-class Speech(ABC):
+class Generation(ABC):
     """A model that continues texts, with its way from texts to tokens and back."""
 
     model: Model
@@ -346,7 +346,7 @@ class Task(ABC):
     def model(self, config: Config, data: Data) -> Model:
         """The model of a resolved configuration."""
 
-    def speech(self, config: Config, folder: Path) -> Speech:
+    def generation(self, config: Config, folder: Path) -> Generation:
         """What continues texts, of the run in ``folder``; its model's stages have memory, but the
         run's weights are yet to be put in."""
         raise ConfigError(

@@ -91,7 +91,7 @@ def epoch_order(count: int, seed: int, epoch: int) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Course:
+class BatchSampler:
     """The batches of a run: ``count`` samples, ``batch`` of them a step, shared by ``replicas``.
 
     A short last batch is kept; only one in which a replica would have fewer than ``least`` samples

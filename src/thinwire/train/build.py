@@ -21,7 +21,7 @@ from thinwire.console.words import counted
 from thinwire.network.sealed.group import transport_of
 from thinwire.optimizers.registry import OptimizerSpec
 from thinwire.planning import memory, storage
-from thinwire.planning.choosing import course_of
+from thinwire.planning.choosing import sampler_of
 from thinwire.settings.config import (
     Config,
     ConfigError,
@@ -31,7 +31,7 @@ from thinwire.settings.config import (
 from thinwire.settings.plans import OFF, plan_of
 from thinwire.settings.quantities import link_latency, link_rate
 from thinwire.tasks.base import Data, Model, Task
-from thinwire.tasks.batches import Batch, Course, Samples, Split
+from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory, precision
@@ -94,19 +94,19 @@ class Run:
         return devices.Stopwatch(self.place.device)
 
     @functools.cached_property
-    def course(self) -> Course:
+    def sampler(self) -> BatchSampler:
         """The order in which samples are trained on."""
-        return course_of(self.config, self.task, self.samples.training)
+        return sampler_of(self.config, self.task, self.samples.training)
 
     def upcoming(self, done: int = 0) -> Iterator[ReplicaBatch]:
         """What this replica trains on after the first ``done`` steps, for ever."""
-        for epoch, numbers in self.course.steps(done):
+        for epoch, numbers in self.sampler.steps(done):
             every = self.samples.training.targets(torch.cat(numbers))
             yield ReplicaBatch(epoch, numbers[self.place.shard], every)
 
     @property
     def steps_per_epoch(self) -> int:
-        return self.course.steps_per_epoch
+        return self.sampler.steps_per_epoch
 
     @property
     def leads(self) -> bool:
@@ -242,7 +242,7 @@ def build(
         stages,
         transport=among or tw.MemoryTransport(1),
         deadline=config.pipeline.first_deadline,
-        steps_of_epoch=course_of(config, task, samples.training).steps_per_epoch,
+        steps_of_epoch=sampler_of(config, task, samples.training).steps_per_epoch,
     )
     replicas = Replicas(config, model.named_tensors(stages), among, optimizer, groups, place.shard)
     pipeline = build_pipeline(

@@ -44,7 +44,7 @@ def train(
     config: ResolvedConfig,
     data: Data,
     place: RankPlace,
-    home: RunFolder,
+    run_folder: RunFolder,
     screen: Console,
     stop: Stop,
     opens: bool = True,
@@ -56,21 +56,21 @@ def train(
     Raises Stopped, with a checkpoint saved, if ``stop`` was requested; ConfigError if another
     process is working on this run.
     """
-    with home.alone(place.rank):
+    with run_folder.locked(place.rank):
         restarts = 0
         while True:
             try:
-                summary = _train(config, data, place, home, screen, stop, restarts, opens)
+                summary = _train(config, data, place, run_folder, screen, stop, restarts, opens)
                 break
             except Stopped:
-                stop.speaks |= home.has_taken_over
-                if place.rank == 0 or home.has_taken_over:
-                    write_report(home.folder, screen)
+                stop.speaks |= run_folder.has_taken_over
+                if place.rank == 0 or run_folder.has_taken_over:
+                    write_report(run_folder.folder, screen)
                 raise
             except Replan:
-                home, restarts = dataclasses.replace(home, resumed=True), restarts + 1
+                run_folder, restarts = dataclasses.replace(run_folder, resumed=True), restarts + 1
     if closes:
-        closing(screen, summary, home.folder)
+        closing(screen, summary, run_folder.folder)
     return summary
 
 
@@ -78,7 +78,7 @@ def _train(
     config: ResolvedConfig,
     data: Data,
     place: RankPlace,
-    home: RunFolder,
+    run_folder: RunFolder,
     screen: Console,
     stop: Stop,
     times: int,
@@ -86,65 +86,65 @@ def _train(
 ) -> dict[str, Any]:
     """Train with one pipeline, until the run ends or ``auto`` needs another pipeline."""
     requested = config  # saved as the settings, so that a resumed run chooses its plan anew
-    earlier = home.gradients if home.resumed and not times else None
+    earlier = run_folder.gradients if run_folder.resumed and not times else None
     config, automatic = begin(config, data, place, screen, times, earlier)
-    rank_folder = checkpoint_part.rank_folder(home.parts, place.rank)
-    first = place.rank - home.local_rank % place.local_world_size
+    rank_folder = checkpoint_part.rank_folder(run_folder.parts, place.rank)
+    first = place.rank - run_folder.local_rank % place.local_world_size
     local, shown = (
         range(first, first + place.local_world_size),
         screen if opens else Console(quiet=True),
     )
     check = partial(memory.announced, config, local, place.rank, partial(say, shown))
     with waiting(screen, "building the model …"):
-        run = build(config, data, place, rank_folder, _has_rows(home, place.rank), check)
+        run = build(config, data, place, rank_folder, _has_rows(run_folder, place.rank), check)
     # for dropout; it differs between replicas, so nothing that they share may depend on it
     torch.manual_seed(config.train.seed + place.shard)
     with run.accounted():
-        progress = _entered(run, home, screen)
+        progress = _entered(run, run_folder, screen)
     if opens:
         say(screen, opening(config, data, run.samples, run.model, run.steps))
         if run.remembered is not None:
             say(screen, run.remembered)
-    home.keep(requested, steps=run.steps, plan=config.plan)
-    if home.local_rank == 0:
-        run.task.keep(config, data, home.folder)
+    run_folder.keep(requested, steps=run.steps, plan=config.plan)
+    if run_folder.local_rank == 0:
+        run.task.keep(config, data, run_folder.folder)
 
-    journal = Journal(run, home, screen, progress.step)
+    journal = Journal(run, run_folder, screen, progress.step)
     progress.restore(journal)
     if automatic is not None:
         journal.note_plan(progress.step, config.plan)
-    checkpoints = Checkpoints(run, home, journal, progress.step)
+    checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     with run.surviving(), run.accounted():
-        with journal, stop.training(run.pipeline, home.folder):
+        with journal, stop.training(run.pipeline, run_folder.folder):
             try:
                 fit(run, journal, checkpoints, progress.step, automatic)
             except Replan as replan:
                 checkpoints.save(replan.step, references=True)
                 run.close()
                 raise
-        summary = _conclude(run, journal, home, screen)
-    stop.complete(home.folder)
+        summary = _conclude(run, journal, run_folder, screen)
+    stop.complete(run_folder.folder)
     return summary
 
 
-def _entered(run: Run, home: RunFolder, screen: Console) -> ResumedProgress:
+def _entered(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
     """Restore what was saved; a replica that joins others goes on from their step instead."""
     told = Console(quiet=True) if run.place.follows else screen
-    progress = resume(run, home, told) if home.resumed else ResumedProgress()
+    progress = resume(run, run_folder, told) if run_folder.resumed else ResumedProgress()
     step = elastic.enter(run, progress.step)
     if run.place.follows and step:
         say(screen, f"goes on with the others after step {step} of {run.steps}")
     return dataclasses.replace(progress, step=step)
 
 
-def _conclude(run: Run, journal: Journal, home: RunFolder, screen: Console) -> dict[str, Any]:
+def _conclude(run: Run, journal: Journal, run_folder: RunFolder, screen: Console) -> dict[str, Any]:
     """Evaluate the run's model, release what the run holds, and write its summary."""
     place = run.place
-    rank_folder = checkpoint_part.rank_folder(home.parts, place.rank)
+    rank_folder = checkpoint_part.rank_folder(run_folder.parts, place.rank)
     if 0 < journal.best.step < journal.step and (
-        best := choose(home, place.rank, place.world_size)[0]
+        best := choose(run_folder, place.rank, place.world_size)[0]
     ):
-        fetch_weights(run, home, best)
+        fetch_weights(run, run_folder, best)
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
         reached = final_numbers(run)
         summary = summarise(run, journal, reached)
@@ -155,16 +155,16 @@ def _conclude(run: Run, journal: Journal, home: RunFolder, screen: Console) -> d
         storage.discard(rank_folder / checkpoint_part.REFERENCES)
     journal.take_over()
     if run.leads:
-        write_json(home.folder / SUMMARY, summary)
-        write_report(home.folder, screen)
+        write_json(run_folder.folder / SUMMARY, summary)
+        write_report(run_folder.folder, screen)
     return summary
 
 
-def _has_rows(home: RunFolder, rank: int) -> bool:
+def _has_rows(run_folder: RunFolder, rank: int) -> bool:
     """Return whether this rank has references on disk, in any folder of the run's checkpoints."""
     folders = [
         checkpoint_part.rank_folder(parts, rank) / checkpoint_part.REFERENCES
-        for parts in home.all_parts()
+        for parts in run_folder.all_parts()
     ]
     return any(storage.row_files(folder) for folder in folders)
 

@@ -14,7 +14,7 @@ from thinwire.commands.arguments import read_arguments
 from thinwire.resolving.consistency import resolved
 from thinwire.settings.config import ConfigError
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained import speech
+from thinwire.tasks.pretrained import generation
 from thinwire.tasks.registry import task_of
 
 _LAYERS: dict[str, dict[str, Any]] = {
@@ -106,7 +106,7 @@ def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
     task.keep(config, data, tmp_path / "run")
-    speech.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    generation.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         torch.testing.assert_close(
@@ -174,7 +174,7 @@ def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
     assert not torch.equal(weights["lm_head.weight"], weights["shared.weight"])
     (tmp_path / "run").mkdir()
     task.keep(config, data, tmp_path / "run")
-    speech.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    generation.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     x, labels = torch.tensor([[5, 6, 7]]), torch.tensor([[8, 9]])
     exported, first = (
         transformers.T5ForConditionalGeneration.from_pretrained(folder).eval()
@@ -187,7 +187,7 @@ def test_a_model_with_adapters_answers_as_its_base_does_at_first(tmp_path: Path)
     source, answers = model(tmp_path / "model", "T5ForConditionalGeneration"), []
     for more in ([], ["--lora.rank=2"]):
         config, task, _ = given(source, questions(tmp_path / "a.jsonl"), "--nproc=1", *more)
-        spoken = task.speech(config, tmp_path)
+        spoken = task.generation(config, tmp_path)
         spoken.model.stages([0])[0].eval()
         tokens = spoken.generator(0, 1, 0).tokens(spoken.encode("red green", False), 3)
         answers.append([token.id for token in tokens])

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from thinwire.console.words import counted
 from thinwire.settings.config import Config, ConfigError, shortened
 from thinwire.tasks import cuts
-from thinwire.tasks.base import Data, Model, Speech, Task, limits
+from thinwire.tasks.base import Data, Generation, Model, Task, limits
 from thinwire.tasks.memory import check_size
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from thinwire.tasks.batches import Split
 
 
-class _Spoken(Speech):
+class _GptGeneration(Generation):
     """The GPT, to which bytes are tokens."""
 
     end = None
@@ -121,8 +121,8 @@ class Language(Task):
 
         return Gpt(config)
 
-    def speech(self, config: Config, folder: Path) -> Speech:
-        return _Spoken(config)
+    def generation(self, config: Config, folder: Path) -> Generation:
+        return _GptGeneration(config)
 
     def export(
         self,

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from thinwire.models import Token
 from thinwire.settings.config import Config
+from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.pretrained.speech import Spoken
 
 
 class PretrainedOnPairs(Pretrained):
@@ -29,7 +29,7 @@ class PretrainedOnPairs(Pretrained):
         )
 
 
-class Answering(Spoken):
+class Answering(PretrainedGeneration):
     """An encoder-decoder with its tokenizer, which answers as a whole, in one process."""
 
     continues = False

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.settings.config import Config
-from thinwire.tasks.base import Data, Model, Speech, limits
+from thinwire.tasks.base import Data, Generation, Model, limits
 from thinwire.tasks.pretrained.task import Causal
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Seq2Seq(Causal):
         assert isinstance(data, Pairs)
         return PretrainedOnPairs(config, data.widths)
 
-    def speech(self, config: Config, folder: Path) -> Speech:
+    def generation(self, config: Config, folder: Path) -> Generation:
         from thinwire.tasks.pretrained.model import bare
         from thinwire.tasks.pretrained.seq2seq_model import Answering
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.console.words import counted
 from thinwire.settings.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.tasks.base import Data, Model, Speech, Task, limits
+from thinwire.tasks.base import Data, Generation, Model, Task, limits
 
 if TYPE_CHECKING:
     import torch
@@ -188,11 +188,11 @@ class Causal(Task):
                 return Pretrained(config, context_of(config, limit, config.data.pack), ())
         return None
 
-    def speech(self, config: Config, folder: Path) -> Speech:
+    def generation(self, config: Config, folder: Path) -> Generation:
+        from thinwire.tasks.pretrained.generation import PretrainedGeneration
         from thinwire.tasks.pretrained.model import bare
-        from thinwire.tasks.pretrained.speech import Spoken
 
-        return Spoken(config, folder, self.limit(bare(config).config))
+        return PretrainedGeneration(config, folder, self.limit(bare(config).config))
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.tasks.pretrained.exporting import keep
@@ -240,8 +240,8 @@ class Classifier(Causal):
         names = [str(own.id2label.get(int(place), place)) for place in numbers]
         return numbers if names == [f"LABEL_{place}" for place in numbers] else names
 
-    def speech(self, config: Config, folder: Path) -> Speech:
-        return Task.speech(self, config, folder)
+    def generation(self, config: Config, folder: Path) -> Generation:
+        return Task.generation(self, config, folder)
 
     def loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw

@@ -14,8 +14,8 @@ import thinwire as tw
 from tests.models import saved
 from thinwire.network import MemoryTransport
 from thinwire.settings import by_name
+from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.seq2seq_model import Answering
-from thinwire.tasks.pretrained.speech import Spoken
 
 PROMPT, MOST = torch.tensor([7, 8, 9, 10, 8]), 12
 LONG_ROPE = {
@@ -44,10 +44,10 @@ def expected(model: Any) -> list[int]:
     return list(found[1 if model.config.is_encoder_decoder else len(PROMPT) :])
 
 
-def speech_of(folder: Path, model: Any, kind: str = "causal-lm") -> Any:
+def generation_of(folder: Path, model: Any, kind: str = "causal-lm") -> Any:
     model.save_pretrained(folder)
     config = by_name.build({"model.path": str(folder), "model.kind": kind, "pipeline.stages": 1})
-    return (Spoken if kind == "causal-lm" else Answering)(config, folder / "run", 64)
+    return (PretrainedGeneration if kind == "causal-lm" else Answering)(config, folder / "run", 64)
 
 
 def generated(model: Any, count: int, ends: Any = None, **options: Any) -> list[int]:
@@ -71,7 +71,7 @@ def generated(model: Any, count: int, ends: Any = None, **options: Any) -> list[
 def test_every_stop_token_ends_the_text(tmp_path: Path, stages: int) -> None:
     model = model_in(tmp_path)
     model.generation_config.eos_token_id = [2, expected(model)[3]]
-    assert generated(model, stages, speech_of(tmp_path, model).ends(False)) == expected(model)
+    assert generated(model, stages, generation_of(tmp_path, model).ends(False)) == expected(model)
 
 
 @pytest.mark.parametrize("stages", [1, 3])
@@ -81,8 +81,8 @@ def test_logits_processors_apply(tmp_path: Path, stages: int) -> None:
     model.generation_config.update(
         repetition_penalty=3.0, begin_suppress_tokens=plain[:1], suppress_tokens=plain[2:3]
     )
-    speech = speech_of(tmp_path, model)
-    found = generated(model, stages, speech.ends(False), processor_for=speech.processor_for)
+    generation = generation_of(tmp_path, model)
+    found = generated(model, stages, generation.ends(False), processor_for=generation.processor_for)
     assert found == expected(model) != plain
 
 
@@ -104,20 +104,22 @@ def test_an_encoder_decoder_stops_at_every_stop_token(tmp_path: Path) -> None:
     model = transformers.T5ForConditionalGeneration(config).eval()
     model.generation_config.no_repeat_ngram_size = 1
     model.generation_config.eos_token_id = [2, expected(model)[3]]
-    speech = speech_of(tmp_path, model, "seq2seq")
-    speech.model.stages([0])
-    found = speech.generator(0.0, 1.0, 0).tokens(PROMPT, MOST, speech.ends(False))
+    generation = generation_of(tmp_path, model, "seq2seq")
+    generation.model.stages([0])
+    found = generation.generator(0.0, 1.0, 0).tokens(PROMPT, MOST, generation.ends(False))
     assert [token.id for token in found] == expected(model)
 
 
 def test_a_chat_ends_with_the_tag_of_its_template(tmp_path: Path) -> None:
     model = model_in(tmp_path)
     (tmp_path / "chat_template.jinja").write_text(saved.TEMPLATE.replace("</s>", "<unk>"))
-    speech = speech_of(tmp_path, model)
-    assert (speech.ends(True), speech.ends(False)) == ({2, 3}, {2})
+    generation = generation_of(tmp_path, model)
+    assert (generation.ends(True), generation.ends(False)) == ({2, 3}, {2})
 
 
 def test_ignored_settings_are_named(tmp_path: Path) -> None:
     model = model_in(tmp_path)
     model.generation_config.update(num_beams=4, length_penalty=2.0)
-    assert speech_of(tmp_path, model).notes == ["num_beams of generation_config.json is ignored"]
+    assert generation_of(tmp_path, model).notes == [
+        "num_beams of generation_config.json is ignored"
+    ]

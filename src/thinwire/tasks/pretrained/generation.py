@@ -17,7 +17,7 @@ from thinwire.models.cutting import base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.settings.config import Config, ConfigError
-from thinwire.tasks.base import Speech
+from thinwire.tasks.base import Generation
 from thinwire.tasks.pretrained.chats import TemplateError
 from thinwire.tasks.pretrained.exporting import export as export
 from thinwire.tasks.pretrained.exporting import keep as keep
@@ -35,7 +35,7 @@ _IGNORED = {
 }
 
 
-class Spoken(Speech):
+class PretrainedGeneration(Generation):
     """A causal language model with its tokenizer and its generation_config.json."""
 
     def __init__(self, config: Config, folder: Path, limit: int) -> None:
