@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-fast test-torch test-zoo test-parity test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-fast test-torch test-zoo test-parity test-combinations test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -74,6 +74,10 @@ test-parity: $(VENV)/installed-dev build/bitsandbytes/installed
 build/bitsandbytes/installed: | $(VENV)/installed-dev
 	$(INSTALL) --no-deps --upgrade --target $(@D) 'bitsandbytes>=0.50'
 	touch $@
+
+# A short run with each pair of distributed features that is allowed: five minutes.
+test-combinations: $(VENV)/installed-dev
+	$(RUN) pytest -n 2 --dist worksteal tests/combinations.py $(ARGS)
 
 # Runs of start and join that are killed, stopped and cut: ten in two minutes, or ARGS=--trials=100.
 test-chaos: $(VENV)/installed-dev
