@@ -198,7 +198,7 @@ def test_a_damaged_measurement_is_refused(name: str, value: Any, tmp_path: Path)
     link |= {"rate_out_both": 1e6, "rate_in_both": 1e6}
     ranks = [{"host": "a", "speed": 1e9}, {"host": "b", "speed": 1e9}]
     (tmp_path / "m.json").write_text(json.dumps({"ranks": ranks, "links": [link]}))
-    with pytest.raises(ConfigError, match="is not what thinwire doctor --json has written"):
+    with pytest.raises(ConfigError, match="is not the output of thinwire doctor --json"):
         sites.read(tmp_path / "m.json")
 
 
@@ -227,9 +227,9 @@ def test_a_machine_with_more_memory_gets_more_of_what_fits_nowhere() -> None:
     [
         (
             'latency = "1ms"\n[[host]]\nname = "a"\n[[host]]\nname = "b"\nrate = "1gbit"',
-            "fast a sen",
+            "bandwidth of a is missing",
         ),
-        ('[[host]]\nrate = "1gbit"\n[[host]]\nrate = "1gbit"', "nothing tells the latency between"),
+        ('[[host]]\nrate = "1gbit"\n[[host]]\nrate = "1gbit"', "the latency between"),
     ],
 )
 def test_what_is_not_told_of_a_network_is_asked_for(text: str, says: str, tmp_path: Path) -> None:

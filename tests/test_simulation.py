@@ -128,16 +128,6 @@ def test_replicas_wait_for_the_slowest_and_exchange_seldom_where_they_are_told_t
     assert each.seconds - seldom.seconds == pytest.approx(0.9 * 0.82)
 
 
-def test_spans_tell_what_ran_when() -> None:
-    edge = Edge(Message(0), Message(0))
-    job = Job("1F1B", 2, 2, [Compute(1, 2)] * 2, [edge], Network([Host()] * 2))
-    step = simulate(job, traced=True)
-    first = min(step.spans, key=lambda span: span.start)
-    assert (first.rank, first.what, first.stage, first.start) == (0, What.FORWARD, 0, 0)
-    assert max(span.end for span in step.spans) == pytest.approx(step.seconds)
-    assert step.compute == [6, 6]
-
-
 def test_a_full_uplink_holds_back_what_comes_down() -> None:
     """As acknowledgements then wait there: measured, and simulated."""
     way = Route(0.0, 2e6, 40e6, 2e6, 5e6)

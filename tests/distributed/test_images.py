@@ -199,7 +199,7 @@ def check_visits(case: str, forward: Any, remembered: dict[str, Any], shown: str
     elif case == "new ones each epoch":
         assert forward["hit_rate"] == 0
         assert not any(remembered.values())
-        assert "note: delta(int4) meets no sample again, since each epoch has new" in shown
+        assert "note: delta(int4) sees no sample twice, since each epoch has new" in shown
         assert "There was no room" not in shown
     elif case == "frozen":
         assert forward["rested"] > 0
@@ -226,7 +226,7 @@ def test_other_stages_go_on_with_the_same_weights_and_statistics(
     for found, shown in pool.run(loaded, words, str(folder), world_size=after):
         assert found.items() <= saved(folder).items()
         assert "goes on after step 5" in shown
-        assert "the links' counters begin anew" in shown
+        assert "the links' counters are reset" in shown
     found = pool.run(run, words, str(folder), resumed=True, world_size=after)
     assert {one.how for one in found} == {"complete"}, found
     numbers = ("train_loss", "val_loss", "val_accuracy", "test_loss", "test_accuracy")

@@ -195,8 +195,8 @@ CHANGES = {
         ["--parallel.data=3", "--parallel.pipeline=1"],
         "now 1 on 3, in 3 replicas instead of 2",
     ),
-    "other gradients": (4, ["--gradients=int8"], "replicas average in another way now"),
-    "by themselves": (4, ["--parallel.sync-every=2"], "replicas average in another way now"),
+    "other gradients": (4, ["--gradients=int8"], "exchange between replicas has changed"),
+    "by themselves": (4, ["--parallel.sync-every=2"], "exchange between replicas has changed"),
 }
 
 
@@ -270,7 +270,7 @@ def moved(rank: int, world_size: int, folder: str) -> bool:
         save_file(tensors, target / "model.safetensors")
         return values
 
-    checkpoint_part.write(Path(folder), part.manifest["step"], fill)
+    checkpoint_part.begin(Path(folder), part.manifest["step"], fill)()
     return True
 
 

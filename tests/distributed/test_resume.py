@@ -230,7 +230,7 @@ def test_other_stages_begin_with_the_same_weights_wherever_they_are(
     pool.run(run, options, str(folder), ending=Ending(stop_at=5), world_size=before)
     for rank, (found, shown) in enumerate(pool.run(loaded, others, str(folder), world_size=after)):
         assert found.items() <= saved(folder).items(), f"rank {rank}"
-        assert f"{line}: the links' counters begin anew and their references are dropped" in shown
+        assert f"{line}: the links' counters are reset and their references are dropped" in shown
         assert "goes on after step 5" in shown
     # each rank on a machine that has some of the parts, or none: the rest is sent
     machines = {rank: str(tmp_path / f"machine-{rank}") for rank in range(after)}

@@ -188,7 +188,7 @@ def test_what_cannot_be_evaluated_is_told_in_one_line(pool: Pool, tmp_path: Path
         ("--recalibrate",): "the model keeps no running statistics",
         ("--recalibrate=x",): "'x' is no number of samples",
         ("--statistics=nothing",): "can't read the statistics nothing",
-        ("--statistics=a", "--recalibrate"): "are two ways to the same",
+        ("--statistics=a", "--recalibrate"): "exclude each other",
         ("--codec=topk:0.2,mask=shared",): "only gradients take their mask from activations",
         ("--split=train",): "invalid choice: 'train'",
     }
@@ -200,7 +200,7 @@ def test_what_cannot_be_evaluated_is_told_in_one_line(pool: Pool, tmp_path: Path
         part.rename(tmp_path / "elsewhere")
     ((found, _),) = pool.run(scored, [], folder, world_size=1)
     assert isinstance(found, str)
-    assert "there is no part of rank-1" in found
+    assert "there is no shard of rank-1" in found
 
 
 def test_only_a_plan_that_changes_the_function_is_warned_of() -> None:

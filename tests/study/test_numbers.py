@@ -61,9 +61,9 @@ def result(key: str = "a", seed: int = 0, loss: float = 1.0, **more: Any) -> dic
 def test_a_step_takes_compute_or_the_link_whichever_is_longer() -> None:
     one = result()
     assert slow_link.compute_s(one) == pytest.approx(0.01 / 2 * 5 / 4)
-    assert slow_link.seconds(one, 1e9) == pytest.approx(200 * 0.00625)
+    assert slow_link.seconds_to(one, 1e9, 1.0) == pytest.approx(200 * 0.00625)
     # 80,000 bits, then 40,000, at 10 kbit/s
-    assert slow_link.seconds(one, 1e4) == pytest.approx(8 + 4)
+    assert slow_link.seconds_to(one, 1e4, 1.0) == pytest.approx(8 + 4)
 
 
 def test_the_time_to_a_loss_is_interpolated_between_epochs() -> None:

@@ -115,7 +115,9 @@ def test_a_study_that_is_stopped_saves_its_runs_and_goes_on(
     for manifest in saved.glob("step-*/manifest.json"):
         manifest.write_text("{}")
     monkeypatch.setattr(runner.Runner, "_process", forked)
-    with pytest.raises(ConfigError, match=r"is damaged.*; remove .*/runs/\w+ to run it anew"):
+    with pytest.raises(
+        ConfigError, match=r"is damaged.*; remove .*/runs/\w+ to run it from scratch"
+    ):
         study_command.run([str(grid), "--out", str(out)])
 
 

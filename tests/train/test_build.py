@@ -34,7 +34,7 @@ def config(*words: str) -> Config:
         (("--steps=6",), f"forward {TILE}, since 1.5 epochs are planned"),
         (
             (HALF, "--train.epochs=2"),
-            "forward delta(int4), since 2 epochs are planned and frozen stages can rest",
+            "forward delta(int4), since 2 epochs are planned and frozen stages can be skipped",
         ),
         (
             (HALF, "--steps=7"),
@@ -76,7 +76,7 @@ def opening(*words: str, steps: int = 8) -> str:
 
 
 def test_frozen_stages_that_cannot_rest_are_told() -> None:
-    note = "note: no frozen stage can rest: tile remembers no samples"
+    note = "note: no frozen stage is skipped: tile caches no samples"
     assert note in opening(HALF, "--forward=tile")
     assert note not in opening(HALF, "--forward=tile", steps=4)  # nothing recurs
     assert note not in opening("--train.frozen=1", "--forward=tile")

@@ -15,7 +15,7 @@ def test_gains_are_told_by_link_and_kind() -> None:
         {"replica": 0, "edge": 1, "direction": "backward", "gain_db": {"value": 5.59}},
     ]
     assert gains_sentence(links) == (
-        "Expected by both ends, in dB (6 are a bit a value): forward 0→1 first 8.6, change 6.1; "
+        "Prediction gain in dB (6 dB save one bit per value): forward 0→1 first 8.6, change 6.1; "
         "backward 2→1 value 5.6."
     )
     assert gains_sentence(links[1:2]) is None

@@ -341,7 +341,7 @@ def test_a_run_that_goes_on_is_not_resumed_a_second_time(tmp_path: Path) -> None
         result = run("--resume", "run", cwd=tmp_path, code=2)
         (line,) = result.stderr.splitlines()
         assert line.startswith("thinwire: error: rank 0: ")
-        assert line.endswith(" is in use by a run that goes on; wait until it ends, or stop it")
+        assert line.endswith(" is in use by a run in progress; wait until it ends, or stop it")
         assert process.poll() is None
         assert inspection.describe(tmp_path / "run")["running"]
         process.kill()

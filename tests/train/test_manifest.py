@@ -120,7 +120,7 @@ def test_forged_tensors_are_one_error_that_names_the_part(
     forge(part, manifest)
     if (name, how) == ("optimizer", "names"):
         return  # no state of these parameters: the optimizer begins anew
-    with pytest.raises(WorkerError, match="step-00000004 is not a part of this run"):
+    with pytest.raises(WorkerError, match="step-00000004 is not a checkpoint shard of this run"):
         pool.run(loaded, [], str(folder), world_size=1)
 
 
@@ -150,7 +150,7 @@ def test_what_lies_in_the_place_of_a_part_is_no_obstacle(tmp_path: Path) -> None
     (own / ".step-00000004").symlink_to(elsewhere)
     (own / ".step-00000004.deleted").symlink_to(tmp_path / "nowhere")
     for step in (3, 4):
-        checkpoint_part.write(own, step, lambda folder: {})
+        checkpoint_part.begin(own, step, lambda folder: {})()
     assert elsewhere.is_dir()
     assert sorted(path.name for path in own.iterdir()) == ["step-00000003", "step-00000004"]
     (own / "step-00000003" / checkpoint_part.MANIFEST).unlink()

@@ -84,7 +84,7 @@ FOLDERS = {  # settings, samples: what is said of them
     ),
     "checkpoints": (
         "--checkpoint.every=5",
-        "They are in RAM, and what checkpoints need of them in {0} (7 GB free)",
+        "They are in RAM, and the copies for checkpoints in {0} (7 GB free)",
     ),
     "checkpoints without a disk": (
         "--checkpoint.every=5 --ref.disk=0",
@@ -93,7 +93,7 @@ FOLDERS = {  # settings, samples: what is said of them
     "both": (
         "--ref.budget=100kb --checkpoint.every=5",
         (
-            "Up to 100 kB of them are in RAM, the others and what checkpoints need in {0} "
+            "Up to 100 kB of them are in RAM, the others and the copies for checkpoints in {0} "
             "(7 GB free)"
         ),
     ),
@@ -249,7 +249,7 @@ def test_visits_for_which_there_was_no_room_are_told_at_the_end():
     found = summary(first=50, change=25, value=25)
     line = storage.no_room(found)
     assert line is not None
-    assert line.startswith("There was no room to remember the sample at 25.0 % of visits")
+    assert line.startswith("There was no room to cache the sample at 25.0 % of visits")
     assert "raise --ref.budget" in line
     found["config"]["ref"]["disk"] = "1gb"
     assert "raise --ref.disk" in str(storage.no_room(found))

@@ -1,7 +1,7 @@
-"""One rank's part of a checkpoint: a folder that is written atomically, and verified when read.
+"""One rank's shard of a checkpoint: a folder that is written atomically, and verified when read.
 
-A part is ``<rank folder>/step-00000200/``. It is written under a temporary name; its files and
-folders are flushed to the disk, then it is renamed. ``manifest.json`` says what it holds, with the
+A shard is ``<rank folder>/step-00000200/``. It is written under a temporary name; its files and
+folders are flushed to the disk, then it is renamed. ``manifest.json`` lists its content, with the
 size and the digest of each file, and has a digest of its own, so that damage is always noticed.
 """
 
@@ -29,20 +29,20 @@ from thinwire.store.flush import flush
 
 FORMAT = 1  # of the manifest
 MANIFEST = "manifest.json"
-REFERENCES = "references"  # in a rank's folder: rows that its parts name
-COPY = "copy"  # beside the ranks' folders: all parts of one step, on the machine of thinwire start
-HELD = ".held-{}"  # in a rank's folder: the part of this step is being copied
+REFERENCES = "references"  # in a rank's folder: rows that its shards name
+COPY = "copy"  # beside the ranks' folders: all shards of one step, on the machine of thinwire start
+HELD = ".held-{}"  # in a rank's folder: the shard of this step is being copied
 _STEP = re.compile(r"step-(\d{8,})")
 _RANK = re.compile(r"rank-(\d+)")
 _CHUNK = 1 << 20  # bytes read at a time
 
 
 class DamagedError(ValueError):
-    """Raised for a damaged part; the message says what is wrong."""
+    """Raised for a damaged shard; the message describes the damage."""
 
 
 class Content(enum.IntEnum):
-    """How much of a part a copy holds. Each level includes the lower ones."""
+    """How much of a shard a copy holds. Each level includes the lower ones."""
 
     COUNTERS = 0  # the manifest alone
     WEIGHTS = 1  # enough to export, evaluate and generate
@@ -51,7 +51,7 @@ class Content(enum.IntEnum):
 
     @classmethod
     def of(cls, name: str) -> Content:
-        """Return the lowest level that includes a file of a part, or a file of reference rows."""
+        """Return the lowest level that includes a file of a shard, or a file of reference rows."""
         file = name.rpartition("/")[2]
         if file == MANIFEST:
             return cls.COUNTERS
@@ -62,7 +62,7 @@ class Content(enum.IntEnum):
 
 @dataclasses.dataclass(frozen=True)
 class CheckpointPart:
-    """A part whose manifest is intact; its files are checked by ``verify``."""
+    """A shard whose manifest is intact; its files are checked by ``verify``."""
 
     folder: Path
     manifest: dict[str, Any]
@@ -74,25 +74,25 @@ class CheckpointPart:
 
     @property
     def content(self) -> Content:
-        """How much of the part is here; only a copy is ever less than whole."""
+        """How much of the shard is here; only a copy is ever less than whole."""
         return Content(self.manifest.get("content", Content.WHOLE))
 
 
-def rank_folder(home: Path, rank: int) -> Path:
-    """Return the folder for a rank's parts, to which only that rank writes."""
-    return home / f"rank-{rank}"
+def rank_folder(parent: Path, rank: int) -> Path:
+    """Return the folder for a rank's shards, to which only that rank writes."""
+    return parent / f"rank-{rank}"
 
 
-def rank_folders(home: Path) -> dict[int, Path]:
+def rank_folders(parent: Path) -> dict[int, Path]:
     """Return the rank folders on this machine, by rank."""
-    if not home.is_dir():
+    if not parent.is_dir():
         return {}
-    folders = {int(m[1]): path for path in home.iterdir() if (m := _RANK.fullmatch(path.name))}
+    folders = {int(m[1]): path for path in parent.iterdir() if (m := _RANK.fullmatch(path.name))}
     return dict(sorted(folders.items()))
 
 
 def step_folders(rank_path: Path) -> dict[int, Path]:
-    """Return the parts in a rank's folder by step, oldest first, including damaged ones."""
+    """Return the shards in a rank's folder by step, oldest first, including damaged ones."""
     if not rank_path.is_dir():
         return {}
     folders = {int(m[1]): path for path in rank_path.iterdir() if (m := _STEP.fullmatch(path.name))}
@@ -104,7 +104,7 @@ def _name_of(step: int) -> str:
 
 
 def unfinished(rank_path: Path) -> list[Path]:
-    """List partly written or partly deleted parts, left by a process that was killed."""
+    """List partly written or partly deleted shards, left by a process that was killed."""
     return sorted(rank_path.glob(".step-*")) if rank_path.is_dir() else []
 
 
@@ -115,17 +115,14 @@ def prepare(rank_path: Path) -> None:
         flush(folder)
 
 
-def write(rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]) -> CheckpointPart:
-    """Write the part of ``step``: ``fill`` puts files into a folder, and returns the manifest's
-    values. A part of the same step is replaced.
-    """
-    return begin(rank_path, step, fill)()
-
-
 def begin(
     rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]
 ) -> Callable[[], CheckpointPart]:
-    """Do as much of ``write`` as needs the run to stand still; returns what does the rest."""
+    """Begin to write the shard of ``step``, and return the function that completes it.
+
+    ``fill`` puts files into a folder and returns the manifest's values; training has to pause only
+    for this. A shard of the same step is replaced.
+    """
     for left in unfinished(rank_path):
         _remove(left)
     name = _name_of(step)
@@ -162,7 +159,7 @@ def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
 
 
 def reduce_to(folder: Path, content: Content) -> None:
-    """Make the copy of a part in ``folder`` an intact part that holds at most ``content``.
+    """Make the copy of a shard in ``folder`` an intact shard that holds at most ``content``.
 
     The files that are left out need not be there. Raises DamagedError or OSError.
     """
@@ -174,12 +171,12 @@ def reduce_to(folder: Path, content: Content) -> None:
         del manifest["files"][name]
         (folder / name).unlink(missing_ok=True)
     manifest["pipeline"]["references"] = []
-    (folder / MANIFEST).unlink()  # it may be a hard link to the manifest of the whole part
+    (folder / MANIFEST).unlink()  # it may be a hard link to the manifest of the whole shard
     _write_manifest(folder, manifest | {"content": int(content)})
 
 
 def delete(folder: Path) -> None:
-    """Delete a part; ended half way, it leaves nothing that looks like one."""
+    """Delete a shard; an interrupted deletion leaves nothing that looks like one."""
     hidden = folder.with_name(f".{folder.name}.deleted")
     if os.path.lexists(hidden):
         _remove(hidden)
@@ -188,7 +185,7 @@ def delete(folder: Path) -> None:
 
 
 def _remove(path: Path) -> None:
-    """Delete a folder, or what somebody has put in its place; a link, not what it leads to."""
+    """Delete a folder, or a file in its place; a symbolic link is not followed."""
     if path.is_symlink() or not path.is_dir():
         path.unlink()
     else:
@@ -196,7 +193,7 @@ def _remove(path: Path) -> None:
 
 
 def read(folder: Path) -> CheckpointPart:
-    """Read the manifest of the part in ``folder``. Raises DamagedError if it is not intact."""
+    """Read the manifest of the shard in ``folder``. Raises DamagedError if it is not intact."""
     try:
         if not _may_be_read(folder / MANIFEST):
             raise DamagedError(f"{MANIFEST} is no file")
@@ -242,7 +239,7 @@ def verify(part: CheckpointPart) -> None:
 
 
 def parts(rank_path: Path) -> Iterator[CheckpointPart]:
-    """Yield the parts in a rank's folder whose manifest is intact, oldest first."""
+    """Yield the shards in a rank's folder whose manifest is intact, oldest first."""
     for folder in step_folders(rank_path).values():
         try:
             yield read(folder)

@@ -1,8 +1,8 @@
-"""Save a run: every rank writes its part, and old checkpoints are deleted once all have done so.
+"""Save a run: every rank writes its shard, and old checkpoints are deleted once all have done so.
 
-A two-phase commit that needs no shared disk: each rank writes and syncs its part, then all exchange
-which parts they have. Older checkpoints are deleted only after that, and the last two complete ones
-are kept, so a run that is killed at any point leaves a complete checkpoint.
+This is a two-phase commit that needs no shared disk: each rank writes and syncs its shard, then all
+exchange which shards they have. Older checkpoints are deleted only after that, and the last two
+complete ones are kept, so a run that is killed at any point leaves a complete checkpoint.
 """
 
 from __future__ import annotations
@@ -29,8 +29,7 @@ from thinwire.checkpoint.manifest import versions
 from thinwire.checkpoint.run_folder import RunFolder
 from thinwire.console.bar import expected
 from thinwire.data_parallel.background import Background
-from thinwire.devices import generator_states as generator_states
-from thinwire.devices import set_generator_states as set_generator_states
+from thinwire.devices import generator_states
 from thinwire.pipeline.references import rows_of
 from thinwire.planning import storage
 from thinwire.settings.spelling import to_toml
@@ -46,8 +45,7 @@ KEPT = 2  # the last one may turn out damaged
 
 
 class Key(NamedTuple):
-    """What the parts of one checkpoint have in common: step, attempt, world size, and how many
-    ranks the run had lost."""
+    """Identifies a checkpoint by its step, attempt, world size and number of lost ranks."""
 
     step: int
     attempt: str
@@ -56,12 +54,12 @@ class Key(NamedTuple):
 
     @property
     def parts(self) -> int:
-        """The number of parts of a complete checkpoint."""
+        """The number of shards of a complete checkpoint."""
         return self.world_size - self.lost
 
 
 def key_of(part: checkpoint_part.CheckpointPart) -> Key:
-    """Return the key of the checkpoint that a part belongs to."""
+    """Return the key of the checkpoint that a shard belongs to."""
     manifest = part.manifest
     return Key(
         manifest["step"], manifest["attempt"], manifest["world_size"], len(manifest.get("lost", ()))
@@ -69,7 +67,7 @@ def key_of(part: checkpoint_part.CheckpointPart) -> Key:
 
 
 class Checkpoints:
-    """Writes this rank's parts of a run's checkpoints; ``done``: the last saved step."""
+    """Writes this rank's shards of a run's checkpoints; ``done``: the last saved step."""
 
     def __init__(self, run: Run, run_folder: RunFolder, journal: Journal, done: int) -> None:
         self._run, self._run_folder, self._journal = run, run_folder, journal
@@ -98,7 +96,7 @@ class Checkpoints:
             self.settle()
 
     def save_beside(self, step: int) -> None:
-        """As ``save``; where checkpoints are rare, the disk catches up until ``settle``."""
+        """Like ``save``, but if checkpoints are rare, write asynchronously until ``settle``."""
         if 2 * self._lag > (self._run.config.checkpoint.every or 0):
             self.save(step, references=True)
             return
@@ -140,7 +138,8 @@ class Checkpoints:
             nbytes = work.result().nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
-        parts = list(self._parts())
+        intact = (part for folder in self._folders() for part in checkpoint_part.parts(folder))
+        parts = [part for part in intact if part.manifest["run"] == self._run_folder.run]
         part_keys = [(part.manifest["rank"], key_of(part)) for part in parts]
         reports = ranks.gather_json({"problem": problem, "bytes": nbytes, "held": part_keys})
         if problem is not None:
@@ -150,7 +149,7 @@ class Checkpoints:
                 raise tw.LinkError(f"rank {rank}: {report['problem']}")
         self._run_folder.note(committed=step, **({"best": best} if best else {}))
         saved_parts = [(w, Key(*key)) for report in reports for w, key in report["held"]]
-        # parts of this or a later step from an earlier attempt were skipped on resume as damaged
+        # shards of this or a later step from an earlier attempt were skipped on resume as damaged
         attempt = self._run_folder.attempt
         complete = _complete(
             (w, k) for w, k in saved_parts if k.step < step or k.attempt == attempt
@@ -169,15 +168,6 @@ class Checkpoints:
                 is_orphaned = rank >= place.world_size and self._run_folder.local_rank == 0
                 if rank == place.rank or is_orphaned:
                     yield folder
-
-    def _parts(self) -> Iterator[checkpoint_part.CheckpointPart]:
-        """Yield the intact parts of this run that this rank manages."""
-        for folder in self._folders():
-            yield from (
-                p
-                for p in checkpoint_part.parts(folder)
-                if p.manifest["run"] == self._run_folder.run
-            )
 
     def _prune(
         self,
@@ -211,7 +201,7 @@ class Checkpoints:
     def _delete_unused_references(
         self, kept_parts: Iterable[checkpoint_part.CheckpointPart]
     ) -> None:
-        """Delete stored references that none of the kept parts uses, left from other stages or
+        """Delete stored references that none of the kept shards uses, left from other stages or
         another plan."""
         manifests = [
             part.manifest["pipeline"]
@@ -257,7 +247,7 @@ class Checkpoints:
 
 
 def _complete(parts: Iterable[tuple[int, Key]]) -> list[Key]:
-    """Return the complete checkpoints; ``parts``: rank and key of each part."""
+    """Return the complete checkpoints; ``parts``: rank and key of each shard."""
     writers: dict[Key, set[int]] = {}
     for writer, key in parts:
         writers.setdefault(key, set()).add(writer)

@@ -1,6 +1,6 @@
-"""Find the checkpoint to resume from: the newest one whose parts are all intact.
+"""Find the checkpoint to resume from: the newest one whose shards are all intact.
 
-Each rank examines the parts on its machine and shares the result; machines need no common disk.
+Each rank examines the shards on its machine and shares the result; machines need no common disk.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ Fits = Callable[[Mapping[str, Any]], bool]
 
 @dataclasses.dataclass(frozen=True)
 class LatestCheckpoint:
-    """A complete checkpoint, and the parts of it that this rank can read.
+    """A complete checkpoint, and the shards of it that this rank can read.
 
-    ``same``: every rank has its own part, with the stages that it has now; ``parts`` then has only
-    that part. Otherwise ``parts`` has all intact parts on this machine, by the rank that wrote
-    them. ``first``: the first rank of the first replica of which all parts are there.
+    ``same``: every rank has its own shard, with the stages that it has now; ``parts`` then has only
+    that shard. Otherwise ``parts`` has all intact shards on this machine, by the rank that wrote
+    them. ``first``: the first rank of the first replica of which all shards are there.
     """
 
     key: Key
@@ -37,23 +37,23 @@ class LatestCheckpoint:
 
 
 @dataclasses.dataclass(frozen=True)
-class _VisibleParts:
-    """The checkpoints on a rank's machine, each with its parts, and errors of damaged parts."""
+class _VisibleShards:
+    """The checkpoints on a rank's machine, each with its shards, and errors of damaged shards."""
 
     parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]]
     damaged: list[str]
 
-    def holding(self, content: Content) -> _VisibleParts:
+    def holding(self, content: Content) -> _VisibleShards:
         """Return this view without the copies that hold less than ``content``."""
         parts = {
             key: {writer: part for writer, part in by_writer.items() if part.content >= content}
             for key, by_writer in self.parts.items()
         }
-        return _VisibleParts(parts, self.damaged)
+        return _VisibleShards(parts, self.damaged)
 
-    def told(self, rank: int, fits: Fits) -> dict[str, Any]:
-        """Return this view as JSON values: for each checkpoint the ranks whose parts are present,
-        and whether this rank's own part fits."""
+    def as_json(self, rank: int, fits: Fits) -> dict[str, Any]:
+        """Return this view as JSON values: for each checkpoint the ranks whose shards are present,
+        and whether this rank's own shard fits."""
         return {
             "seen": [
                 [key, sorted(by_writer), rank in by_writer and fits(by_writer[rank].manifest)]
@@ -77,11 +77,11 @@ def choose(
     own_view = everything.holding(Content.TRAINING) if fits else everything
     results = [key for key, parts in everything.parts.items() if parts != own_view.parts[key]]
     views = ranks.gather_json(
-        own_view.told(rank, fits or (lambda manifest: False))
+        own_view.as_json(rank, fits or (lambda manifest: False))
         | {"committed": facts.get("committed", 0), "best": None if fits else facts.get("best")}
         | {"results": results}
     )
-    lines = [f"{line}, so it is skipped" for line in _unique_lines(views, "damaged")]
+    lines = [f"{line}, so it is skipped" for line in _damage_reports(views)]
     viewers: dict[Key, dict[int, set[int]]] = {}  # by checkpoint and writer, the ranks that see it
     fitting: dict[Key, int] = {}
     for viewer, view in enumerate(views):
@@ -97,10 +97,10 @@ def choose(
         if len(viewers[key]) < key.parts:
             lacking = sorted(set(range(key.world_size)) - set(viewers[key]))
             missing = ", ".join(f"rank-{writer}" for writer in lacking)
-            lines.append(f"step {key.step} is skipped: there is no part of {missing}")
+            lines.append(f"step {key.step} is skipped: there is no shard of {missing}")
             continue
         same = key.world_size == world_size and fitting[key] == world_size
-        parts, is_complete, damaged = _verify_parts(own_view.parts.get(key, {}), key, rank, same)
+        parts, is_complete, damaged = _verify_shards(own_view.parts.get(key, {}), key, rank, same)
         lines += [f"{line}, so it is skipped" for line in damaged]
         if is_complete:
             return LatestCheckpoint(key, same, parts, min(viewers[key])), lines
@@ -118,7 +118,7 @@ def choose(
     if committed:
         raise ConfigError(
             f"{run_folder.folder}: no checkpoint is complete on the machines of this run, "
-            f"though step {committed} was; {'; '.join(lines) or 'no part is here'}"
+            f"though step {committed} was; {'; '.join(lines) or 'no shard is here'}"
         )
     return None, lines
 
@@ -126,27 +126,27 @@ def choose(
 def _of_one_replica(
     seen: dict[int, checkpoint_part.CheckpointPart], key: Key, rank: int
 ) -> tuple[LatestCheckpoint, list[str]] | None:
-    """Return a checkpoint that was complete once, if a replica still has all its parts."""
-    parts, _, _ = _verify_parts(seen, key, rank, same=False)
+    """Return a checkpoint that was complete once, if a replica still has all its shards."""
+    parts, _, _ = _verify_shards(seen, key, rank, same=False)
     sizes = ranks.gather_json([[writer, replica_size(part)] for writer, part in parts.items()])
     size_of = {writer: size for of_rank in sizes for writer, size in of_rank}
     for first, size in sorted(size_of.items()):
         if first % size == 0 and size_of.keys() >= {*range(first, first + size)}:
-            line = f"step {key.step} lacks parts; replica {first // size} has the model"
+            line = f"step {key.step} lacks shards; replica {first // size} has the model"
             return LatestCheckpoint(key, False, parts, first), [line]
     return None
 
 
 def replica_size(part: checkpoint_part.CheckpointPart) -> int:
-    """Return how many parts of a checkpoint make one model."""
+    """Return how many shards of a checkpoint make one model."""
     values = from_toml(part.manifest["config"], part.folder)
     replicas = 1 if values.get("parallel.elastic") else values.get("parallel.data", 1)
     return max(1, int(part.manifest["world_size"] // replicas))
 
 
-def look(run_folder: RunFolder) -> _VisibleParts:
-    """List the parts of this run on this machine, by their manifests alone; of two copies of
-    a part, the fuller one."""
+def look(run_folder: RunFolder) -> _VisibleShards:
+    """List the shards of this run on this machine, by their manifests alone; of two copies of
+    a shard, the fuller one."""
     parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]] = {}
     damaged = []
     for folder in _step_folders([run_folder.parts / checkpoint_part.COPY, *run_folder.all_parts()]):
@@ -159,19 +159,19 @@ def look(run_folder: RunFolder) -> _VisibleParts:
             by_writer, writer = parts.setdefault(key_of(part), {}), part.manifest["rank"]
             if part.content >= by_writer.get(writer, part).content:
                 by_writer[writer] = part
-    return _VisibleParts(parts, damaged)
+    return _VisibleShards(parts, damaged)
 
 
-def _step_folders(homes: list[Path]) -> Iterator[Path]:
-    for run_folder in homes:
-        for rank_path in checkpoint_part.rank_folders(run_folder).values():
+def _step_folders(parents: list[Path]) -> Iterator[Path]:
+    for parent in parents:
+        for rank_path in checkpoint_part.rank_folders(parent).values():
             yield from checkpoint_part.step_folders(rank_path).values()
 
 
-def _verify_parts(
+def _verify_shards(
     seen: dict[int, checkpoint_part.CheckpointPart], key: Key, rank: int, same: bool
 ) -> tuple[dict[int, checkpoint_part.CheckpointPart], bool, list[str]]:
-    """Verify the parts on this machine; returns the intact ones, whether the ranks together have
+    """Verify the shards on this machine; returns the intact ones, whether the ranks together have
     all, and notes on damaged ones."""
     intact, damaged = {}, []
     for writer, part in seen.items():
@@ -184,10 +184,10 @@ def _verify_parts(
             damaged.append(f"{part.folder.parent.name}/{part.folder.name}: {error}")
     results = ranks.gather_json({"intact": sorted(intact), "damaged": damaged})
     writers = {writer for result in results for writer in result["intact"]}
-    return intact, len(writers) == key.parts, _unique_lines(results, "damaged")
+    return intact, len(writers) == key.parts, _damage_reports(results)
 
 
-def _unique_lines(results: list[dict[str, Any]], name: str) -> list[str]:
+def _damage_reports(results: list[dict[str, Any]]) -> list[str]:
     """Return the lines of all ranks without duplicates, since ranks of one machine see the same
     files."""
-    return list(dict.fromkeys(line for result in results for line in result[name]))
+    return list(dict.fromkeys(line for result in results for line in result["damaged"]))

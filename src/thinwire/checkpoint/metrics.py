@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import json
@@ -77,8 +78,8 @@ def write_json(path: Path, document: dict[str, Any]) -> None:
 
 
 def write_config(folder: Path, config: Config) -> None:
-    """Write the resolved settings; ``thinwire train folder/config.toml`` repeats the run, from
-    wherever it is called."""
+    """Write the resolved settings, so that ``thinwire train folder/config.toml`` repeats the run
+    from any directory."""
     data, rules = config.data, config.data.rules
     mix = tuple(f"{files.absolute(path, rules)}:{weight}" for path, weight in data.weights.items())
     data = dataclasses.replace(
@@ -96,14 +97,14 @@ def write_config(folder: Path, config: Config) -> None:
 
 
 def _absolute(path: str | None) -> str | None:
-    """A path that is there, from everywhere; the id of a model on a hub stays what it is."""
+    """Make an existing path absolute; the id of a model on a hub is returned unchanged."""
     return path if path is None or not Path(path).exists() else str(Path(path).absolute())
 
 
 class MetricsWriter:
-    """Appends one JSON object a line to ``metrics.jsonl``; each line is complete on disk.
+    """Appends one JSON object per line to ``metrics.jsonl``; each line is complete on disk.
 
-    ``done``: the steps that a resumed run has done; lines of later ones are taken out.
+    ``done`` is the number of steps that a resumed run has done. Lines of later steps are removed.
     """
 
     def __init__(self, folder: Path, done: int = 0, name: str = METRICS) -> None:
@@ -113,7 +114,7 @@ class MetricsWriter:
         self._file = path.open("a", encoding="utf-8")
 
     def write(self, record: dict[str, Any]) -> None:
-        self._file.write(json.dumps(_told(record), allow_nan=False) + "\n")
+        self._file.write(json.dumps(_finite_or_none(record), allow_nan=False) + "\n")
         self._file.flush()
 
     def sync(self) -> None:
@@ -124,12 +125,12 @@ class MetricsWriter:
         self._file.close()
 
 
-def _told(value: Any) -> Any:
+def _finite_or_none(value: Any) -> Any:
     """Replace NaN and infinities by None, since JSON has neither."""
     if isinstance(value, dict):
-        return {key: _told(inner) for key, inner in value.items()}
+        return {key: _finite_or_none(inner) for key, inner in value.items()}
     if isinstance(value, list):
-        return [_told(inner) for inner in value]
+        return [_finite_or_none(inner) for inner in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
@@ -139,16 +140,11 @@ def read_metrics(folder: Path, name: str = METRICS) -> list[dict[str, Any]]:
         text = (folder / name).read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, IsADirectoryError):
         return []
-    records = (_record(line) for line in text.split("\n"))
-    return [record for record in records if record is not None]
-
-
-def _record(line: str) -> dict[str, Any] | None:
-    try:
-        record = json.loads(line)
-    except (ValueError, RecursionError):  # it was being written when the process was ended
-        return None
-    return record if _is_sound(record) else None
+    records = []
+    for line in text.split("\n"):
+        with contextlib.suppress(ValueError, RecursionError):  # The process ended while writing it.
+            records.append(json.loads(line))
+    return [record for record in records if _is_sound(record)]
 
 
 def _is_sound(record: Any) -> bool:

@@ -1,4 +1,4 @@
-"""A folder that a command writes: whole, or not at all."""
+"""Write an output folder atomically: it appears completely or not at all."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def unused(out: str | None, default: Path) -> Path:
 
 
 def discard(out: Path) -> None:
-    """Delete what a process that was killed has written for ``out``."""
+    """Delete the temporary folder that a killed process has left for ``out``."""
     shutil.rmtree(_temporary(out), ignore_errors=True)
 
 
@@ -37,7 +37,7 @@ def _temporary(out: Path) -> Path:
 
 @contextlib.contextmanager
 def writing(out: Path) -> Iterator[Path]:
-    """Provide a folder that becomes ``out`` when the block ends well. Raises ConfigError."""
+    """Yield a folder that is renamed to ``out`` if the block succeeds. Raises ConfigError."""
     temporary = _temporary(out)
     try:
         shutil.rmtree(temporary, ignore_errors=True)

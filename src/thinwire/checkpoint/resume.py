@@ -1,8 +1,8 @@
 """Resume a run: restore the state of this rank from the newest checkpoint.
 
-With the same processes and stages, each rank reads its own part and continues exactly. Otherwise
-weights and optimizer state are restored by name, from parts on this machine or from a rank that has
-them, and the references of the links are dropped.
+With the same processes and stages, each rank reads its own shard and continues exactly. Otherwise
+weights and optimizer state are restored by name, from shards on this machine or from a rank that
+has them, and the references of the links are dropped.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ from safetensors.torch import load_file
 from thinwire import ranks
 from thinwire.checkpoint import checkpoint_part, metrics, weights
 from thinwire.checkpoint.checkpoint_part import Content
-from thinwire.checkpoint.checkpoints import PROGRESS_FILE, set_generator_states
+from thinwire.checkpoint.checkpoints import PROGRESS_FILE
 from thinwire.checkpoint.latest import LatestCheckpoint, choose, replica_size
 from thinwire.checkpoint.manifest import versions
 from thinwire.checkpoint.run_folder import RunFolder
 from thinwire.console.words import counted
 from thinwire.data_parallel.exchanges import exchange
+from thinwire.devices import set_generator_states
 from thinwire.pipeline.state import fresh
 from thinwire.planning import storage
 from thinwire.settings import by_name, resumed_settings, spelling
@@ -74,7 +75,7 @@ def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
     for line in lines:
         _say(screen, line)
     if choice is None:
-        _say(screen, "there is no complete checkpoint yet: the run begins anew")
+        _say(screen, "there is no complete checkpoint yet: the run starts from scratch")
         return ResumedProgress()
     facts = _facts(choice, run_folder, place.rank)
     before = settings_of(facts, run_folder.folder)
@@ -82,8 +83,8 @@ def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
     _check(run, run_folder, facts, before, choice.key.step)
     for line in _notes(run, facts):
         _say(screen, line)
-    if choice.same and _can_use_own_parts(before, run.config):
-        progress, lines = _restore_own_part(run, run_folder, choice, before)
+    if choice.same and _can_use_own_shards(before, run.config):
+        progress, lines = _restore_own_shard(run, run_folder, choice, before)
     else:
         progress, lines = _restore_by_name(run, run_folder, choice, facts)
     for line in lines:
@@ -98,12 +99,12 @@ def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
 
 
 def settings_of(manifest: Mapping[str, Any], folder: Path) -> Config:
-    """Return the settings with which a part was written."""
+    """Return the settings with which a shard was written."""
     return by_name.build(resumed_settings.begun(spelling.from_toml(manifest["config"], folder)))
 
 
 def _has_our_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
-    """Return whether a part has the stages that this rank has now, cut at the same places."""
+    """Return whether a shard has the stages that this rank has now, cut at the same places."""
     if manifest["stages"] != [stage.stage_index for stage in run.stages]:
         return False
     return run.task.cut_at(settings_of(manifest, run_folder.folder)) == run.task.cut_at(run.config)
@@ -124,10 +125,8 @@ def _facts(choice: LatestCheckpoint, run_folder: RunFolder, rank: int) -> dict[s
         facts_of_rank["pipeline_step"] = manifest["pipeline"]["step"]
         facts_of_rank["were"] = [manifest["num_stages"], manifest["world_size"]]
     all_facts = ranks.gather_json(facts_of_rank)
-    shared_facts: dict[str, Any] = next(
-        rank_facts for rank_facts in all_facts if "text" in rank_facts
-    )
-    return shared_facts | {"complete": all_facts[0]["complete"]}
+    shared: dict[str, Any] = next(facts for facts in all_facts if "text" in facts)
+    return shared | {"complete": all_facts[0]["complete"]}
 
 
 def _check(
@@ -185,10 +184,10 @@ def _notes(run: Run, facts: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def _restore_own_part(
+def _restore_own_shard(
     run: Run, run_folder: RunFolder, choice: LatestCheckpoint, before: Config
 ) -> tuple[ResumedProgress, list[str]]:
-    """Restore everything from this rank's own part; ``before``: the settings that wrote it."""
+    """Restore everything from this rank's own shard; ``before``: the settings that wrote it."""
     part = choice.parts[run.place.rank]
     tensors = run.model.named_tensors(run.stages)
     with _reporting_damage(part):
@@ -213,7 +212,7 @@ def _restore_own_part(
         )
     if not is_same_exchange:
         run.replicas.restart(choice.key.step)
-        lines += ["replicas average in another way now: what they keep of it begins anew"]
+        lines += ["the exchange between replicas has changed, so its state is reset"]
     _protect_checkpoints(run, run_folder, part.folder)
     noted = dict(part.manifest["journal"])
     stopped = part.manifest["attempt"] != run_folder.attempt  # else the same process continues
@@ -234,9 +233,9 @@ def _exchange_settings(config: Config) -> tuple[str, bool] | None:
     return config.plan.gradients, config.parallel.sync_every is None
 
 
-def _can_use_own_parts(before: Config, now: Config) -> bool:
-    """Return whether each replica can continue from its own part: after local steps, or an exchange
-    without agreement, their optimizers differ."""
+def _can_use_own_shards(before: Config, now: Config) -> bool:
+    """Return whether each replica can continue from its own shard: after local steps, or an
+    exchange without agreement, their optimizers differ."""
     if before.parallel.tensor != now.parallel.tensor:
         return False
     return not _has_own_optimizers(before) or _has_own_optimizers(now)
@@ -283,14 +282,14 @@ def _copy_references(before: Path, rank_folder: Path) -> None:
 
 @contextlib.contextmanager
 def _reporting_damage(part: checkpoint_part.CheckpointPart) -> Iterator[None]:
-    """Raise errors inside as DamagedError with the name of the part: even files with correct
+    """Raise errors inside as DamagedError with the name of the shard: even files with correct
     digests may have unexpected content."""
     try:
         yield
     except (SafetensorError, LookupError, TypeError, ValueError, RuntimeError) as error:
         reason = " ".join(str(error).split())
         raise checkpoint_part.DamagedError(
-            f"{part.folder} is not a part of this run: {reason}"
+            f"{part.folder} is not a checkpoint shard of this run: {reason}"
         ) from error
 
 
@@ -305,18 +304,20 @@ def _restore_by_name(
     digest = hashlib.sha256(f"resumed:{run.config.train.seed}:{step}".encode()).digest()
     torch.manual_seed(int.from_bytes(digest[:7], "little"))
     stages, processes = facts["were"]
-    effects = "the links' counters begin anew"
+    effects = "the links' counters are reset"
     dropped = run.pipeline.restore(Path(), fresh(facts["pipeline_step"]))
     if any(line.startswith("references") for line in dropped):
         effects += " and their references are dropped: samples are sent as first visits"
     if any(line.startswith("link") for line in dropped):
-        effects += "; what links expect is learned anew"
+        effects += "; the links' predictors are trained from scratch"
     if run.replicas.several:
-        effects += "; replicas keep nothing of earlier gradients"
+        effects += "; replicas drop their state from earlier gradients"
     _protect_checkpoints(run, run_folder)
+    before, now = facts["replicas"], run.place.replicas
+    replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
     line = (
         f"written by {stages} stages on {processes} processes, now {run.config.num_stages} on "
-        f"{run.place.world_size}{_replicas_now(facts['replicas'], run.place.replicas)}: {effects}"
+        f"{run.place.world_size}{replicas}: {effects}"
     )
     noted = dict(facts["journal"])
     if step < run.steps:  # its times were measured on other processes
@@ -324,19 +325,15 @@ def _restore_by_name(
     return ResumedProgress(step, noted), [line]
 
 
-def _replicas_now(before: int, now: int) -> str:
-    return "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
-
-
 def fetch_weights(run: Run, run_folder: RunFolder, choice: LatestCheckpoint) -> None:
     """Load the weights and optimizer state of this rank's stages from the checkpoint's first
-    replica, whose parts may be on any machine (collective)."""
+    replica, whose shards may be on any machine (collective)."""
     tensors = run.model.named_tensors(run.stages)
     run.adopt(fetched(tensors, first_replica(choice), run.place.rank))
 
 
 def first_replica(choice: LatestCheckpoint) -> dict[int, checkpoint_part.CheckpointPart]:
-    """Return the parts of a checkpoint's first replica that this rank can read."""
+    """Return the shards of a checkpoint's first replica that this rank can read."""
     return {
         writer: part
         for writer, part in choice.parts.items()
@@ -349,9 +346,9 @@ def fetched(
     parts: Mapping[int, checkpoint_part.CheckpointPart],
     rank: int,
 ) -> dict[str, weights.Entry]:
-    """Return the entries of ``tensors``, read from local parts or received from the first rank that
-    has them (collective). All ranks send and receive in the same order, by receiver and name.
-    """
+    """Return the entries of ``tensors``, read from local shards or received from the first rank
+    that has them (collective). All ranks send and receive in the same order, by receiver and
+    name."""
     has = {name: p for p in parts.values() for name in p.manifest["weights"]["names"]}
     lacking = sorted(set(tensors) - set(has))
     tensors_of_ranks = ranks.gather_json({"has": sorted(has), "lacking": lacking})
@@ -367,7 +364,7 @@ def fetched(
     for receiver, held in enumerate(tensors_of_ranks):
         for name in held["lacking"]:
             if name not in owners:
-                raise ConfigError(f"--resume: no part of the checkpoint holds {name}")
+                raise ConfigError(f"--resume: no shard of the checkpoint holds {name}")
             if rank == owners[name]:
                 ranks.send_bytes(weights.to_bytes(_entries(has[name], [name])[name]), receiver)
             elif rank == receiver:
@@ -378,7 +375,7 @@ def fetched(
 def _entries(
     part: checkpoint_part.CheckpointPart, names: Iterable[str]
 ) -> dict[str, weights.Entry]:
-    """Read entries from a part, with their optimizer state if the part has any."""
+    """Read entries from a shard, with their optimizer state if the shard has any."""
     with _reporting_damage(part):
         if part.content >= Content.TRAINING:
             return weights.read(part.folder, part.manifest["weights"], names)

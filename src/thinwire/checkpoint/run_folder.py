@@ -1,5 +1,5 @@
 """The folder of a run on each machine, with ``run.json``: the run's id and where its checkpoint
-parts are.
+shards are.
 
 Machines need no shared disk. Rank 0 creates and names the folder; the first rank of every other
 machine creates one of the same name.
@@ -30,10 +30,11 @@ _RUN = "run.json"
 
 @dataclasses.dataclass
 class RunFolder:
-    """Where a run keeps its files on this machine.
+    """The location of a run's files on this machine.
 
-    ``parts`` has the folders ``rank-<r>`` of this machine's checkpoints. ``run`` names the run,
-    ``attempt`` one start of its processes; parts of two attempts never make one checkpoint.
+    ``parts`` contains the folders ``rank-<r>`` with this machine's checkpoint shards. ``run``
+    identifies the run, and ``attempt`` one start of its processes; shards of two attempts never
+    form one checkpoint.
     """
 
     folder: Path
@@ -51,10 +52,9 @@ class RunFolder:
             note(self.folder, **values)
 
     def keep(self, config: Config, steps: int, plan: PlanConfig) -> None:
-        """Write the settings, the run's steps, the plan that it goes by, and where the parts are,
-        into this folder.
+        """Record the settings, the number of steps, the plan and the location of the shards.
 
-        A run that is to be longer has no summary any more: the earlier one is kept aside.
+        If a complete run is extended, its earlier summary is renamed.
         """
         if self.local_rank != 0:
             return
@@ -67,7 +67,7 @@ class RunFolder:
 
     @property
     def gradients(self) -> str | None:
-        """What replicas averaged gradients in when the run was last started, if it says so."""
+        """The exchange that replicas used when the run was last started, if it is recorded."""
         plan = read(self.folder).get("plan")
         return plan.get("gradients") if isinstance(plan, dict) else None
 
@@ -87,22 +87,22 @@ class RunFolder:
                         locks.callback(FolderLock(folder).release)
                 except FolderInUseError as error:
                     raise ConfigError(
-                        f"{error} by a run that goes on; wait until it ends, or stop it"
+                        f"{error} by a run in progress; wait until it ends, or stop it"
                     ) from None
                 except OSError as error:
                     raise ConfigError(f"can't lock {folder}: {error.strerror}") from None
 
-            _raise_first(_problem(rank, take))
+            _on_all_ranks(rank, take)
             yield
 
     def all_parts(self) -> list[Path]:
-        """List all folders on this machine that may have checkpoint parts of the run."""
+        """List all folders on this machine that may have checkpoint shards of the run."""
         earlier = [Path(path) for path in read(self.folder).get("parts", [])]
         return list(dict.fromkeys([self.folder, *earlier, self.parts]))
 
 
 def read(folder: Path) -> dict[str, Any]:
-    """The content of ``run.json``. Raises ConfigError if ``folder`` is no run's."""
+    """Return the content of ``run.json``. Raises ConfigError if ``folder`` is no run folder."""
     try:
         content: dict[str, Any] = json.loads(patiently((folder / _RUN).read_bytes))
         if not _is_sound(content):
@@ -163,7 +163,7 @@ def write_id(folder: Path, run: str | None = None) -> None:
 
 
 def sub_folder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
-    """The folder of one of several runs that are compared, below theirs (collective)."""
+    """Create the subfolder for one of several runs that are compared (collective)."""
     folder = run_folder.folder / name
     if rank == 0:
         folder.mkdir()
@@ -173,9 +173,10 @@ def sub_folder(run_folder: RunFolder, name: str, config: Config, rank: int) -> R
 
 
 def begin(config: Config, folder: Path | None, rank: int, local_rank: int) -> RunFolder:
-    """The folder of a new run (collective); rank 0 has made ``folder``, others may have None.
+    """Open the folder of a new run (collective).
 
-    Raises the same ConfigError on all ranks where a machine has other files in its place.
+    Rank 0 has created ``folder``; other ranks may pass None. Raises the same ConfigError on all
+    ranks if a machine has other files at that path.
     """
     identity_of_run = None
     if rank == 0:
@@ -189,33 +190,34 @@ def begin(config: Config, folder: Path | None, rank: int, local_rank: int) -> Ru
     run_folder = _opened(
         config, Path(identity["folder"]), identity["run"], identity["attempt"], local_rank, False
     )
-    _raise_first(_problem(rank, lambda: _join(config, run_folder)))
+    _on_all_ranks(rank, lambda: _join(config, run_folder))
     if not config.compare:  # each run that is compared has a folder of its own
-        _raise_first(_problem(rank, lambda: _prepare_parts(run_folder, rank)))
+        _on_all_ranks(rank, lambda: _prepare_rank_folder(run_folder, rank))
     return run_folder
 
 
 def resume(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
-    """The folder of a run that goes on (collective); ``folder`` is on every machine.
+    """Open the folder of a run in order to resume it (collective).
 
-    Raises the same ConfigError on all ranks if it isn't, or is another run's.
+    Raises the same ConfigError on all ranks if ``folder`` is missing on a machine, or belongs to
+    another run.
     """
     run_folder = visit(config, folder, rank, local_rank)
     if "compensated" in read(folder):
-        raise ConfigError(f"{folder} is compensated for use; resume the run that it was made of")
-    _raise_first(_problem(rank, lambda: _prepare_parts(run_folder, rank)))
+        raise ConfigError(f"{folder} is compensated for use; resume the run that it was made from")
+    _on_all_ranks(rank, lambda: _prepare_rank_folder(run_folder, rank))
     return run_folder
 
 
 def visit(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
-    """The folder of a run that is looked at, and left as it is; otherwise as ``resume``."""
+    """Open the folder of a run like ``resume``, but without changing it."""
     facts: dict[str, Any] = {"attempt": secrets.token_hex(8)}
     try:
         facts["run"] = read(folder)["run"]
     except ConfigError as error:
         facts["error"] = f"rank {rank}: {error}"
     facts_of_ranks = ranks.gather_json(facts)
-    _raise_first_of([facts_of_rank.get("error") for facts_of_rank in facts_of_ranks])
+    _raise_first([facts_of_rank.get("error") for facts_of_rank in facts_of_ranks])
     for other, facts_of_rank in enumerate(facts_of_ranks):
         if facts_of_rank["run"] != facts_of_ranks[0]["run"]:
             raise ConfigError(f"--resume {folder} is another run on rank {other} than on rank 0")
@@ -240,12 +242,13 @@ def _join(config: Config, run_folder: RunFolder) -> None:
             return
     except ConfigError:
         pass
-    consistency.check_out(dataclasses.replace(config.draft(), out=str(run_folder.folder)))
-    metrics.create_folder(dataclasses.replace(config.draft(), out=str(run_folder.folder)))
+    config = dataclasses.replace(config.draft(), out=str(run_folder.folder))
+    consistency.check_out(config)
+    metrics.create_folder(config)
     write_id(run_folder.folder, run_folder.run)
 
 
-def _prepare_parts(run_folder: RunFolder, rank: int) -> None:
+def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:
     """Make this rank's folder, unless another run has it."""
     rank_folder = checkpoint_part.rank_folder(run_folder.parts, rank)
     if not run_folder.resumed and checkpoint_part.step_folders(rank_folder):
@@ -259,21 +262,17 @@ def _prepare_parts(run_folder: RunFolder, rank: int) -> None:
         raise ConfigError(f"can't keep checkpoints in {rank_folder}: {error.strerror}") from None
 
 
-def _problem(rank: int, do: Callable[[], None]) -> str | None:
-    """Call ``do``; returns the message of its ConfigError, or None."""
+def _on_all_ranks(rank: int, do: Callable[[], None]) -> None:
+    """Call ``do``, and raise the first ConfigError of any rank on all ranks (collective)."""
+    problem = None
     try:
         do()
-        return None
     except ConfigError as error:
-        return f"rank {rank}: {error}"
+        problem = f"rank {rank}: {error}"
+    _raise_first(ranks.gather_json(problem))
 
 
-def _raise_first(problem: str | None) -> None:
-    """Raise the first problem of any rank on all ranks (collective)."""
-    _raise_first_of(ranks.gather_json(problem))
-
-
-def _raise_first_of(problems: list[str | None]) -> None:
+def _raise_first(problems: list[str | None]) -> None:
     problem = next((p for p in problems if p), None)
     if problem:
         raise ConfigError(problem)

@@ -23,7 +23,7 @@ SIGNALS = tuple(  # Windows has no SIGHUP
 
 
 class Stopped(Exception):
-    """The run was stopped, as it was asked to, after ``step`` of ``steps``, which is saved."""
+    """The run was stopped on request after ``step`` of ``steps``, and that step is saved."""
 
     def __init__(self, step: int, steps: int) -> None:
         super().__init__(f"stopped at step {step} of {steps}")
@@ -31,54 +31,54 @@ class Stopped(Exception):
 
 
 class Stop:
-    """What a process knows of being asked to stop.
+    """Tracks whether this process has been asked to stop.
 
-    ``note`` is called with ``"training"``, ``"closing"`` (its last step is saved) or
-    ``"complete"``, and the run folder, as a run gets there. ``speaks`` says whether this process
-    tells the user that the run has stopped.
+    ``note`` is called with the phase and the run folder when a run reaches ``"training"``,
+    ``"closing"`` (its last step is saved) or ``"complete"``. If ``speaks`` is true, this process
+    reports the stop to the user.
     """
 
     def __init__(
         self, note: Callable[[str, Path], None] | None = None, speaks: bool = True
     ) -> None:
         self.speaks = speaks
-        self.number: int | None = None  # of the signal that asked
-        self.folder: Path | None = None  # of the run that is, or was, in training
-        self.phase: str | None = None  # that it has got to
+        self.number: int | None = None  # the signal that requested the stop
+        self.folder: Path | None = None  # the folder of the current or last run
+        self.phase: str | None = None  # the phase that this run has reached
         self._note = note
         self._pipeline: tw.Pipeline | None = None
         self._first: float | None = None
 
     def ask(self, number: int) -> None:
-        """Have the run stop after the step that it is in; from any thread or signal handler."""
+        """Stop the run after its current step. Any thread or signal handler may call this."""
         self.number = self.number or number
         if self._pipeline is not None:
             self._pipeline.ask_to_stop()
 
     @contextlib.contextmanager
     def training(self, pipeline: tw.Pipeline, folder: Path) -> Iterator[None]:
-        """While inside, asking is answered by ``StepResult.stop``."""
+        """Inside this context, a request to stop sets ``StepResult.stop``."""
         self._pipeline = pipeline
-        self._tell("training", folder)
+        self._enter_phase("training", folder)
         if self.number is not None:
             pipeline.ask_to_stop()
         try:
             yield
         finally:
             self._pipeline = None
-        self._tell("closing", folder)
+        self._enter_phase("closing", folder)
 
     def complete(self, folder: Path) -> None:
-        """The run has its summary: there is nothing to go on with."""
-        self._tell("complete", folder)
+        """Record that the run has its summary, so that there is nothing to resume."""
+        self._enter_phase("complete", folder)
 
-    def _tell(self, phase: str, folder: Path) -> None:
+    def _enter_phase(self, phase: str, folder: Path) -> None:
         self.phase, self.folder = phase, folder
         if self._note is not None:
             self._note(phase, folder)
 
     def watch(self) -> None:
-        """Take this process's signals: the first asks, a second one ends the process."""
+        """Install signal handlers: the first signal requests a stop, a second ends the process."""
         for number in heeded():
             signal.signal(number, self._on_signal)
 
@@ -97,13 +97,13 @@ class Stop:
 
 
 def heeded() -> list[signal.Signals]:
-    """The signals that stop a run: SIGHUP does not under ``nohup``, which has it ignored."""
+    """Return the signals that stop a run; SIGHUP is left out if ``nohup`` ignores it."""
     return [n for n in SIGNALS if n.name != "SIGHUP" or signal.getsignal(n) != signal.SIG_IGN]
 
 
 @contextlib.contextmanager
 def handled(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
-    """Give the signals that stop a run to ``handler`` while inside."""
+    """Pass the signals that stop a run to ``handler`` inside this context."""
     before = {number: signal.signal(number, handler) for number in heeded()}
     try:
         yield
@@ -114,8 +114,11 @@ def handled(handler: Callable[[int, FrameType | None], object]) -> Iterator[None
 
 @contextlib.contextmanager
 def held() -> Iterator[None]:
-    """Block what a terminal sends: processes and threads that are started meanwhile never see it,
-    this one later."""
+    """Block the terminal's signals inside this context.
+
+    Processes and threads that are started inside never receive them; this process receives them
+    afterwards.
+    """
     if not hasattr(signal, "pthread_sigmask"):
         yield
         return

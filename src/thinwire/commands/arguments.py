@@ -1,5 +1,5 @@
-"""The commands that have to do with runs: the words after them, read into a configuration or
-refused in one line."""
+"""Entry points of the commands on runs: parse their arguments into a configuration, or raise a
+one-line error."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ _DOCTOR_EXAMPLES = """examples:
 _DATA_EXAMPLES = """examples:
   thinwire data reviews.csv                         rows, splits, classes, the first samples
   thinwire data chats.jsonl --model.path HuggingFaceTB/SmolLM2-135M-Instruct --data.loss assistant
-  thinwire data run.toml --json                     of the settings of a run, for programs
+  thinwire data run.toml --json                     the data of a run's settings, as JSON
 """
 _SHRINK_EXAMPLES = """examples:
-  thinwire shrink runs/one --budget 0.5             into one-shrunk/, by the run's data
+  thinwire shrink runs/one --budget 0.5             into one-shrunk/, using the run's data
   thinwire shrink distilbert/distilgpt2 --data.path texts/ --budget 0.7 --out small
   thinwire train small/train.toml                   fine-tune it, with the settings given here
 """
@@ -86,7 +86,7 @@ _FILE = "a TOML file of settings; options override it"
 _FIRST_WORD = {"data": f"data, or {_FILE}", "shrink": "a run's folder, or a pretrained model"}
 _RESUME = (
     "go on with the run in this folder, with its own settings; pipeline, link, plan, processes and "
-    "more epochs or steps may be given anew"
+    "more epochs or steps may be given again"
 )
 _NAMES = {  # as options call tasks
     LANGUAGE: "gpt",
@@ -100,8 +100,10 @@ _NAMES = {  # as options call tasks
 
 
 def train(arguments: Sequence[str]) -> int:
-    """Run ``thinwire train``; data that are not there are refused before torch is imported, which
-    takes seconds, unless other machines may have them."""
+    """Run ``thinwire train``.
+
+    Missing data is reported before the slow import of torch, unless other machines may have it.
+    """
     with telling(words := ["train", *arguments]):
         config, run = read_train(arguments)
         is_alone = run is None and config.address is None and not local.under_torchrun()
@@ -195,7 +197,7 @@ def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
     others = dict.fromkeys(line.partition(": ")[0] for line in left if foreign.is_harmless(line))
     for heading, names in (
         ("the result may differ, since these have no counterpart", changes),
-        ("without effect on the result, but for rounding", ", ".join(others)),
+        ("without effect on the result, except for rounding", ", ".join(others)),
     ):
         if names:
             say(console(to_stderr=True), f"thinwire: note: {heading}: {names}")
@@ -205,7 +207,7 @@ def _converted(path: Path) -> tuple[dict[str, Any], list[str]]:
 def inspect(arguments: Sequence[str]) -> int:
     parser = Parser(
         prog="thinwire inspect",
-        description="Show what the folder of a run tells, whether it goes on or has ended.",
+        description="Show the state of a run from its folder, during or after training.",
     )
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
@@ -222,12 +224,12 @@ def data(arguments: Sequence[str]) -> int:
 
 
 def read_arguments(arguments: Sequence[str]) -> Config:
-    """The configuration that ``thinwire train`` was given; raises ConfigError."""
+    """Parse the arguments of ``thinwire train`` into a configuration; raises ConfigError."""
     return read_train(arguments)[0]
 
 
 def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
-    """What ``thinwire train`` was given: its configuration, and the folder of a run to resume."""
+    """Parse the arguments of ``thinwire train``: the configuration, and the run to resume."""
     described = "Train a model in pipeline stages whose links are compressed."
     path, values, own = read_settings(arguments, "train", described, _EXAMPLES, {"resume": _RESUME})
     run = own.get("resume")
@@ -240,7 +242,7 @@ def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
         source = config.model.path
         if source is not None and resumed_settings.is_kept(source):
             raise ConfigError(
-                f"--model.path {source} is what a run has kept of its model, without weights; "
+                f"--model.path {source} holds only a run's model files, without weights; "
                 f"write them with thinwire export {Path(source).parent}, and name that folder"
             )
         return config, None
@@ -254,9 +256,8 @@ def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
 
 
 def read_doctor(arguments: Sequence[str]) -> Config:
-    """What ``thinwire doctor`` was given: the settings of a run, whose links are taken as they are
-    unless an emulated one is asked for."""
-    described = "Measure machines, links and stages as a run would use them, and say what is wrong."
+    """Parse the arguments of ``thinwire doctor``; links are emulated only on request."""
+    described = "Measure machines, links and stages as a run would use them, and report problems."
     path, values, _ = read_settings(arguments, "doctor", described, _DOCTOR_EXAMPLES)
     return by_name.build(in_file(path, values) | {"link.rate": values.get("link.rate", "none")})
 
@@ -268,8 +269,11 @@ def read_settings(
     examples: str,
     others: Mapping[str, str] | None = None,
 ) -> tuple[str | None, dict[str, Any], dict[str, str]]:
-    """What a command was given that takes the settings of a run: the TOML file, the settings that
-    stand beside it, and its ``others``, options with their help. Raises ConfigError."""
+    """Parse the arguments of a command that takes the settings of a run.
+
+    ``others`` maps the command's own options to their help. Returns the path of the TOML file, the
+    settings on the command line, and the values of ``others``. Raises ConfigError.
+    """
     setting_of, others = {entry.name: entry for entry in by_name.settings()}, others or {}
     parser = _settings_parser(setting_of, command, description, examples, others)
     options, unknown = parser.parse_known_args(_joined(arguments, setting_of, others))
@@ -290,9 +294,9 @@ def read_settings(
 
 
 def read_data(arguments: Sequence[str]) -> Config:
-    """What ``thinwire data`` was given: a path to data, or a file of settings that names one."""
+    """Parse the arguments of ``thinwire data``: a path to data, or a settings file with one."""
     path, values, _ = read_settings(
-        arguments, "data", "Show what would be trained on, and how it was read.", _DATA_EXAMPLES
+        arguments, "data", "Preview the training data and how it is read.", _DATA_EXAMPLES
     )
     if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
         path, values = None, {"data.path": path, **values}
@@ -300,7 +304,7 @@ def read_data(arguments: Sequence[str]) -> Config:
 
 
 def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings of a TOML file, if there is one, with ``values`` instead of its own."""
+    """Return the settings in the file ``path``, if there is one, overridden by ``values``."""
     if path and path.lower().endswith(foreign.SUFFIXES):
         read = _converted(Path(path))[0]
     else:
@@ -363,7 +367,7 @@ def _help(entry: Setting) -> str:
 def _joined(
     arguments: Sequence[str], known: dict[str, Setting], others: Collection[str]
 ) -> list[str]:
-    """Each option and its value as one word, ``--name=value``.
+    """Join each option and its value into one word, ``--name=value``.
 
     A flag may stand alone, with a config file after it, and a value may begin with a minus;
     argparse would misread both.
@@ -384,14 +388,14 @@ def _joined(
 
 
 def _spelled(word: str, known: dict[str, Setting]) -> str:
-    """An option as it is listed: ``--parallel.sync-every`` is one of two spellings."""
+    """Normalize an option's spelling: ``--parallel.sync-every`` may have an underscore too."""
     option, equals, value = word.partition("=")
     other = option[2:].replace("-", "_")
     return f"--{other}{equals}{value}" if option[:2] == "--" and other in known else word
 
 
 def _is_flag_value(word: str) -> bool:
-    """Whether a word after a flag is meant as its value, right or wrong, and not as a file."""
+    """Return whether the word after a flag is meant as its value (valid or not), not as a file."""
     if word.lower() in ("true", "false"):
         return True
     return (

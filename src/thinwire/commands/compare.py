@@ -24,7 +24,7 @@ from thinwire.train.place import RankPlace
 
 OTHERS = {"fp32": PlanConfig("raw", "raw", "raw"), "bf16": PlanConfig("bf16", "bf16", "bf16")}
 _NAMES = {"fp32": "uncompressed (fp32)"}
-#: Of a summary, those that are compared where they are there.
+#: The entries of a summary that are compared, if it has them.
 _NUMBERS = [
     f"{part}_{what}{codec}"
     for part in ("val", "test")

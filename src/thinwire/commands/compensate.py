@@ -1,6 +1,7 @@
-"""``thinwire compensate``: a run learns to answer with another codec as it did with its own.
+"""``thinwire compensate``: train corrections, so that a model gives the same outputs with another
+codec as with its own.
 
-All stages are in this process. The result is a run folder whose weights have the corrections.
+All stages are in this process. The result is a run folder whose weights include the corrections.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
         scores[name] = result.numbers
         say(screen, f"{options.split} loss with {forward_text(run.config.plan)}, {name}: {result}")
 
-    no_room = out_of_memory.refused("all stages are in this process; --device cpu may have room")
+    no_room = out_of_memory.refused("all stages are in this process; try --device cpu")
     with writing(options.out) as temporary, process_group(), widening(config), no_room:
         score("as trained", loaded(trained))
         score("bare", run := loaded(used))
@@ -107,7 +108,7 @@ def compensate(config: Config, folder: Path, options: Namespace) -> int:
 
 
 def _distil(run: Run, trained: PlanConfig, options: Namespace, screen: Console) -> None:
-    """Correct the saved layers behind the first link, and estimate running statistics anew."""
+    """Correct the saved layers after the first link, and re-estimate running statistics."""
     plans = {"trained": trained, "used": run.config.plan}
     stages, tensors = nn.ModuleList(run.stages), run.model.named_tensors(run.stages)
     running = [t for name, t in tensors.items() if name.endswith(statistics.NAMES)]
@@ -163,7 +164,7 @@ def _forward(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
 
 
 def _received(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
-    """Return what a link makes of ``x``; gradients pass as they are."""
+    """Return ``x`` as a link's receiver decodes it; gradients pass through unchanged."""
     counts = [x[0].numel()] * len(x) if lengths is None else (lengths * x[0, 0].numel()).tolist()
     visit = Visit(None, tuple(counts), torch.arange(len(x)), min(counts) < x[0].numel())
     sender, receiver = scheme.sender(), scheme.receiver()
@@ -176,7 +177,7 @@ def _received(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
 def _save(
     run: Run, folder: Path, manifest: dict[str, Any], screen: Console
 ) -> run_folder.RunFolder:
-    """Make ``folder`` that of a run which stands at the step of ``manifest``."""
+    """Save the run in ``folder``, with a checkpoint at the step of ``manifest``."""
     run = dataclasses.replace(
         run, config=ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
     )

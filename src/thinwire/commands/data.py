@@ -30,9 +30,9 @@ from thinwire.tasks import reading
 
 _SECONDS = 1.2  # of reading; starting and the table at the end take the rest of two
 _SAMPLES = 3
-_PARTS: tuple[Part, ...] = ("train", "validation", "test")
+_SPLITS: tuple[Part, ...] = ("train", "validation", "test")
 _SHOWN = 300  # characters of a sample on the screen
-_USUAL = ("content", "tools", *FIELDS)  # of messages
+_USUAL = ("content", "tools", *FIELDS)  # the usual keys of a chat message
 _LONGEST = 100_000  # characters of a sample in JSON
 _LISTED = 8  # classes, and things that were left out
 
@@ -61,48 +61,44 @@ def describe(config: Config) -> dict[str, Any]:
     path = config.data.path
     assert path is not None
     if config.data.mix:
-        data_sets = [_describe_in_mix(config, one) for one in config.data.weights]
+        data_sets, weights = [], config.data.weights
+        for source, weight in weights.items():
+            data = dataclasses.replace(config.data, path=source, mix=())
+            described = describe(dataclasses.replace(config.draft(), data=data))
+            data_sets.append(described | {"share": weight / sum(weights.values())})
         return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] == VISION
     try:
         if is_vision or (config.model.path is None and pictures.are_meant(path, config.data.rules)):
-            return _describe_pictures(path, config.data.label, config.data.rules)
+            return _describe_images(path, config.data.label, config.data.rules)
         return _describe_texts(config, path)
     except DataError as error:
         raise ConfigError(str(error)) from None
 
 
-def _describe_in_mix(config: Config, path: str) -> dict[str, Any]:
-    alone = dataclasses.replace(
-        config.draft(), data=dataclasses.replace(config.data, path=path, mix=())
-    )
-    weights = config.data.weights
-    return describe(alone) | {"share": weights[path] / sum(weights.values())}
-
-
-def _describe_pictures(path: str, label: str | None, rules: int) -> dict[str, Any]:
-    pictures_found = pictures.find(path, label=label, rules=rules)
-    if pictures_found is None:
-        raise ConfigError(f"{path} has no pictures")
-    sizes = {name: len(part.labels) for name, part in pictures_found.parts.items()}
-    train = pictures_found.parts["train"]
+def _describe_images(path: str, label: str | None, rules: int) -> dict[str, Any]:
+    found = pictures.find(path, label=label, rules=rules)
+    if found is None:
+        raise ConfigError(f"{path} has no images")
+    sizes = {name: len(part.labels) for name, part in found.parts.items()}
+    train = found.parts["train"]
     counts = Counter(train.labels)
     return {
         "path": path,
-        "format": pictures_found.format,
+        "format": found.format,
         "complete": True,
         "rows": sum(sizes.values()),
-        "columns": list(pictures_found.columns),
-        "splits": {name: sizes.get(name, 0) for name in _PARTS},
-        "classes": {name: counts[name] for name in pictures_found.classes},
+        "columns": list(found.columns),
+        "splits": {name: sizes.get(name, 0) for name in _SPLITS},
+        "classes": {name: counts[name] for name in found.classes},
         "samples": [
-            {"image": picture.where, "label": label, "where": picture.where}
-            for picture, label in zip(
+            {"image": image.where, "label": label, "where": image.where}
+            for image, label in zip(
                 itertools.islice(train.pictures(), _SAMPLES), train.labels, strict=False
             )
         ],
-        "left_out": [vars(item) for item in pictures_found.left_out],
-        "notes": list(pictures_found.notes),
+        "left_out": [vars(item) for item in found.left_out],
+        "notes": list(found.notes),
     }
 
 
@@ -136,7 +132,7 @@ def _describe_texts(config: Config, path: str) -> dict[str, Any]:
         "complete": found.complete,
         "rows": sum(map(len, found.parts.values())),
         "columns": list(found.columns),
-        "splits": {name: len(found.parts.get(name, ())) for name in _PARTS},
+        "splits": {name: len(found.parts.get(name, ())) for name in _SPLITS},
         "classes": found.classes,
         "samples": [_sample(one) | (model.tokens(found, one) if model else {}) for one in first],
         "left_out": [vars(item) for item in left_out],
@@ -178,7 +174,8 @@ def _show(document: dict[str, Any], screen: Console) -> None:
     lines.append(("classes", [f"{name} ({n:,})" for name, n in document["classes"].items()]))
     for name, values in lines:
         if values:
-            say(screen, f"{name}: {_shortened_list(values)}")
+            rest = f", … ({len(values):,})" if len(values) > _LISTED else ""
+            say(screen, f"{name}: {', '.join(values[:_LISTED])}{rest}")
     for note in document["notes"]:
         say(screen, f"note: {note}")
     for item in document["left_out"][:_LISTED]:
@@ -187,10 +184,6 @@ def _show(document: dict[str, Any], screen: Console) -> None:
         say(screen, f"left out: {remaining:,} more, see --json")
     for sample in document["samples"]:
         _show_sample(sample, screen)
-
-
-def _shortened_list(values: list[str]) -> str:
-    return ", ".join(values[:_LISTED]) + (f", … ({len(values):,})" if len(values) > _LISTED else "")
 
 
 def _show_sample(sample: dict[str, Any], screen: Console) -> None:

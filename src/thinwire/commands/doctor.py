@@ -50,7 +50,7 @@ def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> di
         rank_facts["clock_s"] = rank_facts.pop("time") - first
     with own_group() as group:
         costs = _measure_coding(config, model, place, group)
-    (coding,) = ranks.gather_json(costs)[:1]
+    coding = ranks.gather_json(costs)[0]
     document = {
         "date": datetime.datetime.fromtimestamp(first, datetime.UTC).isoformat(timespec="seconds"),
         "ranks": facts_of_ranks,
@@ -184,7 +184,7 @@ def _show(screen: Console, document: dict[str, Any]) -> None:
                 f"{1e3 * row['decode']:.2f} ms",
             )
         screen.print(table)
-    for line in document["findings"] or ["nothing is wrong with what was measured"]:
+    for line in document["findings"] or ["the measurements show no problems"]:
         screen.print(line, soft_wrap=True, markup=False)
 
 

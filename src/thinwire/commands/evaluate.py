@@ -18,7 +18,7 @@ import thinwire as tw
 from thinwire.checkpoint.latest import LatestCheckpoint, choose
 from thinwire.checkpoint.resume import fetch_weights, first_replica, settings_of
 from thinwire.checkpoint.run_folder import RunFolder
-from thinwire.console.screen import waiting
+from thinwire.console.screen import say, waiting
 from thinwire.launch.requests import AS_TRAINED, OFF, EvalRequest
 from thinwire.report import overview
 from thinwire.resolving import spec_checks
@@ -52,7 +52,7 @@ def score(
     if choice is None:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:
-        _say(screen, f"note: {line}")
+        say(screen, f"note: {line}", whole=True)
     scores = []
     for codec in request.codecs:
         plan = evaluation_plan(trained, codec)
@@ -60,9 +60,15 @@ def score(
         spec_checks.check_plan(codec_config)
         with waiting(screen, "building the model …"):
             run = build(codec_config, data, place, run_folder.folder / f"rank-{place.rank}")
-            _load_weights(run, run_folder, choice, request)
+            fetch_weights(run, run_folder, choice)
+        if request.statistics is not None:
+            path = Path(request.statistics)
+            try:
+                statistics.put(run, load_file(path))
+            except (OSError, SafetensorError) as error:
+                raise ConfigError(f"can't read the statistics {path}: {error}") from None
         for line in _load_predictors(run, run_folder, choice):
-            _say(screen, f"note: {line}")
+            say(screen, f"note: {line}", whole=True)
         samples = run.samples.parts.get(request.split)
         if samples is None:
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
@@ -72,8 +78,9 @@ def score(
             evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()
         scores.append({"codec": codec, "plan": forward_text(plan), **evaluation.numbers})
-        with_codec = f"with codec {_codec_text(codec, plan)}{_statistics_note(request)}"
-        _say(screen, f"{request.split} loss {with_codec}: {evaluation}")
+        spec = "" if codec in (OFF, forward_text(plan)) else f" ({forward_text(plan)})"
+        with_codec = f"with codec {codec}{spec}{_statistics_note(request)}"
+        say(screen, f"{request.split} loss {with_codec}: {evaluation}", whole=True)
     document = {
         "run": str(run_folder.folder),
         "step": choice.key.step,
@@ -82,7 +89,7 @@ def score(
         "scores": [{"split": request.split, **entry} for entry in scores],
     }
     for line in warnings(trained, request):
-        _say(screen, f"note: {line}")
+        say(screen, f"note: {line}", whole=True)
     return document
 
 
@@ -99,7 +106,7 @@ def _statistics_note(request: EvalRequest) -> str:
     """Describe the batch normalization statistics behind a loss; empty for the trained ones."""
     if request.statistics is not None:
         return f", statistics of {request.statistics}"
-    return ", statistics estimated anew" if request.recalibrate else ""
+    return ", statistics re-estimated" if request.recalibrate else ""
 
 
 def evaluation_plan(trained: PlanConfig, codec: str) -> PlanConfig:
@@ -124,23 +131,6 @@ def _with_codec(trained: PlanConfig, codec: str) -> PlanConfig:
     if scheme.shared_mask is not None:
         raise ConfigError(f"--codec {codec}: only gradients take their mask from activations")
     return PlanConfig(str(scheme.stateless()), "raw")
-
-
-def _codec_text(codec: str, plan: PlanConfig) -> str:
-    return codec if codec in (OFF, forward_text(plan)) else f"{codec} ({forward_text(plan)})"
-
-
-def _load_weights(
-    run: Run, run_folder: RunFolder, choice: LatestCheckpoint, request: EvalRequest
-) -> None:
-    """Load the weights of this rank's stages, and the requested statistics."""
-    fetch_weights(run, run_folder, choice)
-    if request.statistics is not None:
-        path = Path(request.statistics)
-        try:
-            statistics.put(run, load_file(path))
-        except (OSError, SafetensorError) as error:
-            raise ConfigError(f"can't read the statistics {path}: {error}") from None
 
 
 def _load_predictors(run: Run, run_folder: RunFolder, choice: LatestCheckpoint) -> list[str]:
@@ -169,8 +159,4 @@ def _recalibrate(
         if run.place.rank == 0:
             name = STATISTICS.format("".join(c if c.isalnum() else "-" for c in codec))
             save_file(estimated, run_folder.folder / name)
-            _say(screen, f"statistics with codec {codec}: {run_folder.folder / name}")
-
-
-def _say(screen: Console, line: str) -> None:
-    screen.print(line, soft_wrap=True, markup=False)
+            say(screen, f"statistics with codec {codec}: {run_folder.folder / name}", whole=True)

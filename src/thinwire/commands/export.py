@@ -90,9 +90,8 @@ def export_at_end(config: Config, place: RankPlace, run_folder: RunFolder) -> No
             run_folder.folder, {"push": config.push, "json": config.json}
         )
         _write(alone, run_folder.folder, collected, choice.key.step, form, out)
-    if (
-        run_folder.local_rank == 0
-    ):  # which is done: to repeat the run, or make it longer, uploads nothing
+    # The export is done: repeating or extending the run must not upload again.
+    if run_folder.local_rank == 0:
         metrics.write_config(
             run_folder.folder, dataclasses.replace(config.draft(), export_to=None, push=None)
         )
@@ -185,7 +184,7 @@ def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:
 
 
 def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
-    """Return the parts of the newest checkpoint that make up one model; raises ConfigError unless
+    """Return the shards of the newest checkpoint that make up one model; raises ConfigError unless
     all are on this machine."""
     parts = inspect.newest_parts(folder)
     if not parts:

@@ -17,7 +17,7 @@ from thinwire.checkpoint.run_folder import RunFolder
 from thinwire.console.words import counted
 from thinwire.launch.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
-from thinwire.settings.config import Config, ConfigError, PlanConfig
+from thinwire.settings.config import Config, ConfigError
 from thinwire.tasks.base import Generation
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
@@ -42,7 +42,8 @@ def generate(
     tensors = generation.model.named_tensors([stage])
     weights.fill(fetched(tensors, first_replica(choice), place.rank), tensors)
     transport, _, _ = build_transports(config, place)
-    codec = request.codec or _as_trained(config.plan)
+    forward = config.plan.forward
+    codec = request.codec or ("raw" if forward == "off" else str(tw.scheme(forward).stateless()))
     local_generator = generation.generator(request.temperature, request.top_p, request.seed)
     generator = local_generator or TextGenerator(
         module,
@@ -67,11 +68,6 @@ def generate(
     generator.close()
     transport.close()
     return document
-
-
-def _as_trained(plan: PlanConfig) -> str:
-    """Return the stateless variant of the trained forward scheme."""
-    return "raw" if plan.forward == "off" else str(tw.scheme(plan.forward).stateless())
 
 
 class _Answer:

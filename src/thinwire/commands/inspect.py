@@ -18,7 +18,7 @@ from rich.table import Table
 
 from thinwire.checkpoint import checkpoint_part, metrics, run_folder
 from thinwire.checkpoint.checkpoints import key_of
-from thinwire.console.screen import new_table, say
+from thinwire.console.screen import console, new_table, say
 from thinwire.console.words import counted
 from thinwire.counters import LinkCounters, link_name
 from thinwire.launch.messages import resume_command
@@ -26,8 +26,9 @@ from thinwire.planning import storage
 from thinwire.report import details, overview
 from thinwire.report.traffic import total_of
 from thinwire.settings import by_name, spelling
-from thinwire.settings.config import Config, ConfigError
+from thinwire.settings.config import ConfigError
 from thinwire.store import is_held
+from thinwire.units import bytes_text
 
 
 def inspect(folder: Path, as_json: bool) -> int:
@@ -38,7 +39,7 @@ def inspect(folder: Path, as_json: bool) -> int:
     if as_json:
         print(json.dumps(document, indent=2))
     else:
-        screen = overview.console(to_stderr=False)
+        screen = console(to_stderr=False)
         _show(document, screen)
         if summary := _summary(folder):
             for line in (*overview.gradients_sentences(summary), *details.sentences(summary)):
@@ -65,7 +66,7 @@ def describe(folder: Path) -> dict[str, Any]:
     return {
         "folder": str(folder),
         "run": identity["run"],
-        "running": any(map(is_held, [folder, *_rank_folders(parts)])),
+        "running": any(map(is_held, [folder, *(path for _, path in _rank_folders(parts))])),
         "complete": (folder / metrics.SUMMARY).exists() or "compensated" in identity,
         "step": max([0, *(record["step"] for record in records), *saved]),
         "steps": identity.get("steps"),
@@ -73,7 +74,12 @@ def describe(folder: Path) -> dict[str, Any]:
             direction: (identity.get("plan") or {}).get(direction, getattr(config.plan, direction))
             for direction in ("forward", "backward", *["gradients"] * (config.parallel.data > 1))
         },
-        **_shape(config),
+        "schedule": config.pipeline.schedule,
+        "replicas": config.parallel.data,
+        "stages": config.pipeline.stages,
+        "processes": config.processes,
+        "microbatches": config.pipeline.microbatches,
+        "transport": config.link.transport,
         "resumable_step": newest[0].manifest["step"] if newest else None,
         "checkpoints": states,
         "references": _references(newest, links, of_replica),
@@ -112,47 +118,31 @@ def _traffic(
     return traffic
 
 
-def _rank_folders(parts: Iterable[Path]) -> list[Path]:
-    return [
-        rank_folder
-        for folder in parts
-        for rank_folder in checkpoint_part.rank_folders(folder).values()
-    ]
-
-
-def _shape(config: Config) -> dict[str, Any]:
-    pipeline = config.pipeline
-    return {
-        "schedule": pipeline.schedule,
-        "replicas": config.parallel.data,
-        "stages": pipeline.stages,
-        "processes": config.processes,
-        "microbatches": pipeline.microbatches,
-        "transport": config.link.transport,
-    }
+def _rank_folders(parents: Iterable[Path]) -> list[tuple[int, Path]]:
+    """List the ranks' folders in all of ``parents``, each with its rank."""
+    return [item for parent in parents for item in checkpoint_part.rank_folders(parent).items()]
 
 
 def _parts(
     folders: Iterable[Path], run: str
 ) -> tuple[list[dict[str, Any]], list[checkpoint_part.CheckpointPart]]:
-    """Return the state of every checkpoint part on this machine, and the intact parts."""
+    """Return the state of every checkpoint shard on this machine, and the intact shards."""
     states: list[dict[str, Any]] = []
     intact: list[checkpoint_part.CheckpointPart] = []
-    for parts in folders:
-        for rank, rank_folder in checkpoint_part.rank_folders(parts).items():
-            for step, path in checkpoint_part.step_folders(rank_folder).items():
-                state = _state(path, run, intact)
-                if path.exists():  # a run that goes on has just deleted it
-                    states.append({"rank": rank, "step": step, **state})
-            states += [
-                {"rank": rank, "step": None, "state": "partial", "why": unfinished.name}
-                for unfinished in checkpoint_part.unfinished(rank_folder)
-            ]
+    for rank, rank_folder in _rank_folders(folders):
+        for step, path in checkpoint_part.step_folders(rank_folder).items():
+            state = _state(path, run, intact)
+            if path.exists():  # A run in progress may just have deleted it.
+                states.append({"rank": rank, "step": step, **state})
+        states += [
+            {"rank": rank, "step": None, "state": "partial", "why": unfinished.name}
+            for unfinished in checkpoint_part.unfinished(rank_folder)
+        ]
     return states, intact
 
 
 def _state(path: Path, run: str, intact: list[checkpoint_part.CheckpointPart]) -> dict[str, Any]:
-    """Verify a part and return its state; an intact one is added to ``intact``."""
+    """Verify a shard and return its state; an intact one is added to ``intact``."""
     try:
         part = checkpoint_part.read(path)
         checkpoint_part.verify(part)
@@ -172,7 +162,7 @@ def _state(path: Path, run: str, intact: list[checkpoint_part.CheckpointPart]) -
 def _newest_complete(
     intact: Sequence[checkpoint_part.CheckpointPart],
 ) -> list[checkpoint_part.CheckpointPart]:
-    """Return the parts, in rank order, of the newest checkpoint that is complete on this
+    """Return the shards, in rank order, of the newest checkpoint that is complete on this
     machine."""
     parts_of: dict[Any, dict[int, checkpoint_part.CheckpointPart]] = {}
     for part in intact:
@@ -182,8 +172,8 @@ def _newest_complete(
 
 
 def newest_parts(folder: Path) -> list[checkpoint_part.CheckpointPart]:
-    """Return the intact parts, in rank order, of the run's best checkpoint, else the newest that is
-    complete on this machine; empty if there is none. Raises ConfigError for other folders."""
+    """Return the intact shards, in rank order, of the run's best checkpoint, else the newest that
+    is complete on this machine; empty if there is none. Raises ConfigError for other folders."""
     identity = run_folder.read(folder)
     parts = dict.fromkeys([folder, *map(Path, identity.get("parts", []))])
     intact = _parts([*(p / checkpoint_part.COPY for p in parts), *parts], identity["run"])[1]
@@ -244,14 +234,13 @@ _SHOWN = ("edge", "direction", "role", "scheme", "keys", "bytes", "precision")
 def _reference_files(parts: Iterable[Path]) -> list[dict[str, Any]]:
     """Return the number and size of each rank's reference files, shared by its checkpoints."""
     files = []
-    for folder in parts:
-        for rank, rank_folder in checkpoint_part.rank_folders(folder).items():
-            sizes = []
-            for file in storage.row_files(rank_folder / checkpoint_part.REFERENCES):
-                with contextlib.suppress(FileNotFoundError):  # a run that ends has just deleted it
-                    sizes.append(file.stat().st_size)
-            if sizes:
-                files.append({"rank": rank, "files": len(sizes), "bytes": sum(sizes)})
+    for rank, rank_folder in _rank_folders(parts):
+        sizes = []
+        for file in storage.row_files(rank_folder / checkpoint_part.REFERENCES):
+            with contextlib.suppress(FileNotFoundError):  # An ending run may just have deleted it.
+                sizes.append(file.stat().st_size)
+        if sizes:
+            files.append({"rank": rank, "files": len(sizes), "bytes": sum(sizes)})
     return files
 
 
@@ -260,7 +249,7 @@ def _show(document: Mapping[str, Any], screen: Console) -> None:
     steps = document["steps"]
     line(f"run {document['run']} in {document['folder']}")
     state = "complete" if document["complete"] else "not complete"
-    state += ", a process is at work on it" if document["running"] else ""
+    state += ", a process is still running" if document["running"] else ""
     line(
         f"progress: step {document['step']:,} of {'?' if steps is None else f'{steps:,}'}, {state}"
     )
@@ -278,10 +267,7 @@ def _show(document: Mapping[str, Any], screen: Console) -> None:
     if document["references"]:
         screen.print(_reference_table(document["references"]))
     if files := document["reference_files"]:
-        sizes = ", ".join(
-            f"rank {file_facts['rank']} {storage.bytes_text(file_facts['bytes'])}"
-            for file_facts in files
-        )
+        sizes = ", ".join(f"rank {one['rank']} {bytes_text(one['bytes'])}" for one in files)
         line(f"references on disk, beside the checkpoints: {sizes}")
     if document["traffic"]["kinds"]:
         screen.print(overview.traffic_table(document["traffic"]))
@@ -295,7 +281,7 @@ def _show(document: Mapping[str, Any], screen: Console) -> None:
 
 
 def specs_text(document: Mapping[str, Any]) -> str:
-    """What is sent in which spec; a single stage has no links for activations."""
+    """Format the spec of each direction; a single stage has no links for activations."""
     directions = ["forward", "backward"] if document["stages"] > 1 else []
     directions += ["gradients"] if document["replicas"] > 1 else []
     specs = ", ".join(f"{name} {document['plan'][name]}" for name in directions)
@@ -303,10 +289,8 @@ def specs_text(document: Mapping[str, Any]) -> str:
 
 
 def _checkpoint_table(states: Sequence[Mapping[str, Any]]) -> Table:
-    """One row for each part that is on this machine."""
-    table = new_table("Checkpoints on this machine", "step")
-    for heading in ("rank", "MB", "references"):
-        table.add_column(heading, justify="right", no_wrap=True)
+    """Build a table with a row for each checkpoint shard on this machine."""
+    table = new_table("Checkpoints on this machine", "step", "rank", "MB", "references")
     table.add_column("state", overflow="fold")
     for state in states:
         table.add_row(
@@ -320,10 +304,8 @@ def _checkpoint_table(states: Sequence[Mapping[str, Any]]) -> Table:
 
 
 def _reference_table(references: Sequence[Mapping[str, Any]]) -> Table:
-    """One row for each end of a link that remembers samples."""
-    table = new_table("References", "link")
-    for heading in ("rank", "samples", "MB", "precision", "hits"):
-        table.add_column(heading, justify="right", no_wrap=True)
+    """Build a table with a row for each end of a link that caches samples."""
+    table = new_table("References", "link", "rank", "samples", "MB", "precision", "hits")
     for store in references:
         table.add_row(
             f"{link_name(store['edge'], store['direction'])}, {store['role']}",

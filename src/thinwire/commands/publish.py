@@ -1,4 +1,4 @@
-"""What the Hugging Face hub wants of an exported model: its card, and the upload."""
+"""Publish an exported model on the Hugging Face hub: write its model card, and upload it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ _OF_MODELS = (
 
 def write_card(config: Config, form: str, step: int, folder: Path) -> None:
     """Write ``README.md``; it has no path of this machine."""
-    base, train, lora = _base_id(config), config.train, config.lora
+    # A local folder has no id, and the hub refuses a path in its place.
+    base = _on_hub(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
+    train, lora = config.train, config.lora
     is_shrunk = (folder / SHRUNK).exists()
     head = {
         "base_model": base,
@@ -57,11 +59,6 @@ def write_card(config: Config, form: str, step: int, folder: Path) -> None:
     lines += ["---", "", f"# {title}, trained with thinwire", ""]
     lines += [f"* {name}: {value}" for name, value in facts.items() if value]
     (folder / "README.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
-
-
-def _base_id(config: Config) -> str | None:
-    """Return the id of the model that a run began from; None for a folder, which hubs refuse."""
-    return _on_hub(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
 
 
 def _on_hub(source: str | None) -> tuple[str | None, str | None]:

@@ -32,10 +32,10 @@ _SETTINGS = (
 _EPILOG = """examples:
   thinwire eval runs/one                          codec off, and as it was trained
   thinwire eval runs/one --codec int4 --split test
-  thinwire eval runs/one --recalibrate            with statistics of batch normalization anew
+  thinwire eval runs/one --recalibrate            with re-estimated batch norm statistics
   thinwire eval runs/one --nproc 4                across processes, as it was trained
   thinwire eval runs/one --address office         across two machines: type it on both
-  thinwire recalibrate runs/one                   the same, kept in the run's folder
+  thinwire recalibrate runs/one                   the same, and save them in the run's folder
 """
 _PROMPTS = """examples:
   thinwire generate runs/one "The import statement"
@@ -51,7 +51,7 @@ FORMS = ("hf", "adapter", "safetensors")
 
 def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     """Parse the arguments of ``thinwire eval``: settings, the run's folder, and the request."""
-    parser = _parser("eval", "Evaluate a run that was trained, with any codec on its links.")
+    parser = _parser("eval", "Evaluate a trained run with any codec on its links.")
     parser.add_argument(
         "--codec",
         action="append",
@@ -59,17 +59,17 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
         help="off, as-trained, or a spec; may be given several times (default: the first two)",
     )
     parser.add_argument("--split", choices=SPLITS, default="val", help="default val")
-    parser.add_argument("--statistics", metavar="FILE", help="a file that recalibrate has left")
+    parser.add_argument("--statistics", metavar="FILE", help="a file written by recalibrate")
     parser.add_argument(
         "--recalibrate",
         nargs="?",
         const=str(_SAMPLES),
         metavar="SAMPLES",
-        help=f"estimate batch normalization's statistics on so many samples first ({_SAMPLES})",
+        help=f"first re-estimate batch norm statistics on this many samples (default {_SAMPLES})",
     )
     options = vars(parser.read(arguments))
     if options.get("statistics") and options.get("recalibrate"):
-        raise ConfigError("--statistics and --recalibrate are two ways to the same; give one")
+        raise ConfigError("--statistics and --recalibrate exclude each other; give one")
     request = EvalRequest(
         tuple(dict.fromkeys(options.pop("codec", None) or (OFF, AS_TRAINED))),
         options.pop("split"),
@@ -83,8 +83,8 @@ def read_recalibrate(arguments: Sequence[str]) -> tuple[Config, Path, EvalReques
     """Parse the arguments of ``thinwire recalibrate``; returns the same as ``read_eval``."""
     parser = _parser(
         "recalibrate",
-        "Estimate the statistics of a run's batch normalizations anew, for another codec than it "
-        "was trained with, and keep them in its folder.",
+        "Re-estimate a run's batch normalization statistics for a codec that it was not trained "
+        "with, and save them in its folder.",
     )
     parser.add_argument("--codec", default=OFF, metavar="CODEC", help="default off")
     parser.add_argument("--samples", default=str(_SAMPLES), help=f"default {_SAMPLES}")
@@ -99,24 +99,24 @@ def read_generate(arguments: Sequence[str]) -> tuple[Config, Path, GenerateReque
     """Parse the arguments of ``thinwire generate``; returns the same as ``read_eval``."""
     parser = _parser(
         "generate",
-        "Continue a text with the model of a run, its stages on several processes; says what a "
-        "token takes, and how much of it the links.",
+        "Continue a text with the model of a run, whose stages run on several processes. Reports "
+        "the time per token, and how much of it is spent on the links.",
         _PROMPTS,
         "processes to start, each with a stage (default: as many as it was trained on)",
     )
     parser.add_argument("prompt", metavar="PROMPT", help="the text to continue")
     fields = {field.name: field.default for field in dataclasses.fields(GenerateRequest)}
     for name, kind, what in (
-        ("tokens", int, "how many at most"),
-        ("temperature", float, "of sampling; 0: always the most likely token"),
-        ("top_p", float, "sample from the most likely tokens that have this much together"),
-        ("seed", int, "of sampling"),
+        ("tokens", int, "maximum number of new tokens"),
+        ("temperature", float, "sampling temperature; 0 always takes the most likely token"),
+        ("top_p", float, "sample from the most likely tokens whose probabilities add up to this"),
+        ("seed", int, "random seed for sampling"),
     ):
         flags = dict.fromkeys((f"--{name.replace('_', '-')}", f"--{name}"))
         default = f"{what} (default {fields[name]})"
         parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=default)
-    parser.add_argument("--codec", help="of hidden states on the links (default: as in evaluation)")
-    parser.add_argument("--chat", action="store_true", help="the prompt is said to an assistant")
+    parser.add_argument("--codec", help="codec for hidden states (default: as in evaluation)")
+    parser.add_argument("--chat", action="store_true", help="send the prompt as a chat message")
     options = vars(parser.read(arguments))
     request = GenerateRequest(**{name: options.pop(name) for name in fields if name in options})
     for name, fits, how in (
@@ -142,7 +142,7 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
     path and dtype."""
     parser = Parser(
         prog="thinwire export",
-        description="Write the model that a run has trained as other libraries read it.",
+        description="Write the model of a run in a format that other libraries read.",
         epilog=_EXPORTS,
     )
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
@@ -153,7 +153,7 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
         help="hf: a folder of the transformers library, adapters merged; adapter: PEFT's alone; "
         "safetensors: the weights by their names here (default hf)",
     )
-    parser.add_argument("--out", help="a new folder (default: one in the run's)")
+    parser.add_argument("--out", help="a new folder (default: inside the run's folder)")
     parser.add_argument(
         "--dtype",
         choices=("float32", "bfloat16", "float16"),
@@ -183,12 +183,12 @@ def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Na
     )
     add = parser.add_argument
     add("run", metavar="RUN", help="the folder of a run")
-    add("--to", default="raw", metavar="CODEC", help="as int4 or merge:64+int8 (default raw)")
-    add("--rank", type=within(0, 1024), default=8, help="of corrections; 0: biases alone (8)")
-    add("--steps", type=within(1, 10**9), default=300, help="of self-distillation (300)")
-    add("--lr", type=within(1e-9, 1.0), help="Adam's rate (0.003, pretrained models 0.001)")
-    add("--split", choices=SPLITS, default="val", help="to evaluate on (default val)")
-    add("--out", help="a new folder (default: one in the run's)")
+    add("--to", default="raw", metavar="CODEC", help="e.g. int4 or merge:64+int8 (default raw)")
+    add("--rank", type=within(0, 1024), default=8, help="correction rank; 0: biases only (8)")
+    add("--steps", type=within(1, 10**9), default=300, help="self-distillation steps (default 300)")
+    add("--lr", type=within(1e-9, 1.0), help="Adam's learning rate (0.003; pretrained 0.001)")
+    add("--split", choices=SPLITS, default="val", help="the split to evaluate on (default val)")
+    add("--out", help="a new folder (default: inside the run's folder)")
     add("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
     parser.add_json()
     for name in _SETTINGS[:4]:

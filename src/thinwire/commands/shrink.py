@@ -62,19 +62,19 @@ def shrink(source: str, given: Mapping[str, Any], budget: float, method: str, ou
 def _source(
     source: str, given: Mapping[str, Any], scratch: Path
 ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
-    """Return the settings of the model, and of a ResNet its weights; the pretrained model of a run
-    is written into ``scratch``, its adapters merged."""
+    """Return the model's settings, and its weights if it is a ResNet. The pretrained model of a run
+    is written into ``scratch`` with its adapters merged."""
     folder = Path(source)
     if not (folder / spelling.CONFIG_FILE).is_file():
         if "data.path" not in given:
             raise ConfigError(
-                f"{source} is no run folder; for a pretrained model name the data that tell which "
-                "weights matter, with --data.path"
+                f"{source} is no run folder; for a pretrained model name calibration data "
+                "with --data.path"
             )
         return {**given, "model.path": source}, {}
     run = resumed_settings.evaluated(folder, {})
     if KINDS[run.model.kind] == LANGUAGE:
-        raise ConfigError(f"shrink what thinwire export {folder} writes of the built-in GPT")
+        raise ConfigError(f"for the built-in GPT, shrink the output of thinwire export {folder}")
     own = [
         s for s in by_name.settings() if s.name.startswith(_OF_A_RUN) and s.is_of(run.model.kind)
     ]

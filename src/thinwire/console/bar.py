@@ -1,4 +1,4 @@
-"""Progress of anything that takes a while: a bar on a terminal, elsewhere a few plain lines."""
+"""Show the progress of long operations: as a bar on a terminal, otherwise as a few plain lines."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ from rich.text import Text
 from thinwire.console.screen import STATUS, say
 
 T = TypeVar("T")
-_SILENT_S = 2.0  # what is done by then needs no word
-_REFRESH_S, _PLAIN_S = 0.2, 10.0  # between two showings on a terminal, and elsewhere
+_SILENT_S = 2.0  # Faster operations show no progress.
+_REFRESH_S, _PLAIN_S = 0.2, 10.0  # update intervals on a terminal, and elsewhere
 
 
 class Bar:
-    """Shows how much of ``total`` is done, in the status line; without one on ``screen``, if any.
-    It has no thread, which would keep a process from forking."""
+    """Shows the progress towards ``total`` in the status line, or else on ``screen``.
+
+    It uses no thread, since that would keep a process from forking.
+    """
 
     def __init__(self, what: str, total: float, screen: Console | None = None) -> None:
         self._what, self._total, self._done = what, total, 0.0
@@ -69,7 +71,7 @@ class Bar:
 def tracked(
     what: str, items: Iterable[T], total: float, screen: Console | None = None
 ) -> Iterator[T]:
-    """Yield ``items``, of which there are ``total``, beside a bar."""
+    """Yield ``items``, of which there are ``total``, while showing a progress bar."""
     with Bar(what, total, screen) as bar:
         for item in items:
             yield item
@@ -78,7 +80,8 @@ def tracked(
 
 @contextlib.contextmanager
 def expected(what: str, seconds: float) -> Iterator[None]:
-    """Show a bar by the clock, for a block that tells nothing and may take about so long."""
+    """Show a bar that advances with time, for a block that reports no progress and takes about
+    ``seconds``."""
     ended = threading.Event()
 
     def show() -> None:
@@ -95,7 +98,7 @@ def expected(what: str, seconds: float) -> Iterator[None]:
 
 
 def clock_text(seconds: float) -> str:
-    """A time as clocks show it: ``0:42``, ``1:05:00``."""
+    """Format a duration like a clock: ``0:42``, ``1:05:00``."""
     minutes, rest = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"

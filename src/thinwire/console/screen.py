@@ -6,7 +6,6 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterator
-from types import TracebackType
 
 from rich import box
 from rich.console import Console, RenderableType
@@ -24,7 +23,7 @@ class _Console(Console):
     """rich's console, which lets the caller handle a broken pipe."""
 
     def on_broken_pipe(self) -> None:
-        raise  # noqa: PLE0704  the BrokenPipeError, of which this is called
+        raise  # noqa: PLE0704  rich calls this while it handles the BrokenPipeError
 
 
 def console(to_stderr: bool, quiet: bool = False) -> Console:
@@ -41,8 +40,8 @@ def say(screen: Console, text: str, whole: bool = False) -> None:
 
 @contextlib.contextmanager
 def waiting(screen: Console, text: str) -> Iterator[None]:
-    """Show ``text`` on a terminal until the block ends; without a thread, which would keep this
-    process from forking."""
+    """Show ``text`` on a terminal until the block ends. It uses no thread, since that would keep
+    this process from forking."""
     line = Text(text, style="dim", overflow="ellipsis", no_wrap=True)
     live = Live(line, console=screen, auto_refresh=False, transient=True, redirect_stderr=False)
     with live if screen.is_terminal else contextlib.nullcontext():
@@ -67,12 +66,7 @@ class LiveLine:
         STATUS.append(self._live or Live(console=self._screen))
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         STATUS.pop()
         if self._live is not None:
             self._live.stop()
@@ -98,8 +92,10 @@ def small_table(title: str, *columns: str) -> Table:
     return table
 
 
-def new_table(title: str, first_column: str) -> Table:
+def new_table(title: str, first_column: str, *columns: str) -> Table:
     """Return an empty table in the common style, whose first column may wrap."""
     table = Table(title=title, title_justify="left", box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
     table.add_column(first_column, overflow="fold")
+    for heading in columns:
+        table.add_column(heading, justify="right", no_wrap=True)
     return table

@@ -50,7 +50,7 @@ def lasting() -> Iterator[None]:
         try:
             yield
         finally:
-            out.flush()  # what is still in its buffer would fail outside
+            out.flush()  # Buffered output would fail outside this context.
 
 
 def drop(stream: TextIO) -> None:

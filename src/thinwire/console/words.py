@@ -34,11 +34,11 @@ def listed(items: Sequence[str]) -> str:
 
 
 def full_disk_line(error: BaseException, folder: object = None) -> str | None:
-    """Say where there is no room, if that is the error; most name no file, hence ``folder``."""
+    """Return a message if ``error`` means a full disk; ``folder`` is named if it has no file."""
     if not isinstance(error, OSError) or error.errno not in FULL_DISK:
         return None
     place = error.filename or folder or "the folder of the run"
-    return f"can't write to {place}: {error.strerror}; free some room there"
+    return f"can't write to {place}: {error.strerror}; free some space there"
 
 
 def one_line(error: BaseException) -> str:

@@ -1,2 +1,2 @@
-"""``thinwire plan``: which machines to train on, and how: alone, in a pipeline, as replicas, with
-how many bits, told by simulated steps before anything is run."""
+"""``thinwire plan``: simulate steps to choose the machines, the kind of parallelism (none, pipeline
+or data parallelism) and the bit widths before a run."""

@@ -3,26 +3,24 @@ results."""
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from thinwire.commands.arguments import in_file, read_settings
 from thinwire.console.errors import ConfigError
-from thinwire.console.screen import console, waiting
+from thinwire.console.screen import console, say, waiting
 from thinwire.console.words import shell_line
 from thinwire.launch.mistakes import telling
 from thinwire.planning.machine import check_machine
 from thinwire.resolving.resolve import resolve
 from thinwire.settings.by_name import build
 from thinwire.settings.config import BY_REPLICAS, Config, PlanConfig
-
-if TYPE_CHECKING:
-    from thinwire.plan.sites import Sites
 
 _EXAMPLES = """examples:
   thinwire plan run.toml                            two machines on the link of the settings
@@ -86,7 +84,7 @@ def _plan(
 ) -> int:
     import torch
 
-    from thinwire.plan import report
+    from thinwire.plan import report, sites
     from thinwire.plan.search import Search
     from thinwire.plan.work import work_of
     from thinwire.planning.choosing import planned
@@ -95,20 +93,22 @@ def _plan(
 
     screen, aside = console(to_stderr=config.json), console(to_stderr=True)
 
-    def say(line: str) -> None:
-        aside.print(line, soft_wrap=True, markup=False)
-
-    machines, measured = _machines(config, links, measured)
+    note = functools.partial(say, aside, whole=True)
+    if links is None:
+        machines = sites.of_config(config)
+    elif measured is not None:
+        machines = sites.of_measured(measured)
+    else:
+        machines, measured = sites.read(Path(links))
     torch.set_num_threads(config.threads or min(torch.get_num_threads(), idle_threads(config)))
     busy_note = _busy_note(config) if measured is None else None
-    task = task_of(config)
     with waiting(aside, "reading the data and the model …"):
-        data = task.load(config)
-        plan = planned(config, data, say).plan
-        work = work_of(config, data, say, measured)
+        data = task_of(config).load(config)
+        plan = planned(config, data, note).plan
+        work = work_of(config, data, note, measured)
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
     search = Search(work, machines, _compressed_plans(plan, config.train.epochs), gradients)
-    candidates = search.ways(say)
+    candidates = search.ways(note)
     if not candidates:
         needed = work.memory(work.batch / work.microbatches, range(len(work.blocks)), 1)
         most = max(site.memory for site in machines.sites)
@@ -127,21 +127,8 @@ def _plan(
         if config.lora.rank is not None and len(machines.sites) > 1:
             screen.print(report.on_adapters(work, candidates, config.model.dtype), soft_wrap=True)
         if busy_note is not None:
-            screen.print(busy_note, soft_wrap=True, markup=False)
+            say(screen, busy_note, whole=True)
     return 0
-
-
-def _machines(
-    config: Config, links: str | None, measured: dict[str, Any] | None
-) -> tuple[Sites, dict[str, Any] | None]:
-    """Return the machines, and the measurements of ``thinwire doctor`` if there are any."""
-    from thinwire.plan import sites
-
-    if links is None:
-        return sites.of_config(config), None
-    if measured is not None:
-        return sites.of_measured(measured), measured
-    return sites.read(Path(links))
 
 
 def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:

@@ -113,11 +113,7 @@ def _quoted(value: Any) -> str:
 def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> str:
     """Say which candidate wins, and by how much."""
     names = ", then ".join(sites.sites[site].name for site in best.layout.order)
-    single_machine = min(
-        (candidate for candidate in candidates if candidate.kind == "one machine"),
-        key=lambda candidate: candidate.seconds,
-        default=None,
-    )
+    alone_s = [candidate.seconds for candidate in candidates if candidate.kind == "one machine"]
     if best.kind == "one machine":
         distributed = [candidate for candidate in candidates if candidate.kind != "one machine"]
         if not distributed:
@@ -127,8 +123,8 @@ def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> s
             f"a link {duration(distributed[0].seconds)}."
         )
     line = f"Best: {best.kind} on {names}, {duration(best.seconds)}"
-    if single_machine is not None:
-        line += f", {single_machine.seconds / best.seconds:.1f} times as fast as one machine"
+    if alone_s:
+        line += f", {min(alone_s) / best.seconds:.1f} times as fast as one machine"
     uncompressed = [
         candidate
         for candidate in candidates

@@ -230,11 +230,13 @@ class Search:
         gradients = [candidate.gradients]
         if candidate.layout.replicas > 1:
             gradients = [*self._exchanges[:-1], candidate.gradients]
-        plans = self.plans if ranks > 1 else [OFF]
+        plans, schedules = [OFF], [_SCHEDULES[0]]
+        if ranks > 1:
+            plans, schedules = self.plans, [*_SCHEDULES, _V] if self.work.ties else [*_SCHEDULES]
         for plan, spec in itertools.product(plans, gradients):
             variants = [
                 timed
-                for schedule in self._schedules(ranks)
+                for schedule in schedules
                 for parts in self._microbatches(candidate)
                 for timed in self._simulated(
                     replace(
@@ -250,11 +252,6 @@ class Search:
             if variants:
                 best = min(variants, key=lambda candidate: candidate.seconds)
                 yield self._with_shares(best)
-
-    def _schedules(self, ranks: int) -> Sequence[str]:
-        if ranks == 1:
-            return _SCHEDULES[:1]
-        return (*_SCHEDULES, _V) if self.work.ties else _SCHEDULES
 
     def _microbatches(self, candidate: Candidate) -> list[int]:
         usual, most = self.work.microbatches, self.work.batch // candidate.layout.replicas

@@ -96,7 +96,7 @@ def read(path: Path) -> tuple[Sites, dict[str, Any] | None]:
             return of_measured(document), document
         except (ArithmeticError, LookupError, TypeError, ValueError, RecursionError) as error:
             raise ConfigError(
-                f"--links: {path} is not what thinwire doctor --json has written: {one_line(error)}"
+                f"--links: {path} is not the output of thinwire doctor --json: {one_line(error)}"
             ) from None
     try:
         return _of_tables(tomllib.loads(text), path), None
@@ -116,11 +116,8 @@ def of_measured(document: Mapping[str, Any]) -> Sites:
         if not {a, b} <= set(range(len(ranks))):
             raise ValueError(f"a link from {a} to {b}, of {len(ranks)} ranks")
         rates = *link["ways"], link["rate_out_both"], link["rate_in_both"]
-        latency, *rates_of_route = (
-            _positive(link["latency"], "latency"),
-            *(_positive(r, "rate") for r in rates),
-        )
-        measured.append((a, b, Route(latency, *rates_of_route)))
+        latency = _positive(link["latency"], "latency")
+        measured.append((a, b, Route(latency, *(_positive(rate, "rate") for rate in rates))))
     network = Network.of_links(len(ranks), measured)
     sites = [
         Site(f"{rank['host']} (rank {k})", host.up, host.down, speed / speeds[0])
@@ -153,9 +150,7 @@ def _site(host: Mapping[str, Any], number: int, path: Path) -> Site:
 
 def _of_tables(tables: Mapping[str, Any], path: Path) -> Sites:
     """Build the network that a file of links describes."""
-    for key in tables:
-        if key not in ("host", "link", "latency"):
-            raise ConfigError(f"{path}: unknown '{key}'{nearest(key, ('host', 'link', 'latency'))}")
+    _check_keys(tables, ("host", "link", "latency"), str(path))
     hosts, links = (_tables(tables, key, path) for key in ("host", "link"))
     if not 1 <= len(hosts) <= _MAX_MACHINES:
         raise ConfigError(
@@ -167,7 +162,7 @@ def _of_tables(tables: Mapping[str, Any], path: Path) -> Sites:
         if not name.isprintable() or not name:
             raise ConfigError(f"{path}: {name!r} is no name of a machine; write letters")
     if len(set(names)) < len(names):
-        raise ConfigError(f"{path}: two machines are called alike; give each a name")
+        raise ConfigError(f"{path}: two machines have the same name; give each its own")
     default_latency = _value(tables.get("latency"), parse_latency, f"{path}: latency", 0.0)
     network = _equal(sites, default_latency)
     latency, rates = [list(row) for row in network.latency], {}
@@ -212,15 +207,15 @@ def _check_complete(
         pair = frozenset((names[first], names[other]))
         if not has_latency and pair not in pairs_with["latency"]:
             raise ConfigError(
-                f"{path}: nothing tells the latency between {names[first]} and {names[other]}; "
+                f"{path}: the latency between {names[first]} and {names[other]} is missing; "
                 'write latency = "10ms" at its top, or in a [[link]]'
             )
         for host in (first, other):
             has_rate = "rate" in hosts[host] or {"up", "down"} <= set(hosts[host])
             if not has_rate and pair not in pairs_with["rate"]:
                 raise ConfigError(
-                    f"{path}, host {host + 1}: nothing tells how fast {names[host]} sends and "
-                    'receives; write rate = "100mbit", or up and down'
+                    f"{path}, host {host + 1}: the bandwidth of {names[host]} is missing; "
+                    'write rate = "100mbit", or up and down'
                 )
 
 

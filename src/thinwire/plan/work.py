@@ -94,15 +94,25 @@ def work_of(
     doctor`` for the same run; without it, each block is timed on this machine."""
     task = task_of(config)
     samples = task.split(config, data)
-    course = sampler_of(_single_replica(config), task, samples.training)
-    epoch = max(course.steps_per_epoch, 1)
+    single = dataclasses.replace(
+        config.draft(), parallel=dataclasses.replace(config.parallel, data=1)
+    )
+    epoch = max(sampler_of(single, task, samples.training).steps_per_epoch, 1)
     pipeline = dataclasses.replace(config.pipeline, stages=task.blocks(config), cuts=None)
     block_config = dataclasses.replace(config.draft(), pipeline=pipeline)
     model = task.model(block_config, data)
     if measured is None:
         blocks = _timed(block_config, model, say)
     else:
-        blocks = _from_measurements(block_config, model, measured)
+        try:
+            blocks = _from_measurements(block_config, model, measured)
+        except ConfigError:
+            raise
+        except (ArithmeticError, LookupError, TypeError, ValueError) as error:
+            raise ConfigError(
+                f"--links: it lacks the stage times that thinwire doctor --json writes: "
+                f"{type(error).__name__} {one_line(error)}"
+            ) from None
     return Work(
         blocks,
         config.train.batch,
@@ -116,19 +126,6 @@ def work_of(
 def _from_measurements(
     config: Config, model: Model, measured: Mapping[str, Any]
 ) -> list[BlockWork]:
-    """Call ``_of_stages``; raises ConfigError if ``measured`` is malformed."""
-    try:
-        return _of_stages(config, model, measured)
-    except (ArithmeticError, LookupError, TypeError, ValueError) as error:
-        if isinstance(error, ConfigError):
-            raise
-        raise ConfigError(
-            f"--links: it does not tell what stages take, as thinwire doctor --json does: "
-            f"{type(error).__name__} {one_line(error)}"
-        ) from None
-
-
-def _of_stages(config: Config, model: Model, measured: Mapping[str, Any]) -> list[BlockWork]:
     """Derive the cost of each block from the stage times that ``thinwire doctor`` measured, scaled
     to the machine of rank 0. ``model`` has one block per stage."""
     stages: dict[int, list[float]] = {}
@@ -199,12 +196,6 @@ def _block(
     last = index == config.num_stages - 1
     shape = () if last else tuple(model.boundary(index, 1).shape[1:])
     return BlockWork(fixed, sample, parameters, kept, shape, frozen)
-
-
-def _single_replica(config: Config) -> Config:
-    return dataclasses.replace(
-        config.draft(), parallel=dataclasses.replace(config.parallel, data=1)
-    )
 
 
 def _activation_bytes(stage: nn.Module, inputs: Sequence[Tensor]) -> float:

@@ -1,1 +1,1 @@
-"""Measures and simulates a run, and chooses what depends on its data, model and machines."""
+"""Measure and simulate a run, and choose the settings that depend on data, model and machines."""

@@ -19,15 +19,17 @@ from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import BatchSampler, Samples
 from thinwire.tasks.registry import task_of
 
-_MOST_REMEMBERED = 16 << 30  # bytes of references that a rank has without being asked
+_MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
 
 
 def planned(
     config: Config, data: Data, say: Callable[[str], None] = lambda line: None
 ) -> ResolvedConfig:
-    """``config`` with the forward scheme that suits the number of epochs, the schedule that suits
-    the model, and what suits what replicas average, where none was chosen. ``say`` is told of the
-    first two, and why.
+    """Fill in the settings that the user has left open.
+
+    The forward scheme follows from the number of epochs, the schedule from the model, and the
+    exchange from how replicas synchronize. ``say`` is called with the first two choices and their
+    reasons.
     """
     config = config.draft()
     averages = not optimizers.optimizer(config.train.optimizer).exchanges
@@ -57,8 +59,10 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
     if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
         visits /= config.parallel.data
     model, tokens = task.model(config, data), task.predicts and "token" in task.context
-    forward, at_rest = (tw.default_forward(visits, resting=r, tokens=tokens) for r in (False, True))
-    rests = at_rest != forward and may_rest(config, model)  # which traces the model
+    forward, if_skipped = (
+        tw.default_forward(visits, resting=r, tokens=tokens) for r in (False, True)
+    )
+    skips = if_skipped != forward and may_rest(config, model)  # which traces the model
     why = "1 epoch is planned" if epochs == 1 else f"{epochs:.3g} epochs are planned"
     if training.variants > 1:
         why += f", each with one of {training.variants} variants of a sample"
@@ -66,13 +70,17 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
         why = "no sample ever comes again: each epoch has new variants of all"
     if config.parallel.data > 1 and config.parallel.shards == "shuffled":
         why += f", and samples come to any of {config.parallel.data} replicas"
-    if rests:
-        forward = at_rest
-        why += " and frozen stages can rest"
-    remembered = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
-    if (most := _most_remembered(remembered, model, training)) > _MOST_REMEMBERED:
+    if skips:
+        forward = if_skipped
+        why += " and frozen stages can be skipped"
+    caching = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+    most = max(
+        storage.need_of(caching, model, rank, len(training), training.variants).total
+        for rank in range(config.ranks)
+    )
+    if most > _MAX_CACHED_BYTES:
         forward = tw.default_forward(1, tokens=tokens)
-        why = f"to remember {len(training):,} samples would take {most / 1e9:,.0f} GB a rank"
+        why = f"caching {len(training):,} samples would take {most / 1e9:,.0f} GB a rank"
     if forward == "tile" and config.pipeline.schedule == V:
         forward = TILE_ON_A_V
         why += f" and {V} crosses each link twice"
@@ -81,25 +89,15 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
 
 
-def _most_remembered(config: Config, model: Model, training: Samples) -> int:
-    """The bytes that the rank with the most to remember would need."""
-    ranks_of_replica = range(config.ranks)
-    needs = (
-        storage.need_of(config, model, rank, len(training), training.variants)
-        for rank in ranks_of_replica
-    )
-    return max(need.total for need in needs)
-
-
 def may_rest(config: Config, model: Model) -> bool:
-    """Whether stages that are frozen as a whole can rest, where the next link's end remembers."""
+    """Return whether fully frozen stages can be skipped if the next link's receiver caches."""
     if model.draws or not config.pipeline.skip_frozen:
         return False
     return any(not model.has_gradients(link.edge) for link in step_time.links_of(config))
 
 
 def sampler_of(config: Config, task: Task, training: Samples) -> BatchSampler:
-    """The batches of a run, as all its replicas take them."""
+    """Return the sampler for the batches of all replicas of a run."""
     train, parallel = config.train, config.parallel
     return BatchSampler(
         len(training),

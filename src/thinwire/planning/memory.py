@@ -1,4 +1,5 @@
-"""Estimates the memory of each process before the model is loaded, and refuses what cannot fit."""
+"""Estimate the memory of each process before the model is loaded, and refuse runs that can't
+fit."""
 
 from __future__ import annotations
 
@@ -55,7 +56,7 @@ class Need:
 def need_of(
     config: Config, model: Model, position: int, device: torch.device, tokens: int
 ) -> Need | None:
-    """Estimate the memory of the process at ``position`` in its pipeline, for samples of so many
+    """Estimate the memory of the process at ``position`` in its pipeline, for samples of length
     ``tokens``. Returns None for a kind of model that has no estimate."""
     stages = _stages(config, position)
     if (sizes := model.weight_bytes(stages)) is None:
@@ -196,11 +197,11 @@ def announced(
 
     Args:
         config: The run's settings.
-        ranks: Those of this machine.
-        rank: That of this process, whose need is returned.
-        say: Is given each line.
+        ranks: The ranks on this machine.
+        rank: The rank of this process, whose need is returned.
+        say: Called with each line.
         model: The run's model, which is not loaded yet.
-        samples: Those that it is trained on.
+        samples: The training samples.
         kept: The bytes of this rank's references in RAM.
     """
     if model.weight_bytes([]) is None:

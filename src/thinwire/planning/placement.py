@@ -13,12 +13,12 @@ from collections.abc import Callable, Sequence
 
 import thinwire as tw
 from thinwire.planning import step_time
-from thinwire.planning.storage import bytes_text
 from thinwire.resolving.replication import check_replicas
 from thinwire.settings.config import BY_EPOCHS, Config, ConfigError
 from thinwire.settings.plans import plan_of
 from thinwire.tasks.base import Data, Model, Tie, averages_parameters, ties_across_ranks
 from thinwire.tasks.registry import task_of
+from thinwire.units import bytes_text
 
 V, LOOPED = "V1F1B", "Interleaved1F1B"
 #: Instead of ``tile`` on a V, where activations cross each link twice and lose something each time.
@@ -75,7 +75,7 @@ def placed(config: Config, data: Data, say: Callable[[str], None]) -> Config:
 
 
 def _in_two_stages(config: Config, schedule: str) -> Config:
-    """The settings with two stages on each process, in this schedule."""
+    """Return the settings with two stages on each process, under this schedule."""
     pipeline = dataclasses.replace(
         config.pipeline,
         schedule=schedule,

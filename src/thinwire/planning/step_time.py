@@ -98,7 +98,7 @@ def job_of(
 
 
 def _network(config: Config, rate: float, latency: float) -> Network:
-    """The hosts of two replicas."""
+    """Return a network with enough hosts for two replicas."""
     return Network([Host(rate, rate)] * (2 * config.num_stages), latency)
 
 

@@ -114,7 +114,7 @@ def storage_of(
         raise ConfigError(
             f"--ref.disk {config.ref.disk} has room for no sample: one takes "
             f"{bytes_text(need.slots_a_sample)} at this rank, up to {_COPIES} times; raise it, or "
-            "remember nothing, as with --forward tile"
+            "cache nothing, as with --forward tile"
         )
     if ram is None:
         _check_ram(config, need, ram_needed, local_ranks)
@@ -140,14 +140,14 @@ def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int)
     raise ConfigError(
         f"the references of {need.named} take {bytes_text(needed)} on each of "
         f"{local_ranks} ranks here, more than half of the {bytes_text(available)} of RAM that "
-        "are available; set --ref.budget, as 2gb: what is beyond goes to disk"
+        "are available; set --ref.budget, as 2gb: the rest then goes to disk"
     )
 
 
 def check_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -> None:
     """Raise ConfigError if references that are kept on an accelerator would crowd out the model."""
     memory = devices.memory(device)
-    needed = _remembered_share(need, storage) * need.total
+    needed = _cached_share(need, storage) * need.total
     if memory is not None and storage.ram is None and needed > memory.free // 2:
         raise ConfigError(
             f"the references of {need.named} take {bytes_text(needed)}, more than half of the "
@@ -201,8 +201,7 @@ def sentence(
     device: torch.device,
     kept_on: torch.device = devices.CPU,
 ) -> str | None:
-    """Describe what a rank stores, where, and the most it writes per day; None if it stores
-    nothing.
+    """Describe a rank's references, their location and its daily writes; None if it has none.
 
     ``stages``: those of this rank, which are timed on ``device``. ``kept_on``: where references
     are.
@@ -215,7 +214,7 @@ def sentence(
     available = available_memory() if kept_on.type == "cpu" else on_device and on_device.free
     memory = "in RAM" if kept_on.type == "cpu" else f"on {kept_on}"
     memory += f" ({bytes_text(available)} available)" if available else ""
-    room = _remembered_share(need, storage)
+    room = _cached_share(need, storage)
     limit = "" if room >= 1 else f"; there is room for {100 * room:.0f} % of the samples"
     is_spilled = _spilled_share(need, storage) > 0
     if not is_spilled and not config.checkpoint.every:
@@ -235,26 +234,26 @@ def _location(config: Config, storage: tw.Storage, is_spilled: bool, memory: str
         return f"They are {memory}, each checkpoint has a copy"
     on_disk = f"in {storage.folder} ({bytes_text(_free(storage.folder))} free)"
     if not is_spilled or storage.ram is None:
-        return f"They are {memory}, and what checkpoints need of them {on_disk}"
+        return f"They are {memory}, and the copies for checkpoints {on_disk}"
     disk_contents = (
-        "the others and what checkpoints need" if config.checkpoint.every else "the others"
+        "the others and the copies for checkpoints" if config.checkpoint.every else "the others"
     )
     return f"Up to {bytes_text(storage.ram)} of them are {memory}, {disk_contents} {on_disk}"
 
 
 def written_a_step(config: Config, need: StorageNeed, storage: tw.Storage) -> float:
     """Return an upper bound of the bytes of references written to disk per step, on average."""
-    room, spilled = _remembered_share(need, storage), _spilled_share(need, storage)
+    room, spilled = _cached_share(need, storage), _spilled_share(need, storage)
     changed = room * need.step_bytes
     interval = config.checkpoint.every
     if storage.folder is None:  # a checkpoint has them all
         return 0.0 if interval is None else room * need.total / interval
-    # of those that stay in RAM a checkpoint writes what has changed since the one before
+    # A checkpoint writes those references in RAM that have changed since the previous one.
     saved = 0.0 if interval is None else min(room * need.total, interval * changed) / interval
     return spilled * changed + (1 - spilled) * saved
 
 
-def _remembered_share(need: StorageNeed, storage: tw.Storage) -> float:
+def _cached_share(need: StorageNeed, storage: tw.Storage) -> float:
     """Return the share of the samples whose references fit."""
     return 1.0 if storage.capacity is None else min(1.0, storage.capacity / max(need.slots, 1))
 
@@ -264,7 +263,7 @@ def _spilled_share(need: StorageNeed, storage: tw.Storage) -> float:
     if storage.ram is None or storage.folder is None:
         return 0.0
     resident = max(0, storage.ram - STEPS_IN_RAM * need.step_bytes)
-    return 1.0 - min(1.0, resident / max(_remembered_share(need, storage) * need.total, 1))
+    return 1.0 - min(1.0, resident / max(_cached_share(need, storage) * need.total, 1))
 
 
 def slow_disk(reports: Sequence[dict[str, Any]], step_s: float) -> str | None:
@@ -305,7 +304,7 @@ def no_room(summary: Mapping[str, Any]) -> str | None:
         "--ref.budget" if disk is None or parse_size(disk, "--ref.disk") == 0 else "--ref.disk"
     )
     return (
-        f"There was no room to remember the sample at {100 * max(shares):.1f} % of visits, which "
+        f"There was no room to cache the sample at {100 * max(shares):.1f} % of visits, which "
         f"were sent as values; raise {setting} for a new run."
     )
 

@@ -1,1 +1,1 @@
-"""What a run says of itself: before, during and after training."""
+"""The output and the records of a run before, during and after training."""

@@ -8,7 +8,6 @@ import statistics
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -16,7 +15,6 @@ from rich.console import Console
 from torch import Tensor
 
 import thinwire as tw
-from thinwire import ranks
 from thinwire.checkpoint.metrics import MetricsWriter, read_metrics
 from thinwire.checkpoint.run_folder import RunFolder
 from thinwire.checkpoint.stop import Stopped
@@ -38,10 +36,10 @@ _RECENT = 50  # steps, from which the time that is left is estimated
 
 @dataclass
 class Clock:
-    """Seconds that this rank spent in training steps, by what it did; evaluation left out.
+    """The seconds that this rank spent in training steps, by activity, without evaluation.
 
-    ``cpu_s`` is the CPU time of the whole process, ``codec_s`` that of coding alone; the others
-    are of the clock on the wall. ``steps`` and ``tokens``, or images, are those that were timed.
+    ``cpu_s`` is the CPU time of the whole process, and ``codec_s`` that of coding alone; the others
+    are wall-clock times. ``steps`` and ``tokens`` (or images) count only the timed steps.
     """
 
     steps: int = 0
@@ -52,16 +50,19 @@ class Clock:
     codec_s: float = 0.0
     wait_s: float = 0.0
     link_s: float = 0.0
-    exchange_s: float = 0.0  # with other replicas: a part of the wait, and of coding
-    hidden_s: float = 0.0  # the same beside the steps
+    exchange_s: float = 0.0  # the exchange with other replicas, included in wait_s and codec_s
+    hidden_s: float = 0.0  # exchange time that overlaps with steps
     steps_ms: list[float] = field(default_factory=list)
 
     def add(
         self, tokens: int, step_s: float, cpu_s: float, link_s: float, timers: dict[str, float]
     ) -> None:
-        """Count a step; ``timers`` are the pipeline's, with ``optimizer_s`` beside them, and of
-        what replicas average ``exchange_s``, of which ``average_s`` is CPU time, and ``hidden_s``
-        beside the steps."""
+        """Count a step.
+
+        ``timers`` has the pipeline's timers, ``optimizer_s``, and those of the exchange between
+        replicas: ``exchange_s``, of which ``average_s`` is CPU time, and ``hidden_s``, which
+        overlaps with steps.
+        """
         self.steps += 1
         self.tokens += tokens
         self.step_s += step_s
@@ -76,20 +77,16 @@ class Clock:
 
     @property
     def median_ms(self) -> float:
-        """Of a step; the mean where single steps are not known any more."""
+        """The median time of a step, or the mean if the single steps are no longer known."""
         return statistics.median(self.steps_ms or [1e3 * self.step_s / self.steps])
 
     def sums(self) -> dict[str, float]:
-        """The seconds by name."""
+        """Return the seconds by name."""
         return {
             name: seconds
             for name, seconds in vars(self).items()
             if name.endswith("_s") and (seconds or name != "hidden_s")
         }
-
-    def of_all_ranks(self) -> list[dict[str, float]]:
-        """The sums of every rank, gathered over the default process group."""
-        return ranks.gather_json(self.sums())
 
 
 @dataclass
@@ -107,9 +104,9 @@ class Saved:
 
 
 class Journal:
-    """Notes each step: a line in ``metrics.jsonl``, the live line, the clock.
+    """Records each step in ``metrics.jsonl``, the status line and the clock.
 
-    Every rank keeps one, since gathering counters takes them all; only rank 0 writes and shows.
+    Every rank has one, since gathering counters is collective; only rank 0 writes and prints.
     """
 
     def __init__(
@@ -130,10 +127,8 @@ class Journal:
             if "checkpoint" in record:
                 saved = record["checkpoint"]
                 self.checkpoints.add(saved["bytes"], saved["seconds"])
-        self._timeline, self._trace = (
-            Timeline(run, folder, done),
-            Trace(run, run_folder.folder, done),
-        )
+        self._timeline = Timeline(run, folder, done)
+        self._trace = Trace(run, run_folder.folder, done)
         logs = run.place.rank == run.place.shard == 0
         self.loggers = Loggers(requested(run.config) if logs else [], run_folder, run.config, done)
         self._live = LiveLine(screen)
@@ -141,10 +136,8 @@ class Journal:
         self._steps, self._epochs = run.steps, run.epochs
         self._traffic = Traffic([], [], [], [])
         log_every = run.config.train.log_every
-        self._counted_every, self._shown_every = (
-            log_every or _COUNTED_EVERY,
-            log_every or interval(run.steps),
-        )
+        self._counted_every = log_every or _COUNTED_EVERY
+        self._shown_every = log_every or interval(run.steps)
         self._logged = (0, 0.0)  # tokens and step seconds at the last log
         self.compute_s = self.exchange_s = 0.0  # of the last step
         self.plan = run.config.plan  # of the steps to come
@@ -155,12 +148,7 @@ class Journal:
         self._live.__enter__()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._live.__exit__(kind, error, trace)
         if isinstance(error, Stopped):
             self._timeline.write({"step": self.step, "stopped": True})
@@ -174,19 +162,17 @@ class Journal:
         """Keep the records and show the output from now on, if the rank that did so is lost."""
         run, run_folder = self._run, self._run_folder
         if self._writer is None and run.leads:
-            self._writer, run_folder.has_taken_over = (
-                MetricsWriter(run_folder.folder, self.step),
-                True,
-            )
+            self._writer = MetricsWriter(run_folder.folder, self.step)
+            run_folder.has_taken_over = True
             self.loggers = Loggers(requested(run.config), run_folder, run.config, self.step)
             self._screen.quiet = False
 
     def is_due(self, step: int) -> bool:
-        """Whether the links' counters are to be read after a step, alike on all ranks."""
+        """Return whether the links' counters are read after this step; all ranks agree on it."""
         return step % self._counted_every == 0 or self._is_shown(step)
 
     def _is_shown(self, step: int) -> bool:
-        """Whether there is a line for a step where no terminal rewrites one."""
+        """Return whether this step gets a line of its own when there is no terminal."""
         return step % self._shown_every == 0 or step in (1, self._steps)
 
     def begin_step(self, step: int) -> None:
@@ -207,8 +193,8 @@ class Journal:
         logged: bool,
         measured: bool = False,
     ) -> None:
-        """Note step number ``step``; ``logged`` also reads the links' counters, on every rank, and
-        ``measured`` what coding has lost."""
+        """Record a step. With ``logged``, all ranks also read the links' counters; with
+        ``measured``, the coding errors are recorded."""
         self.take_over()
         ended, self.step = time.perf_counter(), step
         step_s, cpu_s = ended - self._began, time.process_time() - self._cpu_began
@@ -254,7 +240,7 @@ class Journal:
         self._write(record | self._news_of_replicas(step))
 
     def _news_of_replicas(self, step: int) -> dict[str, Any]:
-        """Show what has changed between replicas in this step; returns it for the step's record."""
+        """Print this step's changes among replicas, and return them for the step's record."""
         replicas = self._run.replicas
         news: dict[str, Any] = {"round_steps": replicas.round_steps} if replicas.round_steps else {}
         lines = []
@@ -271,11 +257,12 @@ class Journal:
                 f"{self._present} of {slots} replicas train, each on its share of the samples"
             )
         for line in lines:
-            self._screen.print(f"step {step}: {line}", soft_wrap=True, markup=False)
+            say(self._screen, f"step {step}: {line}", whole=True)
         return news
 
     def _timers(self, after_s: float) -> dict[str, float]:
-        """Seconds of a step by what they went into; ``after_s``: those since the pipeline's."""
+        """Return a step's seconds by activity; ``after_s`` have passed since the pipeline's
+        step."""
         replicas = self._run.replicas
         exchange = replicas.take_timers()
         later = exchange["wall_s"] if replicas.exchanges_later else exchange.get("united_s", 0.0)
@@ -293,7 +280,7 @@ class Journal:
         return timers
 
     def note_validation(self, step: int, epoch: int, validated: Evaluation) -> None:
-        """Note what validation, codec on, gave after an epoch or ``train.eval_steps``."""
+        """Record a validation with codecs on, after an epoch or ``train.eval_steps``."""
         apart = self._run.replicas.apart
         more = "" if apart is None else f"; replicas were {100 * apart:.2g} % apart"
         when = (
@@ -313,7 +300,7 @@ class Journal:
         self.plan = plan
         self._run_folder.note(plan=dataclasses.asdict(plan))
         if text is not None:
-            self._screen.print(f"step {step}: {text}", soft_wrap=True, markup=False)
+            say(self._screen, f"step {step}: {text}", whole=True)
         self._write({"step": step, "plan": dataclasses.asdict(plan)})
 
     def note_depth(self, step: int, depth: int) -> None:
@@ -329,12 +316,12 @@ class Journal:
         self._write({"step": step, "checkpoint": {"bytes": nbytes, "seconds": seconds}})
 
     def sync(self) -> None:
-        """Have what was written on the disk before going on."""
+        """Flush the records to disk."""
         if self._writer is not None:
             self._writer.sync()
 
     def state(self) -> dict[str, Any]:
-        """What ``restore`` takes, as JSON values."""
+        """Return the state for ``restore``, as JSON values."""
         return {
             "tokens": self.tokens,
             "loss": self.loss,
@@ -348,7 +335,7 @@ class Journal:
         return torch.tensor(self.clock.steps_ms, dtype=torch.float64)
 
     def restore(self, state: Mapping[str, Any], steps_ms: Sequence[float]) -> None:
-        """Go on from ``state`` and ``steps_ms``."""
+        """Restore the journal from ``state`` and ``steps_ms``."""
         self.tokens, self.loss = state["tokens"], state["loss"]
         self.best = Best(**state.get("best", {}))
         self.clock = Clock(**state["clock"], steps_ms=list(steps_ms))

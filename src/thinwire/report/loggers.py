@@ -1,4 +1,4 @@
-"""``--log``: a run's scalars in TensorBoard, W&B and trackio. No fault of theirs ends a run."""
+"""``--log``: send a run's scalars to TensorBoard, W&B and trackio. Their errors never end a run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _OF_STEPS = (
 
 
 class Logger(NamedTuple):
-    """Takes scalars by name and their step, until it is closed."""
+    """``log`` takes scalars by name and their step; ``close`` ends the logging."""
 
     log: Callable[[dict[str, float], int], object]
     close: Callable[[], object]
@@ -91,7 +91,7 @@ def requested(config: Config) -> list[str]:
 
 
 class Loggers:
-    """Those with these ``names``, of a run that has ``done`` steps."""
+    """The loggers in ``names``, for a run that has already completed ``done`` steps."""
 
     def __init__(self, names: list[str], run_folder: RunFolder, config: Config, done: int) -> None:
         self._open: dict[str, Logger] = {}
@@ -121,8 +121,8 @@ class Loggers:
     @contextlib.contextmanager
     def _guarded(self, name: str) -> Iterator[None]:
         try:
-            with contextlib.redirect_stdout(sys.stderr):  # which may be for --json alone
+            with contextlib.redirect_stdout(sys.stderr):  # stdout may be reserved for --json
                 yield
-        except Exception as error:  # noqa: BLE001  of a library that talks to a service
+        except Exception as error:  # noqa: BLE001  a service's client may raise anything
             self._open.pop(name, None)
             print(f"thinwire: warning: going on without {name}: {one_line(error)}", file=sys.stderr)

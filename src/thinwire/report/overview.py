@@ -1,4 +1,4 @@
-"""What a run shows before its first step and after its last one."""
+"""The output of a run before its first step and after its last one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from thinwire.console.words import counted, listed, shell_line
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network.sealed.group import SealedGroup
 from thinwire.planning.choosing import may_rest, sampler_of
-from thinwire.planning.storage import bytes_text, no_room, remembers, slow_disk
+from thinwire.planning.storage import no_room, remembers, slow_disk
 from thinwire.report.details import shares_text
 from thinwire.report.page import report
 from thinwire.report.scores import reached
@@ -30,22 +30,23 @@ from thinwire.settings.quantities import link_rate, min_bytes
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Split
 from thinwire.tasks.registry import task_of
+from thinwire.units import bytes_text
 
-_TELLING = 1000  # tokens to validate on, below which a difference may be chance
-_RELIES = 0.03  # nats that a model may lose with its codecs off before that is worth a word
+_MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
+_RELIES = 0.03  # nats that a model may lose with its codecs off before a note is shown
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
 _LEFT_OUT = 20
 _NOTES = 5  # on how files were read; thinwire data has all
 
 
 def note(config: Config, quiet: bool = False) -> Callable[[str], None]:
-    """Shows a line where a run talks to."""
+    """Return a function that prints a line on the run's console."""
     screen = console(config.json, quiet)
     return lambda line: say(screen, line)
 
 
 def _on_inputs(model: Model, data: Data) -> list[str]:
-    """Return the lines on how the model and the data are read, and on what is left out."""
+    """Return notes on how the model and the data are read, and on data that is left out."""
     lines = [f"note: {note}" for note in (*model.notes, *data.notes[:_NOTES])]
     if others := len(data.notes[_NOTES:]):
         lines.append(f"note: {others:,} more on how files were read: thinwire data {data.source}")
@@ -59,23 +60,19 @@ def _on_inputs(model: Model, data: Data) -> list[str]:
 
 
 def opening(config: Config, data: Data, samples: Split, model: Model, steps: int) -> str:
-    """The lines with which a run begins: what is trained, on what data, over which links."""
+    """Return the first lines of a run, which describe its model, data and links."""
     pipeline, link = config.pipeline, config.link
     task, training_samples = task_of(config), len(samples.training)
     left_out = sampler_of(config, task, samples.training).left_out
-    counts = [f"{counted(training_samples, 'sample')} to train"]
-    counts += [
-        f"{len(samples.validation):,} to validate"
-        if len(samples.validation)
-        else "none to validate"
-    ]
+    validated = f"{len(samples.validation):,}" if len(samples.validation) else "none"
+    counts = [f"{counted(training_samples, 'sample')} to train", f"{validated} to validate"]
     counts += [] if samples.test is None else [f"{len(samples.test):,} to test"]
     emulated = f"{link.rate}, {link.latency}, emulated"
     if link_rate(link) is None:
         emulated = "not emulated"
     edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
     schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
-    carrier = "sealed" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
+    carrier = "encrypted" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
     shown = (
         f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}\n"
         f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}\n"
@@ -97,10 +94,10 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
         variants = samples.training.variants
         recurs = 0 < variants * training_samples < steps * config.train.batch
         if recurs and may_rest(config, model) and not remembers(config.plan.forward):
-            shown += f"\nnote: no frozen stage can rest: {config.plan.forward} remembers no samples"
+            shown += f"\nnote: no frozen stage is skipped: {config.plan.forward} caches no samples"
     if not samples.training.variants and remembers(config.plan.forward):
         shown += (
-            f"\nnote: {config.plan.forward} meets no sample again, since each epoch has new "
+            f"\nnote: {config.plan.forward} sees no sample twice, since each epoch has new "
             "variants of all; set --data.variants, as 4, or --forward tile"
         )
     if config.train.eval_steps and not len(samples.validation):
@@ -115,7 +112,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
 
 
 def shape_text(config: Config) -> str:
-    """The stages of a resolved configuration, their processes, and how these work."""
+    """Describe the stages, processes and schedule of a resolved configuration."""
     pipeline, replicas = config.pipeline, config.parallel.data
     processes = counted(config.ranks * config.parallel.tensor, "process")
     each = f"{counted(config.num_stages, 'stage')} on {processes}"
@@ -126,14 +123,14 @@ def shape_text(config: Config) -> str:
 
 
 def replicas_text(config: Config) -> str:
-    """What several replicas share, and what they tell each other."""
+    """Describe how replicas split the data, and how they synchronize."""
     parallel, every = config.parallel, config.parallel.sync_every
     if config.plan.gradients == BY_REPLICAS:
         what = f"as {config.train.optimizer} does"
     else:
         what = f"{exchange(config.plan.gradients).averages} in every step"
         if every is not None:
-            what = f"what they have learned after every {counted(every, 'step')}"
+            what = f"their updates after every {counted(every, 'step')}"
         what += f", in {config.plan.gradients}"
         what += f", during the next {counted(parallel.overlap, 'step')}" if parallel.overlap else ""
         what += "; a slow one leaves out steps" if parallel.sync_seconds else ""
@@ -145,7 +142,7 @@ def replicas_text(config: Config) -> str:
 
 
 def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
-    """What a run shows at its end: what it reached, what crossed the links, and what bounds it."""
+    """Print the results, the traffic and the bottleneck at the end of a run."""
     screen.print()
     if summary["traffic"]["kinds"]:
         sent, plain = (summary["traffic"][f"{name}_bytes"] for name in ("sent", "uncompressed"))
@@ -162,7 +159,7 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
 
 
 def write_report(folder: Path, screen: Console) -> None:
-    """Write a run's page into its folder; the run is no worse without it."""
+    """Write a run's HTML report into its folder; a failure only prints a note."""
     try:
         report.write([folder], folder / report.REPORT)
     except ConfigError as error:
@@ -170,7 +167,7 @@ def write_report(folder: Path, screen: Console) -> None:
 
 
 def traffic_table(total: Mapping[str, Any]) -> Table:
-    """All bytes on the links by what they were for, beside what torch would have sent."""
+    """Build a table of the sent and the uncompressed bytes for each kind of traffic."""
     table = small_table("What crossed the links", "sent", "uncompressed", "")
     unit, size = ("MB", 1e6) if total["sent_bytes"] < 1e10 else ("GB", 1e9)
     digits = 1 if total["sent_bytes"] >= 10 * size else 2
@@ -184,7 +181,7 @@ def traffic_table(total: Mapping[str, Any]) -> Table:
 
 
 def results(summary: Mapping[str, Any]) -> list[str]:
-    """A line for each part of the data on which the run was evaluated."""
+    """Return a line for each split on which the run was evaluated."""
     lines = []
     for part, name in (("val", "validation"), ("test", "test")):
         if f"{part}_loss" in summary:
@@ -203,7 +200,7 @@ def results(summary: Mapping[str, Any]) -> list[str]:
 
 
 def notes(summary: Mapping[str, Any]) -> list[str]:
-    """What a user should know of the model, and of what the run lacked."""
+    """Return notes on the trained model, and on resources that the run lacked."""
     adapted = part_of_the_model(summary["config"]["plan"]["forward"]) or relies_on(summary)
     found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
     found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
@@ -215,12 +212,12 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
     if merged := summary["config"]["plan"].get("merge"):
         found.append(
             f"note: all figures, 'uncompressed' too, are with {merged} tokens merged away before "
-            "each link; thinwire eval also tells the loss with all tokens"
+            "each link; thinwire eval also reports the loss with all tokens"
         )
     apart = summary.get("replicas_apart")
     if apart is not None:
         found.append(
-            f"the model is the mean of its replicas, which were {100 * apart:.2g} % apart at last"
+            f"the model is the mean of its replicas, which ended {100 * apart:.2g} % apart"
         )
     if (saturation := summary.get("saturation")) is not None:
         advice = "; a lower mu makes it wider" if saturation > 0.01 else ""
@@ -240,7 +237,7 @@ def notes(summary: Mapping[str, Any]) -> list[str]:
 
 
 def gradients_sentences(summary: Mapping[str, Any]) -> list[str]:
-    """What was chosen for gradients of replicas, and why; empty where a setting says it all."""
+    """Explain which exchange was chosen for replicas; empty if a setting determines it."""
     if not summary["exchanges"]:
         return []
     spec, shares, reason = map(summary["exchanges"][0].get, ("exchange", "shares", "reason"))
@@ -253,7 +250,7 @@ def gradients_sentences(summary: Mapping[str, Any]) -> list[str]:
 
 
 def part_of_the_model(forward: str) -> str | None:
-    """What there is to know of a forward scheme that is a part of what the model computes."""
+    """Return a warning if the forward scheme has become a part of the model's function."""
     if forward == "off" or not tw.scheme(forward).sparse:
         return None
     return (
@@ -264,9 +261,12 @@ def part_of_the_model(forward: str) -> str | None:
 
 
 def relies_on(summary: Mapping[str, Any]) -> str | None:
-    """What there is to know of a model that is better with its codecs than without them."""
+    """Return a warning if the model is better with its codecs than without them."""
     lost = float(summary.get("val_loss", 0) - summary.get("val_loss_codec", 0))
-    if lost < _RELIES or summary["data"].get("validation_tokens", _TELLING) < _TELLING:
+    if (
+        lost < _RELIES
+        or summary["data"].get("validation_tokens", _MIN_VALIDATION_TOKENS) < _MIN_VALIDATION_TOKENS
+    ):
         return None
     return (
         f"the model has adapted to its codecs: exported, its loss is {lost:.2f} higher than as "
@@ -275,20 +275,20 @@ def relies_on(summary: Mapping[str, Any]) -> str | None:
 
 
 def first_visits_only(summary: Mapping[str, Any]) -> str | None:
-    """A note where a scheme that sends changes has not sent one yet; else None."""
+    """Return a note if a scheme that sends changes has sent only first visits so far."""
     kinds = [link["kinds"].keys() for link in summary["links"]]
     changes = any(k & {"change", "second", "reseed"} for k in kinds)
     changes |= any(link["rested"] for link in summary["links"])
     if not any("first" in k for k in kinds) or changes:
         return None
     return (
-        "note: no sample was visited twice since the links have begun to remember, so only first "
+        "note: no sample was visited twice since the links began to cache, so only first "
         "visits were sent; traffic and speed of later epochs are not shown here"
     )
 
 
 def unpaid_zstd(summary: Mapping[str, Any]) -> str | None:
-    """A note where lossless coding took longer than the bytes that it saved would have."""
+    """Return a note if lossless coding took longer than sending the saved bytes would have."""
     sent = saved = 0
     for link in (*summary["links"], *summary["exchanges"], *summary.get("tensor", ())):
         sent += link["payload_bytes"]

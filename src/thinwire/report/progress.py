@@ -11,19 +11,19 @@ from rich.table import Table
 from rich.text import Text
 
 from thinwire.console.bar import clock_text
-from thinwire.planning.storage import bytes_text
+from thinwire.units import bytes_text
 
-_LINES = 20  # of a whole run at most, where no terminal is
-_NARROWEST = 10  # characters of a bar that says anything
+_LINES = 20  # the most lines for a whole run without a terminal
+_NARROWEST = 10  # the minimum width of a useful bar, in characters
 _GAP = "  "
 
 
 @dataclass(frozen=True)
 class Progress:
-    """Where a run stands after a step.
+    """The progress of a run after a step.
 
-    ``per_s``: of ``unit``, as tokens. ``sent``: all bytes that have crossed the links of one of the
-    ``replicas``. ``left_s``: seconds that the steps to come will take.
+    ``per_s`` is the throughput in ``unit``, such as tokens. ``sent`` counts all bytes on the links
+    of one of the ``replicas``. ``left_s`` estimates the seconds of the remaining steps.
     """
 
     epoch: int
@@ -42,7 +42,7 @@ class Progress:
         return _GAP.join([first, f"step {self.step}/{self.steps}", *later_parts])
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """The same with a bar in place of the step, and what there is room for."""
+        """Render the line with a bar in place of the step, and drop fields that do not fit."""
         first, *later_parts = self._parts()
         room = options.max_width - _NARROWEST
         while later_parts and len(_GAP.join([first, *later_parts])) > room:
@@ -64,7 +64,7 @@ class Progress:
 
 
 def interval(steps: int) -> int:
-    """Steps between two plain lines: a round number that makes ten to twenty of them."""
+    """Return the steps between two plain lines: a round number that gives ten to twenty lines."""
     scale = 1
     while True:
         for digit in (1, 2, 5):

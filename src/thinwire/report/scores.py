@@ -14,8 +14,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Evaluation:
-    """``loss`` of what counts, in nats; ``accuracy`` from 0 to 1, None where none is told.
-    ``tokens``: these are what counts, so that there is a perplexity. ``f1``: of names in texts."""
+    """The result of an evaluation.
+
+    ``loss`` is in nats per target. ``accuracy`` is from 0 to 1, or None if the task has none.
+    ``tokens`` says that the targets are tokens, so that there is a perplexity. ``f1`` is the F1
+    score of named entities.
+    """
 
     loss: float
     accuracy: float | None
@@ -24,7 +28,7 @@ class Evaluation:
 
     @property
     def numbers(self) -> dict[str, float]:
-        """All of it by name, as JSON values."""
+        """The scores by name, as JSON values."""
         found = {"loss": self.loss}
         if self.accuracy is not None:
             found["accuracy"] = self.accuracy
@@ -38,7 +42,7 @@ class Evaluation:
         return reached(**self.numbers)
 
 
-_LARGEST = 700.0  # whose exponential is a number
+_LARGEST = 700.0  # The exponential of a larger loss may overflow.
 
 
 def reached(
@@ -47,7 +51,7 @@ def reached(
     perplexity: float | None = None,
     f1: float | None = None,
 ) -> str:
-    """``0.4210 (accuracy 85.42 %)``; the loss alone where there is no more."""
+    """Format a loss with the scores that are given: ``0.4210 (accuracy 85.42 %)``."""
     more = [] if accuracy is None else [f"accuracy {100 * accuracy:.2f} %"]
     more += [] if f1 is None else [f"F1 {100 * f1:.2f} %"]
     more += [] if perplexity is None else [f"perplexity {perplexity:.4g}"]
@@ -56,15 +60,15 @@ def reached(
 
 @dataclass
 class Best:
-    """The lowest validation ``loss`` so far, after which ``step``, 0 before the first validation,
-    and how many validations in a row were ``stale``."""
+    """The lowest validation ``loss`` so far, and its ``step``, which is 0 before the first
+    validation. ``stale`` counts the consecutive validations without improvement."""
 
     step: int = 0
     loss: float = 0.0
     stale: int = 0
 
     def judge(self, run: Run, step: int, loss: float) -> None:
-        """Take in a validation; all ranks go by the loss of the first (collective)."""
+        """Record a validation; all ranks use the loss of rank 0 (collective)."""
         loss, threshold = ranks.gather_json(loss)[0], run.config.train.early_stopping_threshold
         lowest = self.loss if self.step else math.inf
         self.stale = 0 if loss < lowest - threshold else self.stale + 1

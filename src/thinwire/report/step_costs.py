@@ -1,7 +1,7 @@
 """Find the bottleneck of a run: milliseconds per step of compute, link, latency and codec.
 
 Compute and codec share a stage's thread while the link works beside them, so the largest of the
-four is what a faster run has to lower.
+four is the bottleneck.
 """
 
 from __future__ import annotations
@@ -16,16 +16,18 @@ from thinwire.settings.config import BY_REPLICAS, Config
 from thinwire.settings.quantities import link_latency, link_rate
 from thinwire.tasks.registry import task_of
 
-_UNPAID = " What is predicted is not saved where the link does not bound: by=off does without."
+_UNPAID = " Prediction saves no time unless the link is the bottleneck: by=off disables it."
 _NARROWER = (6, 4, 3, 2)  # bits to try next, one after the other
-_TELLING = 1.5  # times as long, from which a comparison is worth its time
+_MIN_SLOWDOWN = 1.5  # the slowdown from which a comparison is worth running
 
 
 @dataclasses.dataclass(frozen=True)
 class StepCosts:
-    """Milliseconds a step, averaged over the run; compute, link and codec of the busiest rank.
+    """Milliseconds per step, averaged over the run.
 
-    ``exchange_ms``: with other replicas, a part of the others; ``hidden_ms``: beside the steps.
+    Compute, link and codec are those of the busiest rank. ``exchange_ms`` is the exchange with
+    other replicas, which the other fields include; ``hidden_ms`` is exchange time that overlaps
+    with steps.
     """
 
     step_ms: float
@@ -51,11 +53,11 @@ class StepCosts:
 def step_costs(
     per_rank: list[dict[str, float]], steps: int, hops: int, config: Config
 ) -> StepCosts:
-    """The costs from each rank's seconds: ``step_s``, ``compute_s``, ``codec_s``, ``wait_s``,
-    ``link_s``, ``exchange_s``.
+    """Compute the costs from each rank's ``step_s``, ``compute_s``, ``codec_s``, ``wait_s``,
+    ``link_s`` and ``exchange_s``.
 
-    The link's time is measured where the link is emulated; on a bare link it is what even the
-    rank that waited least had to wait. Latency follows from the settings.
+    The time of an emulated link is measured. For a real link it is the shortest waiting time of any
+    rank. Latency follows from the settings.
     """
 
     def milliseconds(name: str) -> list[float]:
@@ -83,7 +85,7 @@ def step_costs(
 
 
 def bound_sentence(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
-    """One sentence: what bounds the run, milliseconds a step of each part, the flag to try next."""
+    """Return a sentence with the bottleneck, each cost per step, and the flag to try next."""
     by = costs.largest
     name = by.capitalize() if by in ("compute", "latency") else f"The {by}"
     flag = next_flag(costs, links, config)
@@ -103,13 +105,13 @@ def bound_sentence(costs: StepCosts, links: list[dict[str, Any]], config: Config
 
 
 def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Config) -> str:
-    """What bounds the run, and what to type next, for somebody who sees it for the first time;
-    ``links`` have counted ``steps`` steps."""
+    """Name the bottleneck and the option to try next, in words for a new user. ``steps`` is the
+    number of steps that ``links`` have counted."""
     rate, by = link_rate(config.link), costs.largest
     if by != "compute" or rate is None or not links or config.parallel.tensor > 1:
         name = {"link": "The link", "codec": "Coding"}.get(by, by.capitalize())
         return f"{name} bounds this run; next try {next_flag(costs, links, config)}"
-    # of the busiest link in a step, were its values as torch sends them
+    # The time per step of the busiest link if its values were uncompressed.
     plain_ms = 8e3 * max(int(link["uncompressed_bytes"]) for link in links) / steps / rate
     if plain_ms > 1.1 * costs.step_ms:  # less is within the noise of a step
         return (
@@ -122,7 +124,7 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
     )
     slower = _slower_link(costs, rate)
     longer = plain_ms * costs.compute_ms / max(costs.link_ms, 1e-3) / costs.step_ms
-    if longer < _TELLING:
+    if longer < _MIN_SLOWDOWN:
         return f"{sentence}; next try {slower}"
     return (
         f"{sentence}.\nOver a link of {slower.split()[1]} uncompressed steps would take about "
@@ -132,7 +134,7 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
 
 
 def next_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
-    """The setting whose change would tell or gain most, as it is typed."""
+    """Return the command-line option whose change would reveal or gain the most."""
     by = costs.largest
     if config.parallel.tensor > 1 and by != "compute":
         return "--parallel.tensor 1"  # its sums are most of the bytes and of the waits
@@ -169,7 +171,7 @@ def _for_link(links: list[dict[str, Any]], config: Config) -> str:
 
 
 def _for_exchange(most: dict[str, Any], config: Config) -> str:
-    """What lets replicas send less."""
+    """Return an option that reduces the traffic between replicas."""
     if most["bits_per_value"] > 8:
         return f"--gradients {BY_REPLICAS}"
     return f"--parallel.sync-every {2 * (config.parallel.sync_every or 5)}"
@@ -209,7 +211,7 @@ def _for_compute(costs: StepCosts, links: list[dict[str, Any]], config: Config) 
 
 
 def _slower_link(costs: StepCosts, rate: float) -> str:
-    """The rate at which the link would take as long as compute, as it is typed."""
+    """Return the option for the bandwidth at which the link would take as long as compute."""
     enough = max(1.0, rate * costs.link_ms / costs.compute_ms / 1e3)
     return (
         f"--link.rate {enough:.0f}kbit" if enough < 1e3 else f"--link.rate {enough / 1e3:.0f}mbit"

@@ -1,4 +1,4 @@
-"""``summary.json``: what a run was, what it reached, what it sent and what bounded it."""
+"""``summary.json``: the settings, results, traffic and bottleneck of a run."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str, Any]:
-    """The summary of a run that has ended; gathers counters, so all ranks call it."""
+    """Return the summary of a finished run (collective)."""
     data, unit = run.data, run.task.unit
-    per_rank, remembered = journal.clock.of_all_ranks(), references(run)
+    per_rank, cached = ranks.gather_json(journal.clock.sums()), references(run)
     held = memory.facts(run.need, run.place.device)
-    sent = traffic(run, everywhere=True)  # last, since what ranks tell each other counts too
+    sent = traffic(run, everywhere=True)  # last, since the gathers above count as traffic
     links = sent.links
     hops = len({link["edge"] for link in links})
     timed = journal.clock.steps  # a run resumed on other processes is timed from there on
@@ -54,7 +54,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         "exchanges": sent.exchanges,
         **({"tensor": sent.sums} if sent.sums else {}),
         "bits_per_value": {d: mean_bits(links, d) for d in ("forward", "backward")},
-        "references": remembered,
+        "references": cached,
         "control": sent.control,
         "traffic": sent.total,
         "bound": {
@@ -83,7 +83,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
 
 
 def _saturation(run: Run) -> dict[str, float]:
-    """The largest share of a rank's values that met the end of HALP's grid."""
+    """Return the largest share of a rank's values that saturated HALP's grid."""
     optimizer: Any = run.optimizer
     if not hasattr(optimizer, "saturation"):
         return {}
@@ -92,7 +92,7 @@ def _saturation(run: Run) -> dict[str, float]:
 
 
 def _of_replicas(run: Run, journal: Journal) -> dict[str, Any]:
-    """How far replicas were apart, which were lost, and the steps of each, where these apply."""
+    """Return the divergence of replicas, the lost ones, and the steps of each, where they apply."""
     facts: dict[str, Any] = {
         "replicas_apart": run.replicas.apart,
         "lost_replicas": run.replicas.lost,
@@ -103,7 +103,7 @@ def _of_replicas(run: Run, journal: Journal) -> dict[str, Any]:
 
 
 def mean_bits(links: list[dict[str, Any]], direction: str) -> float | None:
-    """Bits a value over the whole run, first visits and headers included, of all links one way."""
+    """Return the bits per value in one direction over the run, with first visits and headers."""
     counted_links = [link for link in links if link["direction"] == direction and link["values"]]
     if not counted_links:
         return None
@@ -112,7 +112,7 @@ def mean_bits(links: list[dict[str, Any]], direction: str) -> float | None:
 
 
 def cpu_costs(per_rank: list[dict[str, float]], steps: int) -> list[dict[str, float]]:
-    """Each rank's CPU time a step, and what compression took of it."""
+    """Return each rank's CPU time per step, and the share of compression in it."""
     return [
         {
             "step_ms": 1e3 * rank["cpu_s"] / steps,

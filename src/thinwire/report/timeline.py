@@ -1,4 +1,5 @@
-"""``times.jsonl``: where the time of each rank of the first pipeline went, over the run."""
+"""``times.jsonl``: a breakdown of the step time of each rank in the first pipeline, over the
+run."""
 
 from __future__ import annotations
 
@@ -12,12 +13,13 @@ from thinwire.checkpoint.metrics import MetricsWriter
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
-_RECORDS, _LEAST_STEPS = 200, 10  # of a long run, and between two, since each takes a round trip
+_RECORDS, _LEAST_STEPS = 200, 10  # records per run; steps between two, as each costs a round trip
 _PARTS = ("compute_s", "codec_s", "wait_s", "link_s", "step_s")
 
 
 class Timeline:
-    """All ranks have one; that with a ``folder`` writes. ``done``: steps before this start."""
+    """Records step times. Every rank has one, but only the one with a ``folder`` writes. ``done``
+    is the number of steps before this start."""
 
     def __init__(self, run: Run, folder: Path | None, done: int) -> None:
         self._run, self._every = run, max(run.steps // _RECORDS, _LEAST_STEPS)
@@ -36,15 +38,15 @@ class Timeline:
             return
         own = [round(1e3 * seconds / self._steps, 2) for seconds in self._sums.values()]
         self._sums, self._steps = dict.fromkeys(_PARTS, 0.0), 0
-        told = ranks.gather_json([[s.stage_index for s in run.stages], *own], run.groups.pipeline)
-        least = min(waiting for _, _, _, waiting, _, _ in told)  # as the summary takes a real link
+        times = ranks.gather_json([[s.stage_index for s in run.stages], *own], run.groups.pipeline)
+        least = min(waiting for _, _, _, waiting, _, _ in times)  # as the summary takes a real link
         rows = [
             {"stages": stages, "compute": compute, "codec": codec, "waiting": waiting}
             | {
                 "wire": wire if run.busy_s else least,
                 "other": round(max(0, whole - compute - codec - waiting), 2),
             }
-            for stages, compute, codec, waiting, wire, whole in told
+            for stages, compute, codec, waiting, wire, whole in times
         ]
         self.write({"step": step, "ranks": rows})
 

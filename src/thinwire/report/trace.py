@@ -28,7 +28,7 @@ _PASSES = {
 
 
 class Span(NamedTuple):
-    """What a rank did, from when to when in µs; ``link``: on which, if on any."""
+    """An operation of a rank, with its times in µs; ``link`` names its link, if it has one."""
 
     name: str
     link: str
@@ -89,7 +89,7 @@ class Trace:
         setattr(owner, method, timed)
 
     def end_step(self, step: int, is_last: bool) -> Path | None:
-        """Write the file once the steps are over and all ranks meet; returns it then."""
+        """Write the file once the traced steps are over and all ranks meet; returns its path."""
         if step in self._steps:
             self._wrapped.close()
             self._spans.append(Span(f"step {step}", "", step, None, self._began, self._now()))
@@ -100,15 +100,15 @@ class Trace:
             or not (is_last or (meet and step >= self._steps[-1]))
         ):
             return None
-        told = ranks.gather_json([self._run.place.rank, socket.gethostname(), self._spans])
+        traces = ranks.gather_json([self._run.place.rank, socket.gethostname(), self._spans])
         self._steps, self._spans = range(0), []
         if self._run.place.rank == 0:
-            write_atomically(self._folder / TRACE, json.dumps({"traceEvents": [*_events(told)]}))
+            write_atomically(self._folder / TRACE, json.dumps({"traceEvents": [*_events(traces)]}))
         return self._folder / TRACE
 
 
 def _offset(rank: int, size: int) -> float:
-    """Return what to add to this clock for that of rank 0, by the fastest of some round trips."""
+    """Return the offset from this clock to that of rank 0, from the fastest of some round trips."""
     if rank == 0:
         for other in sorted([*range(1, size)] * _PINGS):
             ranks.receive_bytes(other)
@@ -124,10 +124,13 @@ def _offset(rank: int, size: int) -> float:
     return 0.0 if abs(offset) <= trip / 2 else offset  # as on one machine
 
 
-def _events(told: list[Any]) -> Iterator[dict[str, Any]]:
-    spans = [(rank + 1, Span(*span)) for rank, _, own in told for span in own]
-    zero, links = min((span.begin for _, span in spans), default=0), told[-1][0] + 2
-    for pid, name in (*((r + 1, f"rank {r} on {host}") for r, host, _ in told), (links, "links")):
+def _events(traces: list[Any]) -> Iterator[dict[str, Any]]:
+    spans = [(rank + 1, Span(*span)) for rank, _, own in traces for span in own]
+    zero, links = min((span.begin for _, span in spans), default=0), traces[-1][0] + 2
+    for pid, name in (
+        *((r + 1, f"rank {r} on {host}") for r, host, _ in traces),
+        (links, "links"),
+    ):
         yield {"ph": "M", "pid": pid, "name": "process_name", "args": {"name": name}}
     sent = {span[1:4]: span.end for _, span in spans if span.name == "send"}
     for number, (pid, span) in enumerate(sorted(spans, key=lambda s: (s[1].begin, -s[1].end))):
@@ -136,9 +139,7 @@ def _events(told: list[Any]) -> Iterator[dict[str, Any]]:
         )
         times = {"ts": span.begin - zero, "dur": span.end - span.begin}
         yield {"ph": "X", "pid": pid, "tid": pid, "name": span.name, "args": about, **times}
-        if (
-            span.link and span.name != "send"
-        ):  # messages of a link overlap, as only these events may
+        if span.link and span.name != "send":  # Messages overlap, which only async events may.
             message = {
                 "pid": links,
                 "tid": links,

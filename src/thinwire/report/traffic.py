@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 Reports = list[dict[str, Any]]
 
 EVALUATION, _CONTROL = "validation", "control messages"
-#: By the direction of a counter, what it counts; other ones are called as they are.
+#: The kind of traffic for each direction of a counter; other directions keep their name.
 _KINDS = {
     "forward": "activations",
     "backward": "gradients",
@@ -25,9 +25,12 @@ _KINDS = {
 
 @dataclass(frozen=True)
 class Traffic:
-    """Counters as plain numbers: of each link, of control messages, and of what each rank has sent
-    to other replicas; see docs/run-folder.md. ``others``: of edges that are left to torch, and
-    whatever else a pipeline sends."""
+    """The counters of a run as plain numbers; see docs/run-folder.md.
+
+    ``links`` has one for each link, ``control`` those of control messages, and ``exchanges`` each
+    rank's traffic to other replicas. ``others`` covers uncompressed edges that torch handles, and
+    all other messages of a pipeline.
+    """
 
     links: Reports
     control: Reports
@@ -36,30 +39,28 @@ class Traffic:
 
     @property
     def sums(self) -> Reports:
-        """What each rank has sent for tensor parallelism."""
+        """The traffic of each rank for tensor parallelism."""
         return [report for report in self.others if report["direction"].startswith("tensor")]
 
     @property
     def total(self) -> dict[str, Any]:
-        """All bytes of all counters, and what they were for."""
+        """The bytes of all counters, in total and by kind."""
         return total_of([*self.links, *self.others, *self.exchanges, *self.control])
 
 
 def total_of(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """All bytes that counters tell of, headers and the transport's own included: ``sent_bytes``,
-    and ``uncompressed_bytes``, what torch would have sent of the same values; both also of each of
-    the ``kinds`` of traffic."""
-    sums: dict[str, list[int]] = {}
+    """Sum the bytes of counters, including headers and the transport's overhead.
+
+    Returns ``sent_bytes``, and ``uncompressed_bytes``, which torch would have sent for the same
+    values. ``kinds`` has both for each kind of traffic.
+    """
+    sums: dict[str, dict[str, Any]] = {}
     for kind, sent, uncompressed in _parts(reports):
-        totals = sums.setdefault(kind, [0, 0])
-        totals[0] += sent
-        totals[1] += uncompressed
+        entry = sums.setdefault(kind, {"kind": kind, "sent_bytes": 0, "uncompressed_bytes": 0})
+        entry["sent_bytes"] += sent
+        entry["uncompressed_bytes"] += uncompressed
     last = {EVALUATION: 1, _CONTROL: 2}
-    kinds = [
-        {"kind": kind, "sent_bytes": sums[kind][0], "uncompressed_bytes": sums[kind][1]}
-        for kind in sorted(sums, key=lambda kind: last.get(kind, 0))
-        if sums[kind][0]
-    ]
+    kinds = [sums[k] for k in sorted(sums, key=lambda k: last.get(k, 0)) if sums[k]["sent_bytes"]]
     return {
         "sent_bytes": sum(entry["sent_bytes"] for entry in kinds),
         "uncompressed_bytes": sum(entry["uncompressed_bytes"] for entry in kinds),
@@ -68,7 +69,7 @@ def total_of(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def _parts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, int, int]]:
-    """Of each counter the kind of its traffic, its bytes, and those that torch would send."""
+    """Yield the kind of traffic, the sent bytes and the uncompressed bytes of each counter."""
     for report in reports:
         kind = _KINDS.get(report["direction"], report["direction"])
         # a summary of an earlier release knows neither the transport's own bytes, nor by how much
@@ -88,7 +89,7 @@ def _parts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, int, int
 
 
 def traffic(run: Run, everywhere: bool = False) -> Traffic:
-    """That of this pipeline, or of all (collective in it, or everywhere)."""
+    """Gather the traffic of this pipeline, or of all with ``everywhere`` (collective in those)."""
     place, reports = run.place, run.pipeline.link_reports()
     for report in reports:
         report["replica"] = place.replica
@@ -108,7 +109,7 @@ def traffic(run: Run, everywhere: bool = False) -> Traffic:
 
 
 def references(run: Run) -> Reports:
-    """What all ends of all replicas' links remember, and where (collective everywhere)."""
+    """Report the cached references at all link ends of all replicas (collective)."""
     stores = run.pipeline.reference_reports()
     for store in stores:
         store["rank"] = run.place.pipeline_ranks[store["rank"]]

@@ -143,7 +143,10 @@ def read(
     file_plugins = [path.parent / file for file in _texts(document, "plugins", path)]
     if plugin_files := [*file_plugins, *map(Path, files)]:
         shared["plugin"] = tuple(str(file.absolute()) for file in plugin_files)
-    plans = [plan for entry in _entries(document, path) for plan in _plans(entry, seeds, path)]
+    entries = document.get("plan")
+    if not (isinstance(entries, list) and entries and all(isinstance(e, dict) for e in entries)):
+        raise ConfigError(f"{path}: a study needs plans, each under [[plan]]")
+    plans = [plan for entry in entries for plan in _plans(entry, seeds, path)]
     plans += [_added(text) for text in added]
     names = [plan.name for plan in plans]
     if (duplicate := next((name for name in names if names.count(name) > 1), None)) is not None:
@@ -242,17 +245,6 @@ def _document(path: Path) -> dict[str, Any]:
         if key not in _KEYS:
             raise ConfigError(f"{path}: unknown key '{key}'{nearest(key, _KEYS)}")
     return document
-
-
-def _entries(document: Mapping[str, Any], path: Path) -> list[dict[str, Any]]:
-    entries = document.get("plan")
-    if (
-        not isinstance(entries, list)
-        or not entries
-        or not all(isinstance(e, dict) for e in entries)
-    ):
-        raise ConfigError(f"{path}: a study needs plans, each under [[plan]]")
-    return entries
 
 
 def _plans(entry: Mapping[str, Any], seeds: int | None, path: Path) -> Iterator[StudyPlan]:

@@ -48,6 +48,6 @@ def paired(one: Mapping[int, float], other: Mapping[int, float]) -> Difference |
 
 
 def _digits(value: float, decimals: int) -> str:
-    """Format with so many decimals, or as a power of ten if these would all be zeros."""
+    """Format with ``decimals`` decimals, or as a power of ten if these would all be zeros."""
     is_plain = value == 0 or abs(value) >= 0.5 * 10**-decimals
     return f"{value:.{decimals}f}" if is_plain else f"{value:.0e}"

@@ -13,6 +13,7 @@ from matplotlib import pyplot, ticker
 from matplotlib.lines import Line2D
 
 from thinwire.study.results import Result
+from thinwire.study.tables import codecs_and_metric
 
 _MARKERS = "osv^"
 
@@ -23,7 +24,8 @@ def draw(findings: Mapping[str, Any], curves: Mapping[str, Sequence[Result]], fi
     A plan has the same colour in both panels.
     """
     names = [plan["name"] for plan in findings["plans"] if plan["runs"]]
-    colours = {name: _colour(number, len(names)) for number, name in enumerate(names)}
+    palette = pyplot.get_cmap("tab10" if len(names) <= 10 else "tab20")
+    colours = {name: palette(number % 20) for number, name in enumerate(names)}
     height = 4.6 + 0.16 * max(0, len(names) - 4)
     figure, (left, right) = pyplot.subplots(1, 2, figsize=(12, height), layout="constrained")
     _scores(left, findings, colours)
@@ -39,15 +41,10 @@ def draw(findings: Mapping[str, Any], curves: Mapping[str, Sequence[Result]], fi
     pyplot.close(figure)
 
 
-def _colour(number: int, of: int) -> Any:
-    return pyplot.get_cmap("tab10" if of <= 10 else "tab20")(number % 20)
-
-
 def _scores(axis: Any, findings: Mapping[str, Any], colours: Mapping[str, Any]) -> None:
     plans = [plan for plan in findings["plans"] if plan["runs"]]
-    has = {name for plan in plans for score in plan["scores"].values() for name in score}
-    metric = "accuracy" if "accuracy" in has else "loss"
-    markers = dict(zip(_codecs(plans), _MARKERS, strict=False))
+    codecs, metric = codecs_and_metric(findings)
+    markers = dict(zip(codecs, _MARKERS, strict=False))
     for plan in plans:
         for codec, marker in markers.items():
             if codec in plan["scores"]:
@@ -65,11 +62,6 @@ def _scores(axis: Any, findings: Mapping[str, Any], colours: Mapping[str, Any]) 
     axis.legend(shapes, [f"codec {codec}" for codec in markers], fontsize=7)
     axis.set_xlabel("MB a run, all links")
     axis.set_ylabel(f"{metric}, {findings['split']} split")
-
-
-def _codecs(plans: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the codec settings of the scores, each once."""
-    return list(dict.fromkeys(codec for plan in plans for codec in plan["scores"]))
 
 
 def _curves(axis: Any, curves: Mapping[str, Sequence[Result]], colours: Mapping[str, Any]) -> None:

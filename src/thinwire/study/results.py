@@ -12,7 +12,7 @@ from thinwire.form import Check, fault, list_of, number, record, text, values_of
 from thinwire.study.grid import StudyCase
 
 RESULTS = "results.jsonl"
-EXCHANGE = "exchange"  # the direction of what goes to other replicas
+EXCHANGE = "exchange"  # the direction of traffic to other replicas
 Result = Mapping[str, Any]
 
 _LINK = (

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import IO, Any
 
 from thinwire.checkpoint.metrics import SUMMARY
-from thinwire.checkpoint.stop import heeded
+from thinwire.checkpoint.stop import handled
 from thinwire.console.bar import Bar
 from thinwire.console.errors import ConfigError
 from thinwire.settings import by_name
@@ -89,7 +87,7 @@ class Runner:
         """
         done = load(self._folder)
         waiting = [case for key, case in {c.key: c for c in cases}.items() if key not in done]
-        with self._heeding(), Bar("study", len(waiting)) as bar:
+        with handled(self._on_signal), Bar("study", len(waiting)) as bar:
             return self._run(waiting, done, bar)
 
     def _run(
@@ -125,24 +123,13 @@ class Runner:
             if running.process is not None:
                 running.process.terminate()
 
-    @contextlib.contextmanager
-    def _heeding(self) -> Iterator[None]:
-        """Handle signals inside the block: the first stops the study, a second one its runs at
-        once."""
-
-        def take(number: int, frame: FrameType | None) -> None:
-            if self._signal is not None:
-                self._end()
-                return
-            self._signal = number
-            self._say("stopping: runs are saved, and go on with the same command")
-
-        previous = {number: signal.signal(number, take) for number in heeded()}
-        try:
-            yield
-        finally:
-            for number, handler in previous.items():
-                signal.signal(number, handler)
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """Stop the study on the first signal, and end its runs at once on a second one."""
+        if self._signal is not None:
+            self._end()
+            return
+        self._signal = number
+        self._say("stopping: runs are saved, and go on with the same command")
 
     def _start(self, case: StudyCase) -> _Running:
         folder = self._folder / "runs" / case.key
@@ -172,12 +159,14 @@ class Runner:
 
     def _result(self, run: _Running) -> dict[str, Any]:
         """Return the result of a run that has ended."""
-        line = _line(run.stderr)
+        with run.stderr:
+            run.stderr.seek(0)
+            line = _last(run.stderr.read())
         if not run.done:
             if _BROKEN.search(line):
                 return of_failure(run.case, line)
-            anew = f"; remove {run.folder} to run it anew" if run.resumed else ""
-            raise ConfigError(f"{_name(run.case)}: {line}{anew}")
+            advice = f"; remove {run.folder} to run it from scratch" if run.resumed else ""
+            raise ConfigError(f"{_name(run.case)}: {line}{advice}")
         summary = json.loads((run.folder / SUMMARY).read_text(encoding="utf-8"))
         return of_run(run.case, run.folder, summary, self._recalibrated(run, summary))
 
@@ -209,7 +198,7 @@ class Runner:
 
 
 def _temporary() -> IO[str]:
-    """Open a file for a process's stderr; ``_line`` closes it."""
+    """Open a file for a process's stderr; ``Runner._result`` closes it."""
     return tempfile.TemporaryFile("w+", encoding="utf-8")
 
 
@@ -226,19 +215,10 @@ def _described(case: StudyCase, result: Result) -> str:
     if "failed" in result:
         return f"{_name(case)}: {result['failed']}"
     measure = "accuracy" if "accuracy" in result["scores"][0] else "loss"
-    parts = [f"{score['codec']} {_shown(score[measure], measure)}" for score in result["scores"]]
+    factor, form = (1, "{} {:.4f}") if measure == "loss" else (100, "{} {:.2f} %")
+    parts = [form.format(score["codec"], factor * score[measure]) for score in result["scores"]]
     split = result["scores"][0]["split"]
     return f"{_name(case)}: {split} {measure} with codec {', '.join(parts)}"
-
-
-def _shown(value: float, measure: str) -> str:
-    return f"{value:.4f}" if measure == "loss" else f"{100 * value:.2f} %"
-
-
-def _line(stderr: IO[str]) -> str:
-    with stderr:
-        stderr.seek(0)
-        return _last(stderr.read())
 
 
 def _last(text: str) -> str:

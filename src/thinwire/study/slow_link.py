@@ -7,7 +7,6 @@ ignored, since enough micro-batches hide it.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,8 +18,7 @@ def seconds_to(result: Mapping[str, Any], rate: float, target: float) -> float |
     None if it never does. Linear interpolation between epochs.
     """
     spent, before = 0.0, None
-    for epoch in _epochs(result, rate):
-        seconds, loss = epoch
+    for seconds, loss in _epochs(result, rate):
         if loss <= target:
             fraction = (
                 1.0 if before is None or before <= loss else (before - target) / (before - loss)
@@ -28,11 +26,6 @@ def seconds_to(result: Mapping[str, Any], rate: float, target: float) -> float |
             return float(spent + seconds * fraction)
         spent, before = spent + seconds, loss
     return None
-
-
-def seconds(result: Mapping[str, Any], rate: float) -> float:
-    """Return the seconds of the whole run at ``rate`` bit/s."""
-    return math.fsum(spent for spent, _ in _epochs(result, rate))
 
 
 def compute_s(result: Mapping[str, Any]) -> float:

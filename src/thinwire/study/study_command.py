@@ -29,7 +29,7 @@ _EPILOG = """examples:
   thinwire study quantization                    a study that comes with thinwire
   thinwire study mine.toml --plugin sign.py --add sign --seeds 1
   thinwire study images --set data.path=mnist    a setting of all runs, instead of the file's
-  thinwire study mine.toml --report              the table of what is there so far
+  thinwire study mine.toml --report              the table of the results so far
 
 Runs that are finished are not run again: stop and start a study at will.
 """
@@ -60,9 +60,9 @@ def run(arguments: Sequence[str]) -> int:
         folder.mkdir(parents=True, exist_ok=True)
         lock = None if options.report else FolderLock(folder)
         status = console(to_stderr=True)
-        tell = functools.partial(status.print, soft_wrap=True, markup=False)
+        note = functools.partial(status.print, soft_wrap=True, markup=False)
         with waiting(status, "training …"):
-            document = _findings(options, Runner(folder, options.jobs, tell, options.keep))
+            document = _findings(options, Runner(folder, options.jobs, note, options.keep))
         if lock is not None:
             lock.release()
     except FolderInUseError:
@@ -125,14 +125,7 @@ def write(
     except ImportError:
         print("no plot: matplotlib is not installed", file=sys.stderr)
         return
-    curves = {
-        plan.name: [
-            results[case.key]
-            for case in grid.finals(plan, best[plan.name])
-            if "curve" in results.get(case.key, {})
-        ]
-        for plan in grid.plans
-    }
+    curves = {plan.name: tables.final_results(grid, plan, results, best) for plan in grid.plans}
     if any(curves.values()):
         draw(findings, curves, folder / "study.png")
 
@@ -191,10 +184,10 @@ def _whole(name: str, text: str | None) -> int | None:
 def _parser() -> Parser:
     parser = Parser(
         prog="thinwire study",
-        description="Compare plans over seeds: run what is missing, and tell it in one table.",
+        description="Compare plans over seeds: run the missing cases, and print one table.",
         epilog=_EPILOG,
     )
-    parser.add_argument("grid", metavar="GRID", help="a TOML file, or a study of thinwire's own")
+    parser.add_argument("grid", metavar="GRID", help="a TOML file, or the name of a built-in study")
     parser.add_argument(
         "--add", action="append", metavar="SPEC", help="a further plan: int4, or 'int4 / int8'"
     )
@@ -207,9 +200,9 @@ def _parser() -> Parser:
     )
     parser.add_argument("--seeds", metavar="N", help="seeds for each plan, instead of the file's")
     parser.add_argument("--out", metavar="DIR", help="the study's folder (default studies/NAME)")
-    parser.add_argument("--jobs", metavar="N", help="runs side by side, a thread each (default 1)")
+    parser.add_argument("--jobs", metavar="N", help="parallel runs, one thread each (default 1)")
     parser.add_argument(
-        "--report", action="store_true", help="run nothing: the table of what is there"
+        "--report", action="store_true", help="run nothing; print the table of existing results"
     )
     parser.add_argument("--keep", action="store_true", help="keep the checkpoints of all runs")
     parser.add_json()

@@ -20,9 +20,10 @@ Best = Mapping[str, float | None]
 
 def document(grid: Grid, results: Mapping[str, Result], best: Best) -> dict[str, Any]:
     """Return a study's findings as JSON values; ``best``: the learning rate of each plan."""
-    finals = {plan.name: _finals(grid, plan, results, best) for plan in grid.plans}
+    finals = {plan.name: final_results(grid, plan, results, best) for plan in grid.plans}
     baseline_runs = finals[grid.baseline]
-    target = grid.target or _target(baseline_runs)
+    losses = [result["curve"][-1]["val_loss_codec"] for result in baseline_runs]
+    target = grid.target or (_MARGIN * statistics.fmean(losses) if losses else None)
     equal_bytes = min(
         (_bytes(run_result) for runs in finals.values() for run_result in runs), default=0
     )
@@ -59,16 +60,12 @@ def document(grid: Grid, results: Mapping[str, Result], best: Best) -> dict[str,
     }
 
 
-def _finals(grid: Grid, plan: StudyPlan, results: Mapping[str, Result], best: Best) -> list[Result]:
+def final_results(
+    grid: Grid, plan: StudyPlan, results: Mapping[str, Result], best: Best
+) -> list[Result]:
     """Return the results of a plan's successful runs, by seed."""
     finals = (results.get(case.key) for case in grid.finals(plan, best.get(plan.name)))
     return [result for result in finals if result is not None and "scores" in result]
-
-
-def _target(base: Sequence[Result]) -> float | None:
-    if not base:
-        return None
-    return _MARGIN * statistics.fmean(result["curve"][-1]["val_loss_codec"] for result in base)
 
 
 def _facts(runs: Sequence[Result], base: Sequence[Result], least: int) -> dict[str, Any]:
@@ -151,14 +148,18 @@ def _mean(values: Iterator[float | None]) -> float | None:
 
 # As text.
 
-Cells = list[list[str]]
+
+def codecs_and_metric(findings: Mapping[str, Any]) -> tuple[list[str], str]:
+    """Return the codec settings that were scored, and the metric that tables and plots show."""
+    scores = [plan.get("scores", {}) for plan in findings["plans"]]
+    codecs = list(dict.fromkeys(codec for by_codec in scores for codec in by_codec))
+    has_accuracy = any("accuracy" in score for by_codec in scores for score in by_codec.values())
+    return codecs, "accuracy" if has_accuracy else "loss"
 
 
-def cells(findings: Mapping[str, Any]) -> Cells:
+def cells(findings: Mapping[str, Any]) -> list[list[str]]:
     """Return the table: a heading, then a row for each plan."""
-    codecs = list(dict.fromkeys(c for plan in findings["plans"] for c in plan.get("scores", {})))
-    has = {m for p in findings["plans"] for s in p.get("scores", {}).values() for m in s}
-    metric = "accuracy" if "accuracy" in has else "loss"
+    codecs, metric = codecs_and_metric(findings)
     percent = 100 if metric == "accuracy" else 1
     unit = "accuracy %" if metric == "accuracy" else "loss"
     heading = ["plan", *(["learning rate"] if any(p["lr"] for p in findings["plans"]) else [])]
@@ -235,10 +236,11 @@ def notes(findings: Mapping[str, Any]) -> list[str]:
     if any(plan["runs"] and plan["bits"][EXCHANGE] for plan in findings["plans"]):
         lines.append("Bytes are those that one of the replicas has sent.")
     lines += [f"Deviation: {text}" for text in findings["deviations"]]
-    failed = [
-        (p["name"], len(p["failed"]), p["failed"][0]) for p in findings["plans"] if p["failed"]
+    lines += [
+        f"{plan['name']}: {len(plan['failed'])} of its runs broke off: {plan['failed'][0]}"
+        for plan in findings["plans"]
+        if plan["failed"]
     ]
-    lines += [f"{name}: {count} of its runs broke off: {why}" for name, count, why in failed]
     return lines
 
 

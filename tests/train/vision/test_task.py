@@ -69,7 +69,7 @@ def test_what_is_trained_on_is_told_with_what_is_kept_apart(tmp_path: Path) -> N
     assert "the stem and 1 of 3 blocks frozen" in shown
     assert "note" not in shown  # nothing recurs, so nothing could rest
     config, *_ = made(tmp_path, "--data.augment=crop-flip", "--forward=delta(int4)")
-    note = "note: delta(int4) meets no sample again, since each epoch has new variants of all; "
+    note = "note: delta(int4) sees no sample twice, since each epoch has new variants of all; "
     assert note in overview.opening(config, data, samples, model, 9)
 
 

@@ -1,4 +1,4 @@
-"""Measurements of what a run depends on: links, codecs, compute and the machines themselves."""
+"""Measurements of links, codecs, compute and machines."""
 
 from thinwire.planning.doctor.coding import CodingCost, coding
 from thinwire.planning.doctor.compute import speed, stage_seconds

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -73,7 +73,8 @@ def coding(
     """
     rows = shape[0] * microbatches
     x = torch.randn(rows, *shape[1:], generator=torch.Generator().manual_seed(0))
-    with _own_group(group) as own_group:
+    has_group = group is not None or dist.is_initialized()
+    with contextlib.nullcontext(group) if has_group else process_group() as own_group:
         stages = [_stage(index, shape, own_group) for index in range(2)]
         schedule = build_schedule("LoopedBFS", stages, microbatches, product_loss)
         plan = Plan(forward, backward)
@@ -110,7 +111,7 @@ def coding(
     )
 
 
-def _stage(index: int, shape: Sequence[int], group: dist.ProcessGroup) -> PipelineStage:
+def _stage(index: int, shape: Sequence[int], group: dist.ProcessGroup | None) -> PipelineStage:
     inputs = torch.empty(*shape, device="meta", requires_grad=index > 0)
     outputs = torch.empty(*shape, device="meta", requires_grad=True)
     return PipelineStage(
@@ -124,13 +125,3 @@ def _bytes(pipeline: Pipeline) -> dict[str, int]:
         for counters in pipeline.link_counters()
         if counters.edge == 0
     }
-
-
-@contextlib.contextmanager
-def _own_group(group: dist.ProcessGroup | None) -> Iterator[Any]:
-    """Yield ``group``, or a new process group of this process alone."""
-    if group is not None or dist.is_initialized():
-        yield group
-        return
-    with process_group() as new_group:
-        yield new_group

@@ -37,7 +37,7 @@ def machine(folder: Path) -> dict[str, Any]:
             for name, address in interfaces.addresses()
             if not address.startswith(("fe80", "::1"))
         ],
-        "tcp": {name: _sysctl(path) for name, path in _TCP.items()},
+        "tcp": {name: _read(f"/proc/sys/{path}") for name, path in _TCP.items()},
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None,
         "threads": torch.get_num_threads(),
         "load": os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0,
@@ -63,10 +63,6 @@ def _interface(host_address: str | None) -> dict[str, Any]:
     name = name or (address and interfaces.interface_of(address))
     mtu = _read(f"/sys/class/net/{name}/mtu") if name else None
     return {"address": address, "interface": name, "mtu": None if mtu is None else int(mtu)}
-
-
-def _sysctl(path: str) -> str | None:
-    return _read(f"/proc/sys/{path}")
 
 
 def _read(path: str) -> str | None:

@@ -12,7 +12,7 @@ from thinwire.planning.simulation.costs import (
     Route,
 )
 from thinwire.planning.simulation.depth import with_depth
-from thinwire.planning.simulation.run import SimulatedStep, Span, simulate
+from thinwire.planning.simulation.run import SimulatedStep, simulate
 
 __all__ = [
     "Compute",
@@ -24,7 +24,6 @@ __all__ = [
     "ReplicaExchange",
     "Route",
     "SimulatedStep",
-    "Span",
     "simulate",
     "with_depth",
 ]

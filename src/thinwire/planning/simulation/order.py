@@ -168,7 +168,7 @@ class _DummyStage:
         self._take_from(self.stage_index + 1, BACKWARD, microbatch)
 
     def _take_from(self, other: int, way: int, microbatch: int) -> None:
-        """A neighbour on the same rank hands over what it has computed."""
+        """Record that a neighbour on the same rank hands over its result."""
         if self._in_memory:
             transfer = Transfer(min(self.stage_index, other), way, microbatch)
             self._actions.append(Action(What.SEND, other, microbatch, transfer))

@@ -13,8 +13,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from thinwire.planning.simulation.costs import Edge, Job
 from thinwire.planning.simulation.order import FORWARD, Action, Transfer, What, in_flight, order
@@ -23,35 +22,21 @@ _BUFFERED = 200e3  # bytes that the kernel buffers before sending
 _STEPS = 2  # only the last one is measured, as the first starts with idle links
 
 
-class Span(NamedTuple):
-    """Compute of one micro-batch, for plotting: seconds since the start of the step."""
-
-    rank: int
-    what: What
-    stage: int
-    microbatch: int
-    start: float
-    end: float
-
-
 @dataclass
 class SimulatedStep:
-    """The duration of a step in seconds, with the seconds of compute and of coding by rank.
+    """The duration of a step in seconds.
 
     ``sent``: bytes by host. ``in_flight``: by stage, the most micro-batches held at once.
     """
 
     seconds: float
-    compute: list[float]
-    coding: list[float]
     sent: list[float]
     in_flight: list[int]
     exchange: float = 0.0
-    spans: list[Span] = field(default_factory=list)
 
 
-def simulate(job: Job, traced: bool = False) -> SimulatedStep:
-    """Simulate a step of ``job`` in the middle of training; ``traced``: record its spans.
+def simulate(job: Job) -> SimulatedStep:
+    """Simulate a step of ``job`` in the middle of training.
 
     Raises ValueError if the schedule does not support these numbers.
     """
@@ -61,24 +46,16 @@ def simulate(job: Job, traced: bool = False) -> SimulatedStep:
     simulator = _Simulator(job, actions)
     began = ended = 0.0
     for _ in range(_STEPS):
-        simulator.begin_step(traced)
+        simulator.begin_step()
         began, ended = ended, simulator.run()
     windows = {stage: most for rank in actions for stage, most in in_flight(rank).items()}
-    exchange = simulator.exchange_s
-    return SimulatedStep(
-        ended - began,
-        simulator.compute,
-        simulator.coding,
-        simulator.sent,
-        [windows[stage] for stage in range(len(job.compute))],
-        exchange,
-        [span._replace(start=span.start - began, end=span.end - began) for span in simulator.spans],
-    )
+    held = [windows[stage] for stage in range(len(job.compute))]
+    return SimulatedStep(ended - began, simulator.sent, held, simulator.exchange_s)
 
 
-# A rank's operations as tuples, for speed: (kind, seconds, transfer, action).
+# A rank's operations as tuples, for speed: (kind, seconds, transfer).
 _RUN, _POST, _SEND, _RECEIVE, _SENT = range(5)
-Operation = tuple[int, float, int, Action]
+Operation = tuple[int, float, int]
 
 
 def _operations(
@@ -99,11 +76,11 @@ def _operations(
             if arriving is not None and action.what is not What.BACKWARD_WEIGHT:
                 message = edges[arriving.edge].message(direction)
                 if message is not None:
-                    yield _RECEIVE, message.decode, number[arriving], action
+                    yield _RECEIVE, message.decode, number[arriving]
                     ahead = arriving._replace(microbatch=action.microbatch + job.window)
                     if ahead in number:
-                        yield _POST, 0.0, number[ahead], action
-            yield _RUN, _seconds(action, job), 0, action
+                        yield _POST, 0.0, number[ahead]
+            yield _RUN, _seconds(action, job), 0
             continue
         message = edges[transfer.edge].message(transfer.direction)
         if message is None:
@@ -111,15 +88,15 @@ def _operations(
         index = number[transfer]
         if edges[transfer.edge].own:
             if action.what is What.SEND:
-                yield _SEND, message.encode, index, action
+                yield _SEND, message.encode, index
         elif action.what is What.BEGUN_SEND:
-            yield _SEND, 0.0, index, action
+            yield _SEND, 0.0, index
         elif action.what is What.BEGUN_RECEIVE:
-            yield _POST, 0.0, index, action
+            yield _POST, 0.0, index
         elif action.what is What.AWAITED_RECEIVE:
-            yield _RECEIVE, 0.0, index, action
+            yield _RECEIVE, 0.0, index
         elif action.what is What.AWAITED_SEND:
-            yield _SENT, 0.0, index, action
+            yield _SENT, 0.0, index
 
 
 def _seconds(action: Action, job: Job) -> float:
@@ -166,21 +143,13 @@ class _Simulator:
         hosts = job.network.hosts
         self.up_free, self.down_free = [0.0] * len(hosts), [0.0] * len(hosts)
         self.route_free: dict[tuple[int, int], float] = {}
-        self.last_left: dict[
-            tuple[int, int], float
-        ] = {}  # by direction, when the last byte was sent
+        # By direction, the time at which the last byte was sent.
+        self.last_left: dict[tuple[int, int], float] = {}
         self.now = [0.0] * self.size
-        self.compute, self.coding = [0.0] * self.size, [0.0] * self.size
-        self.sent = [0.0] * len(hosts)
-        self.spans: list[Span] = []
         self.exchange_s = 0.0
-        self.traced = False
 
-    def begin_step(self, traced: bool) -> None:
+    def begin_step(self) -> None:
         """Start a step: all ranks hear of it from the first of their replica."""
-        self.traced = traced
-        self.spans.clear()
-        self.compute, self.coding = [0.0] * self.size, [0.0] * self.size
         self.sent = [0.0] * len(self.up_free)
         total = self.count * self.job.replicas
         self.sent_at = [math.nan] * total  # by transfer; NaN: not yet
@@ -191,15 +160,14 @@ class _Simulator:
         self.waiting: dict[int, int] = {}  # by transfer, the rank that waits for its arrival
         self.draining: dict[int, int] = {}  # … or to have left
         self.at = [0] * self.size
-        self.queue: list[
-            tuple[float, int, int, bool]
-        ] = []  # time, sequence number, transfer, whether it is a notice
+        # Each event has a time, a sequence number, a transfer, and whether it is a notice.
+        self.queue: list[tuple[float, int, int, bool]] = []
         self.events = 0
         for replica in range(self.job.replicas):
             root = replica * self.job.ranks
             for rank in range(root, root + self.job.ranks):
                 if self.job.together:
-                    begins = self.now[root] + self._latency(root, rank)
+                    begins = self.now[root] + self.job.network.between(root, rank)
                     self.now[rank] = max(self.now[rank], begins)
                 self.now[rank] += self.job.overhead
         for replica in range(self.job.replicas):
@@ -226,11 +194,8 @@ class _Simulator:
         if self.job.tied:
             self._sum_tied()
         if self.job.together:
-            self._tell()
+            self._share_results()
         return max(self.now)
-
-    def _latency(self, one: int, other: int) -> float:
-        return self.job.network.between(one, other)
 
     def _advance(self, rank: int) -> None:
         """Run a rank's operations up to a transfer for which it must wait."""
@@ -238,19 +203,12 @@ class _Simulator:
         program, first = self.programs[position], replica * self.count
         slowness, now, at = self.slowness[rank], self.now[rank], self.at[rank]
         while at < len(program):
-            kind, seconds, transfer, action = program[at]
+            kind, seconds, transfer = program[at]
             transfer += first
             if kind == _RUN:
-                seconds *= slowness
-                self.compute[rank] += seconds
-                if self.traced:
-                    self.spans.append(
-                        Span(rank, action.what, action.stage, action.microbatch, now, now + seconds)
-                    )
-                now += seconds
+                now += seconds * slowness
             elif kind == _SEND:
                 seconds += self.job.network.sending * self.nbytes[transfer - first]
-                self.coding[rank] += seconds
                 now += seconds
                 self.sent_at[transfer] = now
                 self.events += 1
@@ -267,7 +225,6 @@ class _Simulator:
                     waits[transfer] = rank
                     break
                 now = max(now, done) + seconds
-                self.coding[rank] += seconds
             at += 1
         self.now[rank], self.at[rank] = now, at
 
@@ -353,7 +310,7 @@ class _Simulator:
                 self.now[rank] = ended
                 self.sent[rank] += job.tied
 
-    def _tell(self) -> None:
+    def _share_results(self) -> None:
         """Exchange loss and norm among the ranks of each replica, and wait for them."""
         ranks = self.job.ranks
         for first in range(0, self.size, ranks):
@@ -361,7 +318,8 @@ class _Simulator:
             done = [self.now[rank] for rank in group]
             for rank in group:
                 self.now[rank] = max(
-                    at + self._latency(other, rank) for other, at in zip(group, done, strict=True)
+                    at + self.job.network.between(other, rank)
+                    for other, at in zip(group, done, strict=True)
                 )
 
 

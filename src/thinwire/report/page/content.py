@@ -1,4 +1,4 @@
-"""What the page says of a run folder, as JSON values; all figures are worded here."""
+"""Build the content of a run's page as JSON values; all numbers are formatted here."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from typing import Any
 from thinwire.console.bar import clock_text
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
-from thinwire.report.page.history import History, plan_text
+from thinwire.report.page.history import DAMAGE, History, plan_text
 
 _WAYS = {"forward": "{0} → {1}, activations", "backward": "{1} → {0}, gradients"}
 _SCORES = {"loss": "{:.4f}", "accuracy": "{:.2%}", "f1": "{:.2%}", "perplexity": "{:.4g}"}
 
 
 class Runs:
-    """Some run folders, of which one of ``--compare`` stands for those in it."""
+    """A list of run folders; a folder of ``--compare`` stands for the runs inside it."""
 
     def __init__(self, folders: Sequence[Path]) -> None:
         self._folders = folders
@@ -38,15 +38,7 @@ class Runs:
         try:
             self._histories[folder].update()
             return _content(folder, self._histories[folder])
-        except (
-            OSError,
-            ValueError,
-            LookupError,
-            TypeError,
-            AttributeError,
-            ArithmeticError,
-            RecursionError,
-        ) as error:
+        except (OSError, ArithmeticError, *DAMAGE) as error:
             raise ConfigError(f"can't read the run {folder}: {one_line(error)}") from None
 
 
@@ -82,9 +74,10 @@ def _content(folder: Path, history: History) -> dict[str, Any]:
     events = history.events if "plan" in history.latest else [(0, plan_text(plan)), *history.events]
     traffic = known.get("traffic")
     kinds = [*traffic["kinds"], traffic | {"kind": "total"}] if traffic else []
+    scores = [(f"{s['loss']:.4f}", f"loss, {name}") for name, s in facts.get("scores", {}).items()]
     return {
         "state": _state(folder, history, facts, summary),
-        "headline": [*_headline(known), *_compensation(facts)],
+        "headline": [*_headline(known), *scores],
         "results": dict(_results(summary)),
         "bound": summary.get("bound", {}).get("sentence", ""),
         "points": history.points,
@@ -147,11 +140,6 @@ def _headline(known: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for unit in ("tokens", "images", "texts"):
         if rate := known.get(f"{unit}_per_s"):
             yield f"{rate:,.{int(rate < 10)}f}", f"{unit} a second"
-
-
-def _compensation(facts: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    for name, score in facts.get("scores", {}).items():
-        yield f"{score['loss']:.4f}", f"loss, {name}"
 
 
 def _results(summary: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""The course of a run, read as its files grow, in as many points as a chart can show."""
+"""Read the history of a run as its files grow, downsampled to as many points as a chart shows."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 _POINTS = 2000
-_DAMAGE = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+DAMAGE = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
 class Tail:
-    """The lines that have been added to a file."""
+    """Iterates over the lines that were appended to a file since the last iteration."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._offset, self._last = path, 0, b""
@@ -38,8 +38,12 @@ class Tail:
 
 
 class History:
-    """``points``: step, seconds, and the mean loss of ``width`` steps. ``sent``: step and bytes.
-    ``events``: step and what was chosen. ``latest``: the last value of each name in the records."""
+    """The time series of a run.
+
+    ``points`` holds the step, the seconds, and the mean loss of ``width`` steps. ``sent`` holds the
+    step and the bytes. ``events`` holds the step and a description of an automatic choice.
+    ``latest`` maps each name in the records to its last value.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._metrics, self._times = Tail(folder / "metrics.jsonl"), Tail(folder / "times.jsonl")
@@ -56,10 +60,10 @@ class History:
         return self._metrics.is_rewritten or self._times.is_rewritten
 
     def update(self) -> None:
-        """Take in what is new; damaged lines are left out."""
+        """Read the new records; damaged lines are skipped."""
         for tail in (self._metrics, self._times):
             for line in tail:
-                with contextlib.suppress(*_DAMAGE):
+                with contextlib.suppress(*DAMAGE):
                     self._take(json.loads(line, parse_constant=lambda name: None))
         for series, most in ((self.sent, _POINTS), (self.validation, _POINTS), (self.times, 300)):
             while len(series) > most:
@@ -72,7 +76,7 @@ class History:
             self.times.append(record)
         if "val_loss_codec" in record:
             self.validation.append([step, float(record["val_loss_codec"])])
-        if "traffic" in record:  # counters begin anew on other processes
+        if "traffic" in record:  # Counters restart after a resume on other processes.
             now = int(record["traffic"]["sent_bytes"])
             added, self._bytes = now - self._bytes if now >= self._bytes else now, now
             self.sent.append([step, added + (self.sent[-1][1] if self.sent else 0)])

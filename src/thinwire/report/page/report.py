@@ -27,7 +27,7 @@ _PAGE = """<!doctype html>
 
 
 def page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
-    """Return the page; a ``live`` one asks its server for news."""
+    """Return the HTML page; a ``live`` one polls its server for updates."""
     script = f"/*\n{_joined('uplot/LICENSE')}*/\n{_joined('uplot/uPlot.iife.min.js', 'page.js')}"
     return _PAGE.format(
         digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
@@ -54,7 +54,7 @@ def write(folders: Sequence[Path], out: Path) -> None:
 
 
 def run(arguments: Sequence[str]) -> int:
-    parser = Parser("thinwire report", "Write one page on a run, or on several beside each other.")
+    parser = Parser("thinwire report", "Write an HTML report of one run, or of several together.")
     parser.add_argument("runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run")
     parser.add_argument("-o", "--out", type=Path, default=REPORT, help=f"default {REPORT}")
     options = parser.read(arguments)

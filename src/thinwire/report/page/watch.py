@@ -1,4 +1,4 @@
-"""``thinwire watch``: the page of runs that go on."""
+"""``thinwire watch``: serve a live page of runs in progress."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from thinwire.report.page.content import Runs
 from thinwire.report.page.report import page
 
 _PORT = 8600
-_FRESH_S = 1.0  # for which all who ask get the same answer
+_FRESH_S = 1.0  # Responses are cached for this long.
 _LOCAL = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
 
 
@@ -73,14 +73,16 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Requests are routine."""
+        """Do not log requests."""
 
 
 def run(arguments: Sequence[str]) -> int:
-    parser = Parser("thinwire watch", "Show runs in a browser while they go on.")
+    parser = Parser("thinwire watch", "Show runs in a browser while they train.")
     add = parser.add_argument
     add("runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run")
-    add("--host", nargs="?", const="0.0.0.0", help="let the network see it, at this address or all")
+    add(
+        "--host", nargs="?", const="0.0.0.0", help="serve to the network, at this address or at all"
+    )
     add("--port", type=within(0, 65535), help=f"default {_PORT}, or any if that is taken")
     options = parser.read(arguments)
     with _listening(Runs(options.runs), options.host, options.port) as server:
