@@ -8,75 +8,80 @@ from typing import TYPE_CHECKING, Any
 __version__ = "0.1.0"
 
 if TYPE_CHECKING:
-    from thinwire import optim
-    from thinwire.codecs import Bits, Codec, Ragged, TensorCodec, codec, register_codec
-    from thinwire.data.formats import register_format
-    from thinwire.data_parallel import (
-        CompressedDDP,
-        CompressedFSDP,
-        GradientReducer,
-        LocalSteps,
-        compress_ddp,
-        compress_fsdp,
-    )
-    from thinwire.data_parallel.exchanges import register_exchange
-    from thinwire.data_parallel.trainer import compress_trainer
-    from thinwire.errors import (
-        EngineError,
-        FrameError,
-        LinkError,
-        NonFiniteError,
-        PeerAborted,
-        SpecError,
-    )
-    from thinwire.frame import Kind, Section, pack, unpack
-    from thinwire.model_parallel.collective import Collective
-    from thinwire.model_parallel.embedding import ShardedEmbedding
-    from thinwire.model_parallel.routing import all_to_all
-    from thinwire.model_parallel.styles import ColwiseParallel, RowwiseParallel
-    from thinwire.model_parallel.torchrec import compress_torchrec
-    from thinwire.models import (
-        Adapter,
-        Chain,
-        ModelStage,
-        Step,
-        TextGenerator,
-        Transformer,
-        load,
-        register_adapter,
-        split,
-    )
-    from thinwire.models.compensator import Compensator
-    from thinwire.models.merging import merge_tokens
-    from thinwire.models.shrinking.compress import collaborative_compress
-    from thinwire.models.shrinking.layers import apply_layout
-    from thinwire.network import EmulatedTransport, GlooTransport, MemoryTransport, Transport
-    from thinwire.optimizers import OneBitAdam, QuantizedAdam, register_optimizer
-    from thinwire.pipeline import (
-        SCHEDULES,
-        ClassLoss,
-        EvalResult,
-        Pipeline,
-        PipelineStage,
-        Plan,
-        StepResult,
-        Storage,
-        TokenLoss,
-        build_schedule,
-        default_forward,
-        stages_of_rank,
-    )
-    from thinwire.schemes import (
-        Receiver,
-        Scheme,
-        Sender,
-        Value,
-        Visit,
-        register_scheme,
-        scheme,
-    )
-    from thinwire.schemes.prediction import Source, register_source
-    from thinwire.spec import parse
+    from thinwire import optim as optim
+    from thinwire.codecs import Bits as Bits
+    from thinwire.codecs import Codec as Codec
+    from thinwire.codecs import Ragged as Ragged
+    from thinwire.codecs import TensorCodec as TensorCodec
+    from thinwire.codecs import codec as codec
+    from thinwire.codecs import register_codec as register_codec
+    from thinwire.data.formats import register_format as register_format
+    from thinwire.data_parallel import CompressedDDP as CompressedDDP
+    from thinwire.data_parallel import CompressedFSDP as CompressedFSDP
+    from thinwire.data_parallel import GradientReducer as GradientReducer
+    from thinwire.data_parallel import LocalSteps as LocalSteps
+    from thinwire.data_parallel import compress_ddp as compress_ddp
+    from thinwire.data_parallel import compress_fsdp as compress_fsdp
+    from thinwire.data_parallel.exchanges import register_exchange as register_exchange
+    from thinwire.data_parallel.trainer import compress_trainer as compress_trainer
+    from thinwire.errors import EngineError as EngineError
+    from thinwire.errors import FrameError as FrameError
+    from thinwire.errors import LinkError as LinkError
+    from thinwire.errors import NonFiniteError as NonFiniteError
+    from thinwire.errors import PeerAborted as PeerAborted
+    from thinwire.errors import SpecError as SpecError
+    from thinwire.frame import Kind as Kind
+    from thinwire.frame import Section as Section
+    from thinwire.frame import pack as pack
+    from thinwire.frame import unpack as unpack
+    from thinwire.model_parallel.collective import Collective as Collective
+    from thinwire.model_parallel.embedding import ShardedEmbedding as ShardedEmbedding
+    from thinwire.model_parallel.routing import all_to_all as all_to_all
+    from thinwire.model_parallel.styles import ColwiseParallel as ColwiseParallel
+    from thinwire.model_parallel.styles import RowwiseParallel as RowwiseParallel
+    from thinwire.model_parallel.torchrec import compress_torchrec as compress_torchrec
+    from thinwire.models import Adapter as Adapter
+    from thinwire.models import Chain as Chain
+    from thinwire.models import ModelStage as ModelStage
+    from thinwire.models import Step as Step
+    from thinwire.models import TextGenerator as TextGenerator
+    from thinwire.models import Transformer as Transformer
+    from thinwire.models import load as load
+    from thinwire.models import register_adapter as register_adapter
+    from thinwire.models import split as split
+    from thinwire.models.compensator import Compensator as Compensator
+    from thinwire.models.merging import merge_tokens as merge_tokens
+    from thinwire.models.shrinking.compress import collaborative_compress as collaborative_compress
+    from thinwire.models.shrinking.layers import apply_layout as apply_layout
+    from thinwire.network import EmulatedTransport as EmulatedTransport
+    from thinwire.network import GlooTransport as GlooTransport
+    from thinwire.network import MemoryTransport as MemoryTransport
+    from thinwire.network import Transport as Transport
+    from thinwire.optimizers import OneBitAdam as OneBitAdam
+    from thinwire.optimizers import QuantizedAdam as QuantizedAdam
+    from thinwire.optimizers import register_optimizer as register_optimizer
+    from thinwire.pipeline import SCHEDULES as SCHEDULES
+    from thinwire.pipeline import ClassLoss as ClassLoss
+    from thinwire.pipeline import EvalResult as EvalResult
+    from thinwire.pipeline import Pipeline as Pipeline
+    from thinwire.pipeline import PipelineStage as PipelineStage
+    from thinwire.pipeline import Plan as Plan
+    from thinwire.pipeline import StepResult as StepResult
+    from thinwire.pipeline import Storage as Storage
+    from thinwire.pipeline import TokenLoss as TokenLoss
+    from thinwire.pipeline import build_schedule as build_schedule
+    from thinwire.pipeline import default_forward as default_forward
+    from thinwire.pipeline import stages_of_rank as stages_of_rank
+    from thinwire.schemes import Receiver as Receiver
+    from thinwire.schemes import Scheme as Scheme
+    from thinwire.schemes import Sender as Sender
+    from thinwire.schemes import Value as Value
+    from thinwire.schemes import Visit as Visit
+    from thinwire.schemes import register_scheme as register_scheme
+    from thinwire.schemes import scheme as scheme
+    from thinwire.schemes.prediction import Source as Source
+    from thinwire.schemes.prediction import register_source as register_source
+    from thinwire.spec import parse as parse
 
 # Names are imported when first used: torch takes seconds, and the command's errors need none of it.
 _HOMES = {
@@ -152,7 +157,9 @@ _HOMES = {
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}
 
 
-if not TYPE_CHECKING:  # it would make every unknown name pass
+# Type checkers read the imports above; with __getattr__ they would accept any unknown name.
+if not TYPE_CHECKING:
+    __all__ = sorted(["optim", *_HOME_OF])  # noqa: PLE0605
 
     def __getattr__(name: str) -> Any:
         if name == "optim":
@@ -167,84 +174,5 @@ if not TYPE_CHECKING:  # it would make every unknown name pass
         globals()[name] = value
         return value
 
-
-def __dir__() -> list[str]:
-    return sorted([*__all__, "__version__"])
-
-
-__all__ = [
-    "SCHEDULES",
-    "Adapter",
-    "Bits",
-    "Chain",
-    "ClassLoss",
-    "Codec",
-    "Collective",
-    "ColwiseParallel",
-    "Compensator",
-    "CompressedDDP",
-    "CompressedFSDP",
-    "EmulatedTransport",
-    "EngineError",
-    "EvalResult",
-    "FrameError",
-    "GlooTransport",
-    "GradientReducer",
-    "Kind",
-    "LinkError",
-    "LocalSteps",
-    "MemoryTransport",
-    "ModelStage",
-    "NonFiniteError",
-    "OneBitAdam",
-    "PeerAborted",
-    "Pipeline",
-    "PipelineStage",
-    "Plan",
-    "QuantizedAdam",
-    "Ragged",
-    "Receiver",
-    "RowwiseParallel",
-    "Scheme",
-    "Section",
-    "Sender",
-    "ShardedEmbedding",
-    "Source",
-    "SpecError",
-    "Step",
-    "StepResult",
-    "Storage",
-    "TensorCodec",
-    "TextGenerator",
-    "TokenLoss",
-    "Transformer",
-    "Transport",
-    "Value",
-    "Visit",
-    "all_to_all",
-    "apply_layout",
-    "build_schedule",
-    "codec",
-    "collaborative_compress",
-    "compress_ddp",
-    "compress_fsdp",
-    "compress_torchrec",
-    "compress_trainer",
-    "default_forward",
-    "load",
-    "merge_tokens",
-    "optim",
-    "pack",
-    "parse",
-    "register_adapter",
-    "register_codec",
-    "register_exchange",
-    "register_format",
-    "register_optimizer",
-    "register_scheme",
-    "register_source",
-    "scheme",
-    "split",
-    "stages_of_rank",
-    "unpack",
-]
+    def __dir__() -> list[str]:
+        return sorted([*__all__, "__version__"])

@@ -65,11 +65,8 @@ def gain_db(gained: Gained) -> dict[str, float]:
     return {kind: 10 * math.log10(plain / left) for kind, (plain, left) in sums.items()}
 
 
-_EARLY = (
-    Kind.FIRST,
-    Kind.SECOND,
-    Kind.DENSE,
-)  # of a sample's visits: not what a long run is made of
+#: The first visits of a sample, which are not typical of a long run.
+_EARLY = (Kind.FIRST, Kind.SECOND, Kind.DENSE)
 _LATER = (Kind.CHANGE, Kind.SECOND, Kind.RESEED, Kind.SAME)
 SUMS = ("training", "steady", "evaluation")  # fields of LinkCounters
 

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from thinwire.bench import OPS, ROW
 from thinwire.bench.option_values import number, writable
@@ -185,16 +185,12 @@ def measure(options: Options) -> int:
             line.show,
         )
     report.show(console(to_stderr=options.json), document)
-    _write(options, document)
-    return 0
-
-
-def _write(options: Options, document: dict[str, Any]) -> None:
-    text = json.dumps(document, indent=1)
+    text = json.dumps(document, indent=1) + "\n"
     if options.json:
-        sys.stdout.write(text + "\n")
+        sys.stdout.write(text)
     if options.out is not None:
         try:
-            options.out.write_text(text + "\n")
+            options.out.write_text(text)
         except OSError as error:
             raise ConfigError(f"--out: can't write {options.out}: {error.strerror}") from None
+    return 0

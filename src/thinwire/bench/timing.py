@@ -82,7 +82,8 @@ def measure(
 
     ``progress`` is called with a status line, and whether it starts a new phase.
     """
-    empty_caches = _cache_clearer(_cache_nbytes())
+    # It only reads: dirty cache lines would be written back while the next operation is timed.
+    empty_caches = torch.zeros(2 * _cache_nbytes() // 4).sum
     series: dict[K, _Series] = {}
     for done, (key, task) in enumerate(tasks.items()):
         progress(f"warming up {done + 1} of {len(tasks)}", done == 0)
@@ -129,15 +130,6 @@ def _cache_nbytes() -> int:
         kib = int(_CACHE.read_text().strip().removesuffix("K"))
         return min(kib << 10, _MAX_CACHE)
     return _DEFAULT_CACHE
-
-
-def _cache_clearer(nbytes: int) -> Callable[[], object]:
-    """Return a function that evicts everything from caches of ``nbytes``.
-
-    It only reads, since dirty cache lines would be written back while the next operation is timed.
-    """
-    other = torch.zeros(2 * nbytes // 4)
-    return other.sum
 
 
 def keep_heap() -> bool:

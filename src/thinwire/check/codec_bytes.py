@@ -59,7 +59,7 @@ def _same(actual: Tensor, expected: Tensor) -> None:
 
 
 @requirement("lengths", "values beyond a row's length cost nothing and decode to zero")
-def lengths(codec: Codec) -> str | None:
+def lengths(codec: Codec) -> None:
     for sizes in _LENGTHS:
         x = normal(len(sizes), max(sizes))
         padded = x.clone()
@@ -79,13 +79,12 @@ def lengths(codec: Codec) -> str | None:
                 alone = round_trip(codec, x[row : row + 1, :size], seed=row_seeds[row : row + 1])
                 message = f"row {row} decodes to other values than alone"
                 need(torch.equal(y[row : row + 1, :size], alone), message)
-    return None
 
 
 @requirement(
     "sizes", "a payload has max_nbytes, or less if not fixed_size; a longer row takes no less"
 )
-def sizes(codec: Codec) -> str | None:
+def sizes(codec: Codec) -> None:
     for count, n in ((1, 0), (1, 1), (2, 9), (3, 300)):
         x = normal(count, n)
         with on(describe(x)):
@@ -105,11 +104,10 @@ def sizes(codec: Codec) -> str | None:
                 need(type(size) is int and size >= 0, f"{size!r} is no number of bytes")
                 before = max(before, size)
                 need(most >= before, f"{most} by most_row_nbytes, but {before} for a shorter row")
-    return None
 
 
 @requirement("strides", "the bytes do not depend on how the tensor lies in memory")
-def strides(codec: Codec) -> str | None:
+def strides(codec: Codec) -> None:
     x = normal(2, 6, 5, 4)
     expected = encoded(codec, x)
     every_other = torch.empty(2, 6, 5, 8)[..., ::2].copy_(x)
@@ -126,11 +124,10 @@ def strides(codec: Codec) -> str | None:
     row = normal(1, 6).expand(3, 6)
     with on(f"{describe(row)}, one row expanded"):
         need(torch.equal(codec.encode(row), encoded(codec, row)), "other bytes than of a copy")
-    return None
 
 
 @requirement("input", "encoding leaves its input as it is, and takes no part in the backward pass")
-def unchanged(codec: Codec) -> str | None:
+def unchanged(codec: Codec) -> None:
     for dtype in FLOATS:
         for sizes in (None, [50, 20, 0]):
             x = normal(3, 50).to(dtype).requires_grad_()
@@ -140,11 +137,10 @@ def unchanged(codec: Codec) -> str | None:
                 need(torch.equal(x.detach(), before), "the input was changed")
                 need(x.requires_grad and x.grad is None, "the input's gradient was touched")
                 need(not payload.requires_grad, "the payload requires a gradient")
-    return None
 
 
 @requirement("out", "payloads and values go into `out` where it is given, and nowhere else")
-def out(codec: Codec) -> str | None:
+def out(codec: Codec) -> None:
     x = normal(3, 50)
     expected = encoded(codec, x)
     for offset in (0, 1, 3):
@@ -167,11 +163,10 @@ def out(codec: Codec) -> str | None:
             y = codec.decode(expected, x.shape, x.dtype, out=target)
             need(y is target, "what is returned is another tensor")
             need(torch.equal(target, values), "other values than without it")
-    return None
 
 
 @requirement("address", "a payload may lie at any address, and in any stride")
-def address(codec: Codec) -> str | None:
+def address(codec: Codec) -> None:
     for shape in ((1, 8), (3, 50)):
         x = normal(*shape)
         payload = encoded(codec, x)
@@ -185,11 +180,10 @@ def address(codec: Codec) -> str | None:
         with on(f"{describe(x)}, its payload every other byte"):
             y = codec.decode(strided, x.shape, x.dtype)
             need(torch.equal(y, expected), "other values than of contiguous bytes")
-    return None
 
 
 @requirement("repeatable", "the same values and seeds give the same bytes, these the same values")
-def repeatable(codec: Codec) -> str | None:
+def repeatable(codec: Codec) -> None:
     for n in (10, 1500):
         x = normal(3, n)
         with on(describe(x)):
@@ -202,18 +196,16 @@ def repeatable(codec: Codec) -> str | None:
                     torch.equal(y, codec.decode(payload, x.shape, x.dtype)),
                     "other values the next time",
                 )
-    return None
 
 
 @requirement("generators", "the global generators of torch, numpy and Python are left alone")
-def generators(codec: Codec) -> str | None:
+def generators(codec: Codec) -> None:
     x = normal(4, 300)
     before = generators_now()
     with on(describe(x, seed=3)):
         round_trip(codec, x, seed=3)
         moved = [name for name, state in generators_now().items() if state != before[name]]
         need(not moved, f"the generator of {', '.join(moved)} has moved")
-    return None
 
 
 def generators_now() -> dict[str, object]:
@@ -229,7 +221,7 @@ def generators_now() -> dict[str, object]:
 
 
 @requirement("seeds", "the bytes depend on a row's seed if the codec is stochastic, else on none")
-def seeded(codec: Codec) -> str | None:
+def seeded(codec: Codec) -> None:
     x = normal(2, 400)
     with on(describe(x, seed="1 and 2")):
         differ = not torch.equal(encoded(codec, x, seed=1), encoded(codec, x, seed=2))
@@ -244,18 +236,3 @@ def seeded(codec: Codec) -> str | None:
             torch.equal(payload, encoded(codec, x, seed=row_seeds)),
             "one seed is not that of all rows",
         )
-    return None
-
-
-REQUIREMENTS = (
-    rows,
-    lengths,
-    sizes,
-    strides,
-    unchanged,
-    out,
-    address,
-    repeatable,
-    generators,
-    seeded,
-)

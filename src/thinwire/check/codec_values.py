@@ -29,13 +29,12 @@ _ROUNDING = 0.02  # that a shorter dtype may add to the relative error
 
 
 @requirement("spec", "its string, parsed, gives an equal codec with the same string")
-def spec(codec: Codec) -> str | None:
+def spec(codec: Codec) -> None:
     need_spec(codec, "codec", tw.codec)
-    return None
 
 
 @requirement("shapes", "any shape comes back, finite: none, empty, odd")
-def shapes(codec: Codec) -> str | None:
+def shapes(codec: Codec) -> None:
     for shape in SHAPES:
         x = normal(*shape)
         with on(describe(x)):
@@ -56,7 +55,6 @@ def shapes(codec: Codec) -> str | None:
             )
             y = codec.decode(payload_of_rows, x.shape, x.dtype, rows=rows)
             need(torch.equal(y.view_as(reshaped), round_trip(codec, reshaped)), "other values")
-    return None
 
 
 def _check_tensor(y: Tensor, x: Tensor) -> None:
@@ -66,7 +64,7 @@ def _check_tensor(y: Tensor, x: Tensor) -> None:
 
 
 @requirement("dtypes", "bfloat16, float16 and float64 come back as such, as near as float32")
-def dtypes(codec: Codec) -> str | None:
+def dtypes(codec: Codec) -> None:
     values = normal(3, 90)
     usual = relative_error(values, round_trip(codec, values))
     for dtype in FLOATS:
@@ -82,7 +80,6 @@ def dtypes(codec: Codec) -> str | None:
     x = torch.tensor([[65504.0, -65504.0, 1.0, 65504.0] * 40], dtype=torch.float16)
     with on(f"{describe(x)} with its largest values"):
         _check_tensor(round_trip(codec, x), x)
-    return None
 
 
 def takes_bytes(codec: Codec) -> bool:
@@ -95,7 +92,7 @@ def takes_bytes(codec: Codec) -> bool:
 
 
 @requirement("nonfinite", "NaN and infinity raise NonFiniteError, which names the index")
-def nonfinite(codec: Codec) -> str | None:
+def nonfinite(codec: Codec) -> None:
     if takes_bytes(codec):
         raise NotApplicable("it carries the bytes of any dtype as they are")
     if codec.keeps_non_finite:
@@ -110,7 +107,6 @@ def nonfinite(codec: Codec) -> str | None:
     x[0, 20:], x[1, 4] = torch.nan, torch.inf
     with on(f"{describe(x, lengths=[20, 30])} with inf at (1, 4)"):
         _check_refused(codec, x, (1, 4), [20, 30])
-    return None
 
 
 def _check_refused(
@@ -125,7 +121,7 @@ def _check_refused(
 
 
 @requirement("payloads", "a damaged payload raises ValueError, or decodes to a tensor of the shape")
-def payloads(codec: Codec) -> str | None:
+def payloads(codec: Codec) -> None:
     for shape, lengths in (((1, 1), None), ((1, 8), None), ((3, 50), None), ((3, 50), [50, 7, 0])):
         x = normal(*shape)
         payload = encoded(codec, x, lengths, seeds(shape[0]))
@@ -136,7 +132,6 @@ def payloads(codec: Codec) -> str | None:
                 except ValueError:
                     continue
                 need(y.shape == x.shape, f"a tensor of {tuple(y.shape)}")
-    return None
 
 
 def _damaged(payload: Tensor) -> Iterator[tuple[str, Tensor]]:
@@ -189,12 +184,11 @@ def scales(codec: Codec) -> str | None:
 
 
 @requirement("direction", "decoded values do not point away from what was encoded")
-def direction(codec: Codec) -> str | None:
+def direction(codec: Codec) -> None:
     x = normal(4, 300)
     with on(describe(x)):
         inner = float((x * round_trip(codec, x)).sum())
         need(inner >= 0, f"their inner product is {inner:.3g}: is the sign inverted?")
-    return None
 
 
 @requirement("constant", "rows of equal values come back finite")
@@ -213,7 +207,7 @@ def constant(codec: Codec) -> str | None:
 
 
 @requirement("pack", "tw.unpack gives what decode gives")
-def pack(codec: Codec) -> str | None:
+def pack(codec: Codec) -> None:
     for shape in ((1,), (3, 5, 7)):
         x = normal(*shape)
         with on(describe(x)):
@@ -221,11 +215,10 @@ def pack(codec: Codec) -> str | None:
             forget()  # the other end knows only the codec's string
             y = tw.unpack(payload)
             need(torch.equal(y, round_trip(codec, x)), "other values than decode's")
-    return None
 
 
 @requirement("alias", "decoded values are a tensor of their own, not a view of the payload")
-def alias(codec: Codec) -> str | None:
+def alias(codec: Codec) -> None:
     for shape in ((1, 8), (3, 48)):
         x = normal(*shape)
         with on(describe(x)):
@@ -237,7 +230,6 @@ def alias(codec: Codec) -> str | None:
             payload.copy_(kept)
             y.fill_(7)
             need(torch.equal(payload, kept), "the payload changes with the values")
-    return None
 
 
 @requirement("device", "a CUDA device decodes to the bit what the CPU decodes, and encodes there")
@@ -258,18 +250,3 @@ def device(codec: Codec) -> str | None:
             if not torch.equal(payload_on_gpu.cpu(), payload):
                 note = f"{describe(x)} has other bytes than on the CPU"
     return note
-
-
-REQUIREMENTS = (
-    spec,
-    shapes,
-    dtypes,
-    nonfinite,
-    payloads,
-    scales,
-    direction,
-    constant,
-    pack,
-    alias,
-    device,
-)

@@ -63,15 +63,9 @@ def encoded(
     return codec.encode(x.clone(memory_format=torch.contiguous_format), None, lengths, seed)
 
 
-def round_trip(
-    codec: Codec,
-    x: Tensor,
-    lengths: Sequence[int] | None = None,
-    seed: int | Tensor = 0,
-) -> Tensor:
+def round_trip(codec: Codec, x: Tensor, seed: int | Tensor = 0) -> Tensor:
     """Encode ``x`` and return the decoded values."""
-    payload = encoded(codec, x, lengths, seed)
-    return codec.decode(payload, x.shape, x.dtype, None, lengths)
+    return codec.decode(encoded(codec, x, seed=seed), x.shape, x.dtype)
 
 
 def relative_error(x: Tensor, y: Tensor) -> float:

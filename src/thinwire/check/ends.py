@@ -12,7 +12,7 @@ from torch import Tensor
 
 from thinwire import frame
 from thinwire.check.data import Step, describe_microbatch
-from thinwire.check.requirement import on
+from thinwire.check.requirement import need, on
 from thinwire.frame import Place, Section
 from thinwire.schemes import Receiver, Scheme, Sender, Visit
 
@@ -86,6 +86,10 @@ class Ends:
     def digests(self) -> tuple[int, int]:
         return self.sender.digest(), self.receiver.digest()
 
+    def need_equal_digests(self) -> None:
+        sender, receiver = self.digests
+        need(sender == receiver, f"digests {sender:x} and {receiver:x}")
+
     @property
     def states(self) -> tuple[Any, ...]:
         """The states and digests of both ends, to be compared with ``equal``."""
@@ -100,13 +104,9 @@ def _copy(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def on_the_wire(sections: Sequence[Section]) -> Frame:
-    sections = [_on_the_host(section) for section in sections]
+    for section in sections:
+        section.payload = section.payload.cpu().contiguous()
     return b"".join(frame.build(Place(), sections))
-
-
-def _on_the_host(section: Section) -> Section:
-    section.payload = section.payload.cpu().contiguous()
-    return section
 
 
 def off_the_wire(data: Frame) -> list[Section]:

@@ -65,9 +65,8 @@ def _whole(tensors: Sequence[Tensor | None]) -> Tensor:
 
 
 @requirement("spec", "its string, parsed, gives an equal exchange with the same string")
-def spec(subject: Exchange) -> str | None:
+def spec(subject: Exchange) -> None:
     need_spec(subject, "exchange", exchange)
-    return None
 
 
 @requirement("mean", "what comes out is near the mean of what the ranks have given")
@@ -82,12 +81,7 @@ def mean(subject: Exchange) -> str | None:
                 numels = [0 if x is None else x.numel() for x in step.means]
                 need(numels == sizes, f"tensors of {numels} values, not {sizes}")
         expected = torch.stack([_whole(step) for rank in given for step in rank]).sum(0) / RANKS
-        actual = (
-            torch.stack(
-                [_whole(step_result.means) for rank in results for step_result in rank]
-            ).sum(0)
-            / RANKS
-        )
+        actual = torch.stack([_whole(s.means) for rank in results for s in rank]).sum(0) / RANKS
         share = float(actual @ expected / (expected @ expected))
         need(share > 0.01, f"{100 * share:.3g} % of the mean")
         if not subject.has_momentum:
@@ -97,7 +91,7 @@ def mean(subject: Exchange) -> str | None:
 
 
 @requirement("agree", "all ranks have the same to the bit, unless `agrees` is False")
-def agree(subject: Exchange) -> str | None:
+def agree(subject: Exchange) -> None:
     if not subject.agrees:
         raise NotApplicable("agrees is False: each rank has a mean of its own")
     results = _results(subject, [_given(rank) for rank in range(RANKS)])
@@ -108,7 +102,6 @@ def agree(subject: Exchange) -> str | None:
                 all(equal(steps_of_rank[step].means, first) for steps_of_rank in results),
                 "other values on other ranks",
             )
-    return None
 
 
 @requirement("closer", "ranks come closer to each other where `agrees` is False")
@@ -134,7 +127,7 @@ def closer(subject: Exchange) -> str | None:
 
 
 @requirement("absent", "a tensor that some ranks lack counts as zeros there")
-def absent(subject: Exchange) -> str | None:
+def absent(subject: Exchange) -> None:
     if subject.averages != "gradients":
         raise NotApplicable(f"no rank lacks {subject.averages}")
     given = [_given(rank, steps=1) for rank in range(RANKS)]
@@ -150,11 +143,10 @@ def absent(subject: Exchange) -> str | None:
                 step.present == expected,
                 f"rank {rank} finds {step.present} of them, not {expected}",
             )
-    return None
 
 
 @requirement("finite", "where a rank's value is not finite no rank has a mean, and nothing moves")
-def finite(subject: Exchange) -> str | None:
+def finite(subject: Exchange) -> None:
     plain = [_given(rank) for rank in range(RANKS)]
 
     def work(rank: int, transport: Transport) -> tuple[list[bool], object, object]:
@@ -171,11 +163,10 @@ def finite(subject: Exchange) -> str | None:
         for rank, (missing, before, after) in enumerate(together(work)):
             need(missing[3], f"rank {rank} has a mean of it")
             need(equal(before, after), f"the state of rank {rank} has changed")
-    return None
 
 
 @requirement("state", "from its saved state it goes on as if nothing had happened")
-def state(subject: Exchange) -> str | None:
+def state(subject: Exchange) -> None:
     given = [_given(rank) for rank in range(RANKS)]
 
     def work(rank: int, transport: Transport) -> list[Sequence[Tensor | None]]:
@@ -193,21 +184,19 @@ def state(subject: Exchange) -> str | None:
         for unbroken, *repeated in together(work):
             for values in repeated:
                 need(equal(list(values), list(unbroken)), "other values than without a stop")
-    return None
 
 
 @requirement("input", "the tensors that it is given stay as they are")
-def unchanged(subject: Exchange) -> str | None:
+def unchanged(subject: Exchange) -> None:
     given = [_given(rank, steps=2) for rank in range(RANKS)]
     before = [[[x.clone() for x in step if x is not None] for step in rank] for rank in given]
     _results(subject, given)
     with on(f"{len(SHAPES)} tensors"):
         need(equal(given, before), "they were changed")
-    return None
 
 
 @requirement("replicas", "replicas of a small model train over it, and end with one model")
-def replicas(subject: Exchange) -> str | None:
+def replicas(subject: Exchange) -> None:
     def work(rank: int, transport: Transport) -> tuple[float, float, list[Tensor]]:
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.02 if subject.has_momentum else 0.1)
@@ -236,7 +225,6 @@ def replicas(subject: Exchange) -> str | None:
         need(last < 0.9 * first, f"the loss went from {first:.3g} to {last:.3g}")
         same = all(equal(result[2], results[0][2]) for result in results)
         need(same or not subject.agrees, "parameters differ between ranks")
-    return None
 
 
 _TRAINED = 40
@@ -258,6 +246,5 @@ def small_loss(model: nn.Module, rank: int, step: int) -> Tensor:
     return loss
 
 
-REQUIREMENTS = (spec, mean, agree, closer, absent, finite, state, unchanged, replicas)
 #: For exchanges after several local steps.
 OF_PROGRESS = (spec, replicas)

@@ -67,9 +67,8 @@ def _values(model: nn.Module) -> list[Tensor]:
 
 
 @requirement("spec", "its string, parsed, gives an equal optimizer with the same string")
-def spec(subject: OptimizerSpec) -> str | None:
+def spec(subject: OptimizerSpec) -> None:
     need_spec(subject, "optimizer", optimizer)
-    return None
 
 
 @requirement("learns", "the loss of a small model falls with some learning rate")
@@ -87,7 +86,7 @@ def learns(subject: OptimizerSpec) -> str | None:
 
 
 @requirement("rate", "it steps by the `lr` of its param_groups, which a run sets in each step")
-def rate(subject: OptimizerSpec) -> str | None:
+def rate(subject: OptimizerSpec) -> None:
     model = small_model()
     stepper = _over(subject, model, 0.01)
     _train(model, stepper, range(2))
@@ -97,22 +96,20 @@ def rate(subject: OptimizerSpec) -> str | None:
             group["lr"] = 0.0
         _train(model, stepper, range(2, 4))
         need(equal(_values(model), before), "parameters have moved")
-    return None
 
 
 @requirement("absent", "a parameter without a gradient neither fails nor becomes infinite")
-def absent(subject: OptimizerSpec) -> str | None:
+def absent(subject: OptimizerSpec) -> None:
     model = small_model()
     stepper = _over(subject, model, 0.01)
     with on("a model of which the first matrix has no gradient in every other step"):
         _train(model, stepper, range(4), gaps=True)
         finite = all(bool(torch.isfinite(value).all()) for value in _values(model))
         need(finite, "parameters that are not finite")
-    return None
 
 
 @requirement("repeatable", "from the same start it comes to the same parameters, to the bit")
-def repeatable(subject: OptimizerSpec) -> str | None:
+def repeatable(subject: OptimizerSpec) -> None:
     results = []
     for _ in range(2):
         model = small_model()
@@ -120,11 +117,10 @@ def repeatable(subject: OptimizerSpec) -> str | None:
         results.append(_values(model))
     with on("8 steps"):
         need(equal(*results), "other parameters the second time")
-    return None
 
 
 @requirement("state", "from what a checkpoint keeps it goes on as if nothing had happened")
-def state(subject: OptimizerSpec) -> str | None:
+def state(subject: OptimizerSpec) -> None:
     model = small_model()
     stepper = _over(subject, model, 0.01)
     _train(model, stepper, range(5))
@@ -145,11 +141,10 @@ def state(subject: OptimizerSpec) -> str | None:
         _train(model, stepper, range(5, 10))
         _train(resumed_model, resumed_optimizer, range(5, 10))
         need(equal(_values(model), _values(resumed_model)), "other parameters than without a stop")
-    return None
 
 
 @requirement("replicas", "where it exchanges by itself replicas learn and stay one model")
-def replicas(subject: OptimizerSpec) -> str | None:
+def replicas(subject: OptimizerSpec) -> None:
     if not subject.exchanges:
         raise NotApplicable("it takes no transport: gradients are averaged for it")
 
@@ -166,7 +161,3 @@ def replicas(subject: OptimizerSpec) -> str | None:
         )
         losses = results[0][0]
         need(losses[-1] < losses[0], f"the loss went from {losses[0]:.3g} to {losses[-1]:.3g}")
-    return None
-
-
-REQUIREMENTS = (spec, learns, rate, absent, repeatable, state, replicas)

@@ -76,13 +76,8 @@ def evaluate(requirement_: Requirement[T], subject: T) -> Result:
         expected = broken.expected or requirement_.says
         return Result(requirement_.name, expected, "failed", broken.given, broken.found)
     except _Overtime:
-        return Result(
-            requirement_.name,
-            requirement_.says,
-            "failed",
-            None,
-            f"it still ran after {LIMIT_S:g} s",
-        )
+        found = f"it still ran after {LIMIT_S:g} s"
+        return Result(requirement_.name, requirement_.says, "failed", found=found)
     return Result(requirement_.name, requirement_.says, "passed", note=note)
 
 
@@ -97,7 +92,7 @@ def on(given: str) -> Iterator[None]:
     except (NotApplicable, KeyboardInterrupt, _Overtime):
         raise
     except BaseException as error:  # SystemExit too: checked code must not end the command
-        failure = Broken(described(error))
+        failure = Broken(" ".join(f"{type(error).__name__}: {error}".split()))
         failure.given = given
         raise failure from error
 
@@ -118,11 +113,6 @@ def need_spec(value: object, kind: str, read: Callable[[str], object]) -> None:
         need(again == value, f"{again!r} is not {value!r}")
         need(hash(again) == hash(value), f"equal {kind}s of unequal hashes")
         need(str(again) == text, f"its string is then {str(again)!r}")
-
-
-def described(error: BaseException) -> str:
-    """Return an exception's type and text on one line."""
-    return " ".join(f"{type(error).__name__}: {error}".split())
 
 
 @contextlib.contextmanager

@@ -25,13 +25,12 @@ _SOME = 8
 
 
 @requirement("spec", "its string, parsed, gives an equal scheme with the same string")
-def spec(scheme: Scheme) -> str | None:
+def spec(scheme: Scheme) -> None:
     need_spec(scheme, "scheme", tw.scheme)
-    return None
 
 
 @requirement("shapes", "a receiver returns finite floats of the shape that was sent")
-def shapes(scheme: Scheme) -> str | None:
+def shapes(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in steps(_SOME):
         _, received = ends.step(step)
@@ -41,11 +40,10 @@ def shapes(scheme: Scheme) -> str | None:
                 fits = y.shape == x.shape and y.dtype.is_floating_point
                 need(fits, f"{y.dtype} {tuple(y.shape)}")
                 need(bool(torch.isfinite(y).all()), "values that are not finite")
-    return None
 
 
 @requirement("direction", "what is received does not point away from what was sent")
-def direction(scheme: Scheme) -> str | None:
+def direction(scheme: Scheme) -> None:
     ends, inner = Ends(scheme), 0.0
     for step in steps(_SOME):
         _, received = ends.step(step)
@@ -54,11 +52,10 @@ def direction(scheme: Scheme) -> str | None:
             sent, returned = (values.reshape(rows, -1).double() for values in (x, y))
             inner += sum(float(sent[r, :n] @ returned[r, :n]) for r, n in enumerate(visit.lengths))
     need(inner >= 0, f"their inner product is {inner:.3g}: is a sign inverted?")
-    return None
 
 
 @requirement("dtypes", "bfloat16, float16 and float64 are coded as float32 is")
-def dtypes(scheme: Scheme) -> str | None:
+def dtypes(scheme: Scheme) -> None:
     for dtype in (torch.bfloat16, torch.float16, torch.float64):
         ends = Ends(scheme)
         for step in steps(_SOME):
@@ -68,11 +65,10 @@ def dtypes(scheme: Scheme) -> str | None:
                 with on(describe_microbatch(visit, x)):
                     need(y.numel() == x.numel(), f"{y.numel()} values")
                     need(bool(torch.isfinite(y).all()), "values that are not finite")
-    return None
 
 
 @requirement("padding", "values beyond a row's length change no byte and are received as zeros")
-def padding(scheme: Scheme) -> str | None:
+def padding(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in steps(_SOME):
         padded = []
@@ -88,11 +84,10 @@ def padding(scheme: Scheme) -> str | None:
                 for row, size in enumerate(visit.lengths):
                     rest = received[k].reshape(len(visit.lengths), WIDTH)[row, size:]
                     need(not rest.any(), f"row {row} has values beyond its length")
-    return None
 
 
 @requirement("sizes", "at most row_nbytes are sent of a row, and longer rows never need fewer")
-def sizes(scheme: Scheme) -> str | None:
+def sizes(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -113,11 +108,10 @@ def sizes(scheme: Scheme) -> str | None:
             need(type(size) is int and size >= 0, f"{size!r} is no number of bytes")
             need(size >= before, f"{size}, but {before} for a shorter row")
             before = size
-    return None
 
 
 @requirement("out", "the bytes are the same where `out` has room for them")
-def out(scheme: Scheme) -> str | None:
+def out(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -136,36 +130,34 @@ def out(scheme: Scheme) -> str | None:
                 other.take(sent, k, visit)
         ends.end()
         other.end()
-    return None
 
 
 @requirement("keys", "without sample ids it works, or, if it says needs_keys, raises ValueError")
-def keys(scheme: Scheme) -> str | None:
+def keys(scheme: Scheme) -> None:
     ends, visit = Ends(scheme), make_visit(None, [WIDTH])
     x = normal(1, POSITIONS, FEATURES)
     with on(describe_microbatch(visit, x)):
         if not scheme.needs_keys:
             ends.step([(visit, x)])
-            return None
+            return
         try:
             ends.step([(visit, x)])
         except ValueError:
-            return None
+            return
         raise Broken("it was coded, though needs_keys is true")
 
 
 @requirement("repeatable", "two senders that are given the same send the same")
-def repeatable(scheme: Scheme) -> str | None:
+def repeatable(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for number, step in enumerate(steps(2 * _SOME)):
         sections, expected = ends.step(step, shuffled=number), other.step(step, shuffled=number)
         with on(describe_microbatch(*step[0])):
             need(equal(sections, expected), "other bytes or values")
-    return None
 
 
 @requirement("generators", "the global generators of torch, numpy and Python are left alone")
-def generators(scheme: Scheme) -> str | None:
+def generators(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in steps(_SOME):
         before = generators_now()
@@ -173,11 +165,10 @@ def generators(scheme: Scheme) -> str | None:
         with on(describe_microbatch(*step[0])):
             moved = [name for name, state in generators_now().items() if state != before[name]]
             need(not moved, f"the generator of {', '.join(moved)} has moved")
-    return None
 
 
 @requirement("input", "a sender neither changes nor keeps the tensor that it is given")
-def unchanged(scheme: Scheme) -> str | None:
+def unchanged(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -195,11 +186,10 @@ def unchanged(scheme: Scheme) -> str | None:
         other.end()
         with on(describe_microbatch(*step[0])):
             need(equal(ends.states, other.states), "the state has changed with it, afterwards")
-    return None
 
 
 @requirement("alias", "what a receiver returns is no part of its state")
-def alias(scheme: Scheme) -> str | None:
+def alias(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in steps(_SOME):
         sections, expected = ends.step(step), other.step(step)
@@ -207,20 +197,3 @@ def alias(scheme: Scheme) -> str | None:
             need(equal(sections, expected), "the state has changed with what was returned")
         for y in sections[1]:
             y.fill_(7)
-    return None
-
-
-REQUIREMENTS = (
-    spec,
-    shapes,
-    direction,
-    dtypes,
-    padding,
-    sizes,
-    out,
-    keys,
-    repeatable,
-    generators,
-    unchanged,
-    alias,
-)

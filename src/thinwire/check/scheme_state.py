@@ -3,8 +3,8 @@ aliased."""
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -31,17 +31,12 @@ _MANY, _SOME = 24, 8
 
 
 @requirement("agree", "both ends have one digest after every step, whatever the order of its parts")
-def agree(scheme: Scheme) -> str | None:
+def agree(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for number, step in enumerate(steps(_MANY)):
         ends.step(step, shuffled=number)
         with on(_describe_step(number, step)):
-            sender_digest, receiver_digest = ends.digests
-            need(
-                sender_digest == receiver_digest,
-                f"digests {sender_digest:x} and {receiver_digest:x}",
-            )
-    return None
+            ends.need_equal_digests()
 
 
 def _describe_step(number: int, step: Step) -> str:
@@ -50,7 +45,7 @@ def _describe_step(number: int, step: Step) -> str:
 
 
 @requirement("evaluation", "stateless() codes without begin_step and samples, and moves no state")
-def evaluation(scheme: Scheme) -> str | None:
+def evaluation(scheme: Scheme) -> None:
     ends, reference = Ends(scheme), Ends(scheme)
     for number, step in enumerate(map(ends.announced, steps(_SOME))):
         ends.begin(step)
@@ -65,7 +60,6 @@ def evaluation(scheme: Scheme) -> str | None:
                 _exchange(ends, step) == _exchange(reference, step),
                 "other bytes than without evaluation",
             )
-    return None
 
 
 def _exchange(ends: Ends, step: Step) -> list[bytes]:
@@ -88,7 +82,7 @@ def _evaluated(scheme: Scheme) -> bytes:
 
 
 @requirement("nonfinite", "NaN and infinity raise NonFiniteError and leave the state as it is")
-def nonfinite(scheme: Scheme) -> str | None:
+def nonfinite(scheme: Scheme) -> None:
     codec = scheme.codec_at(0)
     if scheme == scheme.stateless() and codec is not None and takes_bytes(codec):
         raise NotApplicable("the link itself looks for what is not finite before raw")
@@ -106,7 +100,6 @@ def nonfinite(scheme: Scheme) -> str | None:
                     _check_refused(ends, bad.view(x.shape), k, visit)
                     need(equal(ends.states, before), "the state has moved")
         _exchange(ends, step)
-    return None
 
 
 def _check_refused(ends: Ends, x: Tensor, k: int, visit: tw.Visit) -> None:
@@ -118,7 +111,7 @@ def _check_refused(ends: Ends, x: Tensor, k: int, visit: tw.Visit) -> None:
 
 
 @requirement("damage", "sections that do not fit raise ValueError and leave the state as it is")
-def damage(scheme: Scheme) -> str | None:
+def damage(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -137,26 +130,21 @@ def damage(scheme: Scheme) -> str | None:
             with on(describe_microbatch(visit, x)):
                 ends.take(sent, k, visit)
         ends.end()
-    return None
 
 
 def _damaged(sections: list[Section]) -> Iterator[tuple[str, list[Section]]]:
     *others, last = sections
     size = last.payload.numel()
     if size:
-        yield "a payload cut by a byte", [*others, _with(last, last.payload[:-1])]
+        yield "a payload cut by a byte", [*others, replace(last, payload=last.payload[:-1])]
     longer = torch.cat([last.payload, torch.zeros(1, dtype=torch.uint8)])
-    yield "a payload with a byte more", [*others, _with(last, longer)]
+    yield "a payload with a byte more", [*others, replace(last, payload=longer)]
     short = (last.shape[0] - 1, *last.shape[1:])
-    yield "a row less in its shape", [dataclasses.replace(s, shape=short) for s in sections]
-
-
-def _with(section: Section, payload: Tensor) -> Section:
-    return dataclasses.replace(section, payload=payload)
+    yield "a row less in its shape", [replace(s, shape=short) for s in sections]
 
 
 @requirement("state", "state_dict() has plain tensors, and ends that load it go on the same way")
-def state(scheme: Scheme) -> str | None:
+def state(scheme: Scheme) -> None:
     ends, loaded = Ends(scheme), Ends(scheme)
     for number, step in enumerate(steps(_SOME)):
         if number:
@@ -166,7 +154,6 @@ def state(scheme: Scheme) -> str | None:
         with on(f"{_describe_step(number, step)}, after loading"):
             need(equal(actual, expected), "other bytes or values than of ends that never stopped")
             need(loaded.digests == ends.digests, "other digests than of ends that never stopped")
-    return None
 
 
 def _loaded(ends: Ends) -> Ends:
@@ -181,23 +168,15 @@ def _loaded(ends: Ends) -> Ends:
 
 
 @requirement("dense", "dense steps carry values as they are, and both ends agree after them")
-def dense(scheme: Scheme) -> str | None:
+def dense(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for number, step in enumerate(steps(_SOME)):
         is_dense = number % 4 < 2
         _, received = ends.step(step, dense=is_dense)
         with on(_describe_step(number, step)):
-            sender_digest, receiver_digest = ends.digests
-            need(
-                sender_digest == receiver_digest,
-                f"digests {sender_digest:x} and {receiver_digest:x}",
-            )
+            ends.need_equal_digests()
         for (visit, x), y in zip(step, received, strict=True):
             with on(f"step {number + 1}, {describe_microbatch(visit, x)}"):
                 rows = zip(x.flatten(1), y.reshape(len(x), -1), visit.lengths, strict=True)
                 same = all(torch.equal(row[:n], received_row[:n]) for row, received_row, n in rows)
                 need(same or not is_dense, "other values in a dense step")
-    return None
-
-
-REQUIREMENTS = (agree, evaluation, nonfinite, damage, state, dense)

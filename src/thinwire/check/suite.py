@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any, NoReturn
 
 from thinwire import spec
@@ -32,17 +33,15 @@ _KINDS: dict[type, str] = {
     OptimizerSpec: "optimizer",
 }
 
-OF_CODECS: tuple[Requirement[Codec], ...] = (
-    *codec_values.REQUIREMENTS,
-    *codec_bytes.REQUIREMENTS,
-    training.delta,
-    training.of_codec,
-)
-OF_SCHEMES: tuple[Requirement[Scheme], ...] = (
-    *scheme_ends.REQUIREMENTS,
-    *scheme_state.REQUIREMENTS,
-    training.of_scheme,
-)
+
+def _defined_in(*modules: ModuleType) -> tuple[Requirement[Any], ...]:
+    """Return the requirements of these modules, in the order of their definitions."""
+    values = (value for module in modules for value in vars(module).values())
+    return tuple(value for value in values if isinstance(value, Requirement))
+
+
+OF_CODECS = (*_defined_in(codec_values, codec_bytes), training.delta, training.of_codec)
+OF_SCHEMES = (*_defined_in(scheme_ends, scheme_state), training.of_scheme)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -74,10 +73,10 @@ def read(text: str) -> Subject:
 def requirements_of(value: Subject) -> tuple[Requirement[Any], ...]:
     """Return the requirements that apply to ``value``."""
     if isinstance(value, OptimizerSpec):
-        return optimizers.REQUIREMENTS
+        return _defined_in(optimizers)
     if isinstance(value, Exchange):
-        by_themselves = value.averages == "progress"
-        return exchanges.OF_PROGRESS if by_themselves else exchanges.REQUIREMENTS
+        takes_local_steps = value.averages == "progress"
+        return exchanges.OF_PROGRESS if takes_local_steps else _defined_in(exchanges)
     if isinstance(value, Scheme):
         return OF_SCHEMES
     return OF_CODECS if value.alone else tuple(map(_left_out, OF_CODECS))

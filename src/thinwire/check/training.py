@@ -24,38 +24,32 @@ _SOME = 6
 
 
 @requirement("delta", "both ends of delta hold the same references of it over all visits")
-def delta(codec: Codec) -> str | None:
+def delta(codec: Codec) -> None:
     for scheme in (Delta(codec, first=codec, ref="fp32"), Delta(codec)):
         ends = Ends(scheme)
         for number, step in enumerate(steps(2 * _SOME)):
             _, received = ends.step(step, shuffled=number)
             with on(f"step {number + 1} of {scheme}"):
-                sender_digest, receiver_digest = ends.digests
-                need(
-                    sender_digest == receiver_digest,
-                    f"digests {sender_digest:x} and {receiver_digest:x}",
-                )
+                ends.need_equal_digests()
                 finite = all(bool(torch.isfinite(y).all()) for y in received)
                 need(finite, "values that are not finite")
-    return None
 
 
 @requirement("pipeline", "two stages train over it: finite losses, both learn, and ends that agree")
-def of_codec(codec: Codec) -> str | None:
-    return _train(str(codec))
+def of_codec(codec: Codec) -> None:
+    _train(str(codec))
 
 
 @requirement("pipeline", "two stages train over it: finite losses, both learn, and ends that agree")
-def of_scheme(scheme: Scheme) -> str | None:
-    return _train(str(scheme))
+def of_scheme(scheme: Scheme) -> None:
+    _train(str(scheme))
 
 
-def _train(spec: str) -> str | None:
+def _train(spec: str) -> None:
     with _process_group():
         for forward, backward in ((spec, "raw"), ("raw", spec)):
             with on(f"forward {forward}, backward {backward}"):
                 _train_with(tw.Plan(forward, backward))
-    return None
 
 
 @contextlib.contextmanager

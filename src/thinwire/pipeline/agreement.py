@@ -115,21 +115,32 @@ class Agreement:
             if mismatch:
                 raise ValueError(mismatch)
             self._mode = announced["train"]
-        limits = self._limits
-        plan = step_plan(
-            announced,
-            self.step,
-            limits.microbatches,
-            limits.seed,
-            self._frozen.count,
-            request.context,
-        )
+        plan = self._step_plan(announced, request.context)
         if mismatch:
             with self._failures.shared():
                 for end in self._ends:
                     end.outgoing.begin_step(plan)  # so that the receivers hear of the error
                 raise ValueError(mismatch)
         return plan
+
+    def _step_plan(self, header: dict[str, Any], context: Mapping[str, Tensor] | None) -> StepPlan:
+        """Return the plan that follows from a header."""
+        ids, lengths, known = header["ids"], header["lengths"], header["known"]
+        count, texts = self._limits.microbatches, header.get("texts", ())
+        return StepPlan(
+            self.step,
+            header["train"],
+            split_rows(header["rows"], ids, lengths, count, known, context, texts),
+            header["seq_len"],
+            header["codec"],
+            self._limits.seed,
+            None if header["next"] is None else tuple(header["next"]),
+            self._frozen.count,
+            header["loss_scale"],
+            header["dense"],
+            header["measure"],
+            tuple(header["positions_of"]),
+        )
 
     def _announcement(self, first: PipelineStage, request: Request) -> dict[str, Any]:
         """Return the step's header, or the error in the first stage's inputs."""
@@ -160,7 +171,7 @@ class Agreement:
         microbatch_rows = -(-rows // self._limits.microbatches)
         part = {name: tensor[:microbatch_rows] for name, tensor in context.items()}
         for end in self._ends:
-            for link in (end.outgoing, end.incoming):
+            for link in end.links:
                 try:
                     link.check_context(part, microbatch_rows, seq_len)
                 except ValueError as error:
@@ -262,33 +273,6 @@ def _positions_of(inputs: Sequence[Tensor]) -> list[int | None]:
     """The positions of each input; of a single one ``seq_len`` tells."""
     lengths = [x.shape[1] if x.dim() > 1 else None for x in inputs]
     return lengths if len(lengths) > 1 else []
-
-
-def step_plan(
-    header: dict[str, Any],
-    step: int,
-    n_microbatches: int,
-    seed: int,
-    frozen: int = 0,
-    context: Mapping[str, Tensor] | None = None,
-) -> StepPlan:
-    """Return the plan that follows from a header."""
-    ids, lengths, known_keys = header["ids"], header["lengths"], header["known"]
-    texts = header.get("texts", ())
-    return StepPlan(
-        step,
-        header["train"],
-        split_rows(header["rows"], ids, lengths, n_microbatches, known_keys, context, texts),
-        header["seq_len"],
-        header["codec"],
-        seed,
-        None if header["next"] is None else tuple(header["next"]),
-        frozen,
-        header["loss_scale"],
-        header["dense"],
-        header["measure"],
-        tuple(header["positions_of"]),
-    )
 
 
 def split_rows(

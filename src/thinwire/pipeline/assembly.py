@@ -116,10 +116,8 @@ def compare(
         stage.outputs = [_mark(b, max_rows, max_len) for b in stage.outputs]
         stage.mean_loss = mean_loss
     by_number = [by_stage[index] for index in range(num_stages)]
-    doubts, outputs = (
-        [doubt for _, _, doubt in by_number],
-        [len(inputs) for _, inputs, _ in by_number],
-    )
+    doubts = [doubt for _, _, doubt in by_number]
+    outputs = [len(outputs) for _, outputs, _ in by_number]
     ranks = [other["placement"] for other in by_rank]
     return Setup(max_rows, _ties(by_rank, tied), doubts, outputs, mean_loss, ranks, max_len or 0)
 

@@ -10,7 +10,7 @@ from typing import Any
 from thinwire import frame
 from thinwire.counters import LinkCounters
 from thinwire.errors import FrameError, LinkError
-from thinwire.frame import Direction, Kind, Place, Section
+from thinwire.frame import Direction, Kind, Place
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.store.references import PARTS
 
@@ -131,30 +131,25 @@ class Control:
         return Place(self.run if sub != _INIT else 0, sequence, sub, 0xFFFF, Direction.CONTROL)
 
     def _post(self, sub: int, source: int) -> None:
-        if (sub, source) not in self._posted:
-            self._posted[sub, source] = self._receive_from(source, sub, self._max[sub])
+        if (sub, source) in self._posted:
+            return
+        try:
+            handle = self.transport.post_receive(self.addresses[source], sub, self._max[sub])
+        except TransportError as error:
+            raise self._error("from", source, error) from error
+        self._posted[sub, source] = handle
 
     def _send(self, sub: int, target: int, value: Any) -> None:
         section = frame.text_section(Kind.CONTROL, json.dumps(value, separators=(",", ":")))
-        place = self._place(sub)
         size = frame.nbytes([section])
         if size > self._max.get(sub, size):
             raise LinkError(f"a control message of {size} bytes; at most {self._max[sub]} are read")
-        self._transmit(place, section, target, sub, 0)
-
-    def _transmit(self, place: Place, section: Section, target: int, sub: int, values: int) -> None:
-        self.counters.count([section], frame.nbytes([section]), [values], True)
-        parts = frame.build(place, [section])
+        self.counters.count([section], size, [0], True)
+        parts = frame.build(self._place(sub), [section])
         try:
             self.transport.send(self.addresses[target], sub, parts)
         except TransportError as error:
             raise self._error("to", target, error) from error
-
-    def _receive_from(self, source: int, sub: int, max_bytes: int) -> Handle:
-        try:
-            return self.transport.post_receive(self.addresses[source], sub, max_bytes)
-        except TransportError as error:
-            raise self._error("from", source, error) from error
 
     def _error(self, direction: str, other: int, why: Exception) -> LinkError:
         own_name, other_name = f"rank {self.rank}", self._names[other]
@@ -163,19 +158,15 @@ class Control:
     def _receive(self, sub: int, source: int) -> Any:
         self._post(sub, source)
         place = self._place(sub)
-        (section,) = self._parse(self._posted.pop((sub, source)), place, source)
         try:
-            return json.loads(bytes(section.payload.numpy()))
-        except ValueError as error:
-            raise LinkError(f"rank {source} sent invalid JSON") from error
-
-    def _parse(self, handle: Handle, place: Place, source: int) -> list[Section]:
-        try:
-            data = self.transport.wait(handle, self.deadline)
+            data = self.transport.wait(self._posted.pop((sub, source)), self.deadline)
             actual, sections = frame.parse(data)
             frame.raise_abort(sections)
             if actual != place or len(sections) != 1:
                 raise FrameError(f"a frame for {actual} arrived where {place} was expected")
         except (TransportError, FrameError) as error:
             raise self._error("from", source, error) from error
-        return sections
+        try:
+            return json.loads(bytes(sections[0].payload.numpy()))
+        except ValueError as error:
+            raise LinkError(f"rank {source} sent invalid JSON") from error

@@ -40,10 +40,6 @@ class _LearningEnd:
         """The name of the tensor, equal at both ends."""
         return f"{self.name} {self.where['tensor']}"
 
-    @property
-    def file(self) -> str:
-        return _file_of(self.where)
-
     def read(self, file: Path) -> None:
         """Restore the state from a file. Raises ValueError, OSError or SafetensorError."""
         self.state.load_state_dict(load_file(file))
@@ -55,7 +51,7 @@ class LearnedExpectations:
     """The learned predictions of all link ends on this rank."""
 
     def __init__(self, ends: Sequence[EdgeEnd]) -> None:
-        links = [link for end in ends for link in (end.outgoing, end.incoming)]
+        links = [link for end in ends for link in end.links]
         self._held = [
             _LearningEnd(place_of(link, index), link, state.learned)
             for link in links
@@ -93,9 +89,8 @@ class LearnedExpectations:
         written = []
         for end in self._held:
             tensors = end.state.state_dict()  # none, where nothing was learned yet
-            save_file(
-                {name: t.contiguous().cpu() for name, t in tensors.items()}, folder / end.file
-            )
+            on_host = {name: t.contiguous().cpu() for name, t in tensors.items()}
+            save_file(on_host, folder / _file_of(end.where))
             written.append({**end.where, "scheme": str(end.link.scheme)})
         return written
 
@@ -113,7 +108,7 @@ class LearnedExpectations:
                 reasons[end.name] = f"it was of {entries[0]['scheme']}, not of {end.link.scheme}"
             else:
                 try:
-                    end.read(folder / end.file)
+                    end.read(folder / _file_of(end.where))
                 except (ValueError, OSError, SafetensorError) as error:
                     end.state.forget()
                     reasons[end.name] = str(error)

@@ -39,6 +39,7 @@ from thinwire.pipeline.inputs import Inputs
 from thinwire.pipeline.link.boundary import Boundary
 
 _LOG = logging.getLogger(__name__)
+_NOT_SKIPPED = "stage %d is frozen, but %s: its forward is not skipped"
 _MAKE_NEW = "make a new pipeline, or pass skip_frozen=False"
 
 
@@ -219,8 +220,9 @@ class Frozen:
         constant = next((s for s, why in enumerate(doubts) if why), len(doubts))
         for stage in self._stages:
             stage.watch = Watch(stage) if stage.stage_index < constant else None
-            if stage.stage_index == constant and constant in self._edges:
-                _explain(stage, doubts[constant])
+            could_be_skipped = stage.stage_index == constant and constant in self._edges
+            if could_be_skipped and not is_trainable(stage.submod):
+                _LOG.warning(_NOT_SKIPPED, constant, doubts[constant])
         self._retreat(constant)
 
     def _retreat(self, constant: int) -> None:
@@ -268,7 +270,7 @@ class Frozen:
         if not broken:
             return -1
         index, reason = min(broken)
-        _LOG.warning("stage %d is frozen, but %s: its forward is not skipped", index, reason)
+        _LOG.warning(_NOT_SKIPPED, index, reason)
         return index
 
     def conclude(self, reports: Iterable[int]) -> None:
@@ -302,10 +304,3 @@ class Frozen:
         """Restore ``inputs``; raises ValueError if they are invalid."""
         if self.count:
             self._inputs.load(inputs)
-
-
-def _explain(stage: WatchedStage, reason: str | None) -> None:
-    """Log why a stage that looks frozen is not skipped."""
-    if not is_trainable(stage.submod):
-        index = stage.stage_index
-        _LOG.warning("stage %d is frozen, but %s: its forward is not skipped", index, reason)

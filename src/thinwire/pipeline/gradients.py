@@ -86,17 +86,17 @@ class Gradients:
             parameter.grad = None
         return earlier
 
-    def gather(self, earlier: Earlier, scale: float, told: Any, step: int) -> list[Any]:
+    def gather(self, earlier: Earlier, scale: float, message: Any, step: int) -> list[Any]:
         """Combine the gradients after ``step``: average over replicas, divide by ``scale``, sum
         tied ones.
 
         Then add the ``earlier`` ones. Returns what all replicas have ``told``. Error feedback waits
         for ``settle``.
         """
-        replicas = [told]
+        replicas = [message]
         if self._replicas is not None:
             # before tied gradients are summed: each owner's mean has a coding error of its own
-            replicas = self._replicas.average(scale, told)
+            replicas = self._replicas.average(scale, message)
         for parameter, _ in earlier:
             if parameter.grad is not None and scale != 1.0:
                 parameter.grad.div_(scale)

@@ -151,7 +151,9 @@ class Pipeline:
         self._last = next((s for s in self.stages if s.is_last), None)
         self._loss = engine.loss_of(schedule)
         self._asked_to_stop = False
-        self._control = self._make_control(rank_of, first_deadline)
+        addresses = [0] if self.transport.in_process else range(first.group_size)
+        self._control = Control(self.transport, self.rank, addresses, rank_names(rank_of))
+        self._control.deadline = first_deadline
         shared = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
         self._setup = self._compare(name, shared, skip_frozen)
         rows = self._setup.max_rows * self.n_microbatches
@@ -191,22 +193,11 @@ class Pipeline:
             self._ends, storage, rows, self.timers, self._schemes.agrees
         )
         self._expectations = LearnedExpectations(self._ends)
-        self._warn()
-        if self._schemes.remembers:
-            self._share_capacity()
-
-    def _warn(self) -> None:
-        """Warn about settings of the plan that may be unintended."""
         self._gradients.tied.warn(self._ends, self.n_microbatches)
         if self.rank == 0:
             self._schemes.warn()
-
-    def _make_control(self, rank_of: Mapping[int, int], deadline: float) -> Control:
-        ranks = self.stages[0].group_size
-        addresses = [0] if self.transport.in_process else range(ranks)
-        control = Control(self.transport, self.rank, addresses, rank_names(rank_of))
-        control.deadline = deadline
-        return control
+        if self._schemes.remembers:
+            self._share_capacity()
 
     def _make_agreement(self, rank_of: Mapping[int, int]) -> Agreement:
         limits = Limits(
@@ -336,15 +327,9 @@ class Pipeline:
                 self._expectations.digests(),
                 state.load_tied(self._gradients.tied, Path(folder), saved.get("tied")),
             ]
-            (
-                reference_errors,
-                input_errors,
-                broken_stages,
-                prediction_errors,
-                digests,
-                tied_errors,
-            ) = zip(*self._control.gather_setup(loaded), strict=True)
-            self._frozen.conclude(-1 if stage is None else stage for stage in broken_stages)
+            kinds = zip(*self._control.gather_setup(loaded), strict=True)
+            reference_errors, input_errors, broken, prediction_errors, digests, tied_errors = kinds
+            self._frozen.conclude(-1 if stage is None else stage for stage in broken)
             lines = state.without_references(
                 {link: why for reasons in reference_errors for link, why in reasons.items()}
             )
@@ -423,7 +408,7 @@ class Pipeline:
         """
         by_link: dict[tuple[int, str], Timers] = {}
         for end in self._ends:
-            for link in (end.outgoing, end.incoming):
+            for link in end.links:
                 name = link.place.edge, link.place.direction.name.lower()
                 seconds = link.timers.take()
                 self.timers.add(seconds)
@@ -455,7 +440,7 @@ class Pipeline:
             One dictionary for each link, with ``edge``, ``direction``, ``relative_error``,
             ``cosine`` and ``outlier_ratio``.
         """
-        return reports.of_fidelity(self._gathered(reports.fidelity(self._ends)))
+        return reports.in_order(self._gathered(reports.fidelity(self._ends)))
 
     def reference_reports(self) -> list[dict[str, Any]]:
         """Return the number and size of the references of all links (collective).
@@ -464,21 +449,20 @@ class Pipeline:
             One dictionary for each reference store, with the fields that ``docs/run-folder.md``
             describes. The list is the same on all ranks.
         """
-        stores = [{"rank": self.rank, **store} for store in self._references.facts()]
-        return [store for stores in self._gathered(stores) for store in stores]
+        return self._gathered([{"rank": self.rank, **store} for store in self._references.facts()])
 
-    def _gathered(self, values: Any) -> list[Any]:
-        """Gather all ranks' JSON values, between two steps (collective)."""
+    def _gathered(self, values: list[Any]) -> list[Any]:
+        """Concatenate the lists of JSON values of all ranks, between two steps (collective)."""
         with self._failures.shared():
             by_rank = self._control.gather_setup(values)
             self.transport.flush(self.deadline)
-        return by_rank
+        return [value for values in by_rank for value in values]
 
     def state_digests(self) -> dict[str, int]:
         """Return a hash of each link's shared state on this rank, equal at both ends of a link."""
         digests = {}
         for end in self._ends:
-            for link in (end.outgoing, end.incoming):
+            for link in end.links:
                 where = f"edge {link.place.edge} {link.place.direction.name.lower()}"
                 for index, kept in link.states.items():
                     digests[f"{where} {index} {link.role}"] = kept.digest()

@@ -19,7 +19,7 @@ TIED = "ef(int4:symmetric)"
 _EXACT = ("raw", "bf16", "fp16")
 #: The number of epochs from which references pay off: with fewer, most visits are first ones.
 _DELTA_FROM = 3
-_RESTING_FROM = 2  # with frozen stages, later visits cost nothing
+_DELTA_FROM_IF_FROZEN = 2  # with frozen stages, later visits cost nothing
 
 
 def exact_or(link: str, otherwise: str) -> str:
@@ -50,7 +50,7 @@ def default_forward(epochs: float, *, resting: bool = False, tokens: bool = Fals
         tw.default_forward(1)  # "tile"
         plan = tw.Plan(forward=tw.default_forward(5))  # "delta(int4)"
     """
-    if epochs >= (_RESTING_FROM if resting else _DELTA_FROM):
+    if epochs >= (_DELTA_FROM_IF_FROZEN if resting else _DELTA_FROM):
         return "delta(int4)"
     return "predicted(tile,by=token+previous)" if tokens else "tile"
 

@@ -107,13 +107,14 @@ class LinkReferences:
         agrees: bool = True,
     ) -> None:
         """``agrees``: whether any link of the pipeline stores references at both of its ends."""
-        links = [link for end in ends for link in (end.outgoing, end.incoming)]
+        links = [link for end in ends for link in end.links]
         #: (name, end) of each link end with references on this rank.
         self.ends: list[tuple[str, End]] = [
             (f"{link.place.edge} {link.place.direction.name.lower()}", link)
             for link in links
             if link.stores
         ]
+        self._link_stores = [(link, store) for link in links for store in link.stores.values()]
         self.storage = storage
         self.background = Background()
         self._lock: FolderLock | None = None
@@ -145,12 +146,6 @@ class LinkReferences:
             for name, link in self.ends
             for index, store in link.stores.items()
         ]
-
-    @property
-    def _each(self) -> Iterator[tuple[End, ReferenceStore]]:
-        for _, link in self.ends:
-            for store in link.stores.values():
-                yield link, store
 
     # Capacity.
 
@@ -222,7 +217,7 @@ class LinkReferences:
         """Load the references for the step into RAM, and compare them unless the last step did."""
         keys = plan.keys
         with self._timed():
-            for link, store in self._each:
+            for link, store in self._link_stores:
                 store.acquire(link.own_keys(keys), link.own_keys(plan.next_keys or ()))
         if self._agrees and self._agreed != keys:
             self._agree(keys, gather([self.keys_digest(keys), None]), gather)
@@ -232,7 +227,7 @@ class LinkReferences:
         """Start reading the references for the next step."""
         if plan.next_keys:
             with self._timed():
-                for link, store in self._each:
+                for link, store in self._link_stores:
                     store.fetch(link.own_keys(plan.next_keys))
 
     def keys_digest(self, keys: tuple[int, ...] | None) -> dict[str, list[str]]:

@@ -113,14 +113,9 @@ def with_own_context(request: Request) -> Request:
 def context_digests(context: Mapping[str, Tensor] | None) -> dict[str, str]:
     """Return a hash of each tensor of a context, to compare ranks."""
     return {
-        name: f"{list(tensor.shape)} {xxhash.xxh3_64_hexdigest(_bytes_of(tensor))}"
+        name: f"{list(tensor.shape)} {xxhash.xxh3_64_hexdigest(tensor.cpu().numpy().tobytes())}"
         for name, tensor in sorted((context or {}).items())
     }
-
-
-def _bytes_of(tensor: Tensor) -> bytes:
-    data: bytes = tensor.contiguous().cpu().numpy().tobytes()
-    return data
 
 
 def _ids_error(what: str, ids: Any, rows: int | None) -> str | None:

@@ -133,7 +133,7 @@ class PipelineStage(pipelining.PipelineStage):
         else:
             self.resting = frozenset() if following is None else following.resting
 
-    def _rests(self, chunk: int) -> bool:
+    def _is_skipped(self, chunk: int) -> bool:
         """Return whether a micro-batch skips this stage; inputs that torch has received must be
         processed."""
         return chunk in self.resting and (self.previous is not None or self._begins_here)
@@ -201,13 +201,15 @@ class PipelineStage(pipelining.PipelineStage):
     def set_local_fwd_input(self, prev_stage_outputs: Any, mb_index: int) -> None:
         if self.previous is not None and self.previous.peer is not None:
             self.previous.peer.outgoing.send(mb_index, _tuple(prev_stage_outputs))
-        elif not self._rests(mb_index):  # torch keeps what nobody takes, and refuses the next step
+        elif not self._is_skipped(
+            mb_index
+        ):  # torch keeps what nobody takes, and refuses the next step
             super().set_local_fwd_input(prev_stage_outputs, mb_index)
 
     def get_local_bwd_output(self, mb_index: int) -> Any:
         if not self.has_backward:
             return ()  # the schedule asks a V's stages in evaluation too, where torch's has none
-        if self._rests(mb_index):
+        if self._is_skipped(mb_index):
             return (None,) * len(self.inputs)
         return super().get_local_bwd_output(mb_index)  # type: ignore[no-untyped-call]
 
@@ -216,7 +218,7 @@ class PipelineStage(pipelining.PipelineStage):
             return
         if self.next is not None and self.next.peer is not None:
             self.next.peer.outgoing.send(mb_index, next_stage_bwd_outputs)
-        elif not self._rests(mb_index):
+        elif not self._is_skipped(mb_index):
             super().set_local_bwd_input(next_stage_bwd_outputs, mb_index)
 
     # Compute, on what has arrived.
@@ -228,17 +230,17 @@ class PipelineStage(pipelining.PipelineStage):
             return self._forward(fwd_chunk_id, *args, **kwargs)
 
     def _forward(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
-        rests = self._rests(fwd_chunk_id)
+        is_skipped = self._is_skipped(fwd_chunk_id)
         if self.next is not None:  # Our edges bring their own tensors.
             release_gradients(self)
         if self.previous is not None:
             release_inputs(self)
             # whatever comes is taken in, for the next visits
-            received = self.previous.incoming.receive(fwd_chunk_id, wanted=not rests)
-            if not rests:
+            received = self.previous.incoming.receive(fwd_chunk_id, wanted=not is_skipped)
+            if not is_skipped:
                 super().set_local_fwd_input(self._on_device(received), fwd_chunk_id)
-        if rests:
-            return self._rest(fwd_chunk_id)
+        if is_skipped:
+            return self._placeholders(fwd_chunk_id)
         options = dict(self.options)
         if getattr(self.submod, "takes_lengths", False):
             options["lengths"] = self._lengths(fwd_chunk_id)
@@ -263,7 +265,7 @@ class PipelineStage(pipelining.PipelineStage):
             return None
         return devices.upload(torch.tensor(lengths), self.device)
 
-    def _rest(self, chunk: int) -> tuple[Tensor, ...]:
+    def _placeholders(self, chunk: int) -> tuple[Tensor, ...]:
         """Return placeholders for the outputs of a micro-batch, which nobody reads."""
         rows = self._plan.microbatches[chunk].rows
         outputs = tuple(
@@ -279,7 +281,7 @@ class PipelineStage(pipelining.PipelineStage):
             release_forward(self, bwd_chunk_id)
             return
         outputs = self._outputs.pop(bwd_chunk_id)
-        rests = self._rests(bwd_chunk_id)
+        is_skipped = self._is_skipped(bwd_chunk_id)
         whole = kwargs.get("full_backward", True)
         if self.next is not None:
             received = self.next.incoming.receive(bwd_chunk_id)
@@ -288,12 +290,12 @@ class PipelineStage(pipelining.PipelineStage):
                 torch.zeros_like(output) if grad is None and boundary.requires_grad else grad
                 for boundary, output, grad in zip(self.outputs, outputs, received, strict=True)
             )
-            if not rests:
+            if not is_skipped:
                 super().set_local_bwd_input(self._on_device(grads), bwd_chunk_id)
         if not whole and not self._splits(outputs):
             kwargs["full_backward"] = True
             self._whole.add(bwd_chunk_id)
-        if rests:
+        if is_skipped:
             return
         if self.router_loss is not None:
             self.router_loss.before_backward(self.stage_index, bwd_chunk_id, self.device)
@@ -334,10 +336,10 @@ def _tuple(tensors: Any) -> tuple[Tensor, ...]:
 
 
 def _boundaries(tensors: Sequence[Tensor], layouts: Sequence[Layout] | None) -> list[Boundary]:
-    told: Sequence[Layout | None] = layouts or [None] * len(tensors)
+    per_tensor: Sequence[Layout | None] = layouts or [None] * len(tensors)
     return [
         Boundary(i, tuple(x.shape), x.dtype, x.requires_grad, layout=layout)
-        for i, (x, layout) in enumerate(zip(tensors, told, strict=True))
+        for i, (x, layout) in enumerate(zip(tensors, per_tensor, strict=True))
     ]
 
 

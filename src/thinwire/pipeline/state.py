@@ -25,7 +25,7 @@ from thinwire.form import (
     whole,
 )
 from thinwire.pipeline.frozen import Frozen
-from thinwire.pipeline.references import LinkReferences
+from thinwire.pipeline.references import LinkReferences, rows_of
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import scheme
 from thinwire.store import checkpoint
@@ -62,17 +62,8 @@ def counters(value: Any) -> bool:
     )
 
 
-_REFERENCES = {
-    "edge": whole,
-    "direction": text,
-    "tensor": whole,
-    "role": text,
-    "scheme": text,
-    "keys": whole,
-    "bytes": whole,
-    "precision": text,
-}
 _LEARNED = {"edge": whole, "direction": text, "tensor": whole, "role": text, "scheme": text}
+_REFERENCES = {**_LEARNED, "keys": whole, "bytes": whole, "precision": text}
 #: The form of ``Pipeline.checkpoint``'s result.
 STATE_FORM: dict[str, Any] = {
     "step": whole,
@@ -125,27 +116,28 @@ def load_references(
 ) -> dict[str, str]:
     """Restore every end's references from ``save_references``; returns by link why some start
     without."""
-    by_place = {_place_of(entry): entry for entry in written}
+    by_place = {rows_of(entry): entry for entry in written}
     reasons = {}
     for where, link, store in references.placed:
-        entry = by_place.get(_place_of(where))
+        entry = by_place.get(rows_of(where))
+        name = link_name(where["edge"], where["direction"])
         store.clear()
         if entry is None:
-            reasons[_name(where)] = "the checkpoint holds none"
+            reasons[name] = "the checkpoint holds none"
         elif scheme(entry["scheme"]).keyed != link.scheme.keyed:
-            reasons[_name(where)] = f"they were of {entry['scheme']}, not of {link.scheme}"
+            reasons[name] = f"they were of {entry['scheme']}, not of {link.scheme}"
         else:
             try:
                 tensors = checkpoint.restore(
                     store, load_file(folder / _file_of(where)), link.device
                 )
             except (ValueError, OSError, SafetensorError) as error:
-                reasons[_name(where)] = str(error)
+                reasons[name] = str(error)
             else:
                 references.pin(_token(folder), store, tensors)
                 if len(store) < entry["keys"]:
                     lost = entry["keys"] - len(store)
-                    reasons[_name(where)] = f"{lost:,} of {entry['keys']:,} are not on the disk"
+                    reasons[name] = f"{lost:,} of {entry['keys']:,} are not on the disk"
     return reasons
 
 
@@ -153,10 +145,9 @@ def hold_references(
     references: LinkReferences, folder: Path, written: Sequence[Mapping[str, Any]]
 ) -> None:
     """Protect the rows that another checkpoint, in ``folder``, needs."""
-    by_place = {_place_of(entry): entry for entry in written}
+    places = set(map(rows_of, written))
     for where, _, store in references.placed:
-        entry = by_place.get(_place_of(where))
-        if entry is not None:
+        if rows_of(where) in places:
             with contextlib.suppress(ValueError, OSError, SafetensorError):  # nothing can be read
                 tensors = checkpoint.hold(store, load_file(folder / _file_of(where)))
                 references.pin(_token(folder), store, tensors)
@@ -235,15 +226,7 @@ def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[s
 
 
 def _file_of(where: Mapping[str, Any]) -> str:
-    return "link-{edge}-{direction}-{tensor}-{role}.safetensors".format(**where)
-
-
-def _name(where: Mapping[str, Any]) -> str:
-    return link_name(where["edge"], where["direction"])
-
-
-def _place_of(where: Mapping[str, Any]) -> tuple[Any, ...]:
-    return tuple(where[name] for name in ("edge", "direction", "tensor", "role"))
+    return f"link-{rows_of(where)}.safetensors"
 
 
 def _token(folder: Path) -> str:

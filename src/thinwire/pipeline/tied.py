@@ -57,7 +57,7 @@ class TiedGradients:
         others = microbatches * sum(
             link.scheme.row_nbytes(math.prod(boundary.shape), boundary.dtype)
             for end in ends
-            for link in (end.outgoing, end.incoming)
+            for link in end.links
             for boundary in link.boundaries
             if boundary.coded
         )

@@ -4,63 +4,37 @@ from __future__ import annotations
 
 import queue
 import threading
-import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any
 
-
-class Job:
-    """Work for the thread, with its result or error once it is done."""
-
-    def __init__(self, work: Callable[[], Any]) -> None:
-        self._work = work
-        self._done = threading.Event()
-        self._result: Any = None
-        self._error: BaseException | None = None
-
-    @property
-    def done(self) -> bool:
-        return self._done.is_set()
-
-    def run(self) -> None:
-        try:
-            self._result = self._work()
-        except BaseException as error:  # noqa: BLE001  raised where the result is asked for
-            self._error = error
-        self._done.set()
-
-    def result(self) -> Any:
-        """Wait for the end, and return the work's result or raise its error."""
-        self._done.wait()
-        if self._error is not None:
-            raise self._error
-        return self._result
+_Job = tuple[Callable[[], Any], Future[Any]]
 
 
 class Background:
-    """Runs jobs in order in a thread of its own."""
+    """Runs jobs in order in a daemon thread, which unlike an executor never delays the exit."""
 
     def __init__(self) -> None:
-        self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        self.busy_s = 0.0
 
-    def submit(self, work: Callable[[], Any]) -> Job:
+    def submit(self, work: Callable[[], Any]) -> Future[Any]:
         """Queue ``work``; the first call starts the thread."""
         if self._thread is None:
             self._thread = threading.Thread(
                 target=self._serve, name="thinwire-references", daemon=True
             )
             self._thread.start()
-        job = Job(work)
-        self._jobs.put(job)
-        return job
+        future: Future[Any] = Future()
+        self._jobs.put((work, future))
+        return future
 
     def _serve(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            start = time.perf_counter()
-            job.run()
-            self.busy_s += time.perf_counter() - start
+        for work, future in iter(self._jobs.get, None):
+            try:
+                future.set_result(work())
+            except BaseException as error:  # noqa: BLE001  raised by future.result()
+                future.set_exception(error)
 
     def close(self) -> None:
         """End the thread after all queued jobs."""

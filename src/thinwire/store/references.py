@@ -116,7 +116,7 @@ class ReferenceStore:
 
     def keys_digest(self, keys: Sequence[int]) -> int:
         """Return a hash of the versions and numbers of values of ``keys``, in order."""
-        references = [reference if (reference := self._held.get(key)) else _NOTHING for key in keys]
+        references = [self._held.get(key, _NOTHING) for key in keys]
         numbers = [n for reference in references for n in (reference.version, reference.values)]
         return xxhash.xxh3_64_intdigest(struct.pack(f"<{len(numbers)}q", *numbers))
 
@@ -166,21 +166,22 @@ class ReferenceStore:
             if reference is None:
                 continue
             self._lengths.pop(key)
-            self._bytes -= self.ref_format.nbytes(reference.values)
+            self._free(reference)
             if self.members is not None:
                 self.members.forget(key)
-                self.members.used -= self._slot_nbytes(reference.values)
-            if self.tier is not None:
-                self.tier.forget(reference)
+
+    def _free(self, reference: Reference) -> None:
+        """Free the capacity, memory and slot of a reference that leaves the store."""
+        self._bytes -= self.ref_format.nbytes(reference.values)
+        if self.members is not None:
+            self.members.used -= self._slot_nbytes(reference.values)
+        if self.tier is not None:
+            self.tier.forget(reference)
 
     def _replace(self, old: Reference | None, new: Reference) -> None:
         """Store ``new`` in place of ``old``, which has another length."""
         if old is not None:
-            self._bytes -= self.ref_format.nbytes(old.values)
-            if self.members is not None:
-                self.members.used -= self._slot_nbytes(old.values)
-            if self.tier is not None:
-                self.tier.forget(old)
+            self._free(old)
         self._held[new.key] = new
         self._lengths[new.key] = new.values
         self._bytes += self.ref_format.nbytes(new.values)
@@ -200,9 +201,8 @@ class ReferenceStore:
         """Return ``digest`` as a sum of ``PARTS`` parts; key k belongs to part k % PARTS."""
         parts = [0] * PARTS
         for key, reference in self._held.items():
-            parts[key % PARTS] += _entry(
-                key, reference.version, reference.values, reference.content_hash
-            )
+            entry = _PACK(key, reference.version, reference.values, reference.content_hash)
+            parts[key % PARTS] += xxhash.xxh3_64_intdigest(entry)
         return [part & _MASK for part in parts]
 
     @property
@@ -282,7 +282,3 @@ class ReferenceStore:
 
 _NOTHING = Reference(0, None, 0, 0)
 _PACK = struct.Struct("<qQQQ").pack
-
-
-def _entry(key: int, version: int, values: int, content: int) -> int:
-    return xxhash.xxh3_64_intdigest(_PACK(key, version, values, content))

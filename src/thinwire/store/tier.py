@@ -11,13 +11,15 @@ import dataclasses
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
+from concurrent.futures import Future
+from typing import Any
 
 import torch
 import xxhash
 from torch import Tensor
 
 from thinwire.codecs.reference_format import ReferenceFormat
-from thinwire.store.background import Background, Job
+from thinwire.store.background import Background
 from thinwire.store.reference import Reference, bytes_of
 from thinwire.store.slots import Slot, SlotFiles
 
@@ -59,8 +61,8 @@ class Tier:
         self.files, self.ref_format, self.ram, self.device = files, ref_format, ram, device
         self.traffic = DiskTraffic()
         self._background = background
-        self._reads: deque[tuple[Job, list[Reference]]] = deque()
-        self._writes: deque[tuple[Job, list[tuple[Reference, Tensor]]]] = deque()
+        self._reads: deque[tuple[Future[Any], list[Reference]]] = deque()
+        self._writes: deque[tuple[Future[Any], list[tuple[Reference, Tensor]]]] = deque()
         self._reading: set[int] = set()
         self._passing: dict[int, Reference] = {}  # in RAM, to be written back and dropped
         self._resident_bytes = 0
@@ -92,7 +94,7 @@ class Tier:
         """Take over finished reads (``wait``: all pending ones), and return the references that are
         lost."""
         lost = []
-        while self._reads and (wait or self._reads[0][0].done):
+        while self._reads and (wait or self._reads[0][0].done()):
             job, references = self._reads.popleft()
             for reference, row in zip(references, job.result(), strict=True):
                 self._reading.discard(reference.key)
@@ -127,8 +129,7 @@ class Tier:
         for reference in used:
             if reference.row is None:
                 continue
-            nbytes = reference.row.nbytes
-            step_bytes += nbytes
+            step_bytes += reference.row.nbytes
             if not reference.resident:
                 self._passing[reference.key] = reference
         self._step_bytes = max(self._step_bytes, step_bytes)
@@ -189,7 +190,7 @@ class Tier:
 
     def written(self, wait: bool = False) -> None:
         """Take over finished writes (``wait``: all pending ones)."""
-        while self._writes and (wait or self._writes[0][0].done):
+        while self._writes and (wait or self._writes[0][0].done()):
             job, batch = self._writes.popleft()
             for (reference, row), hash_ in zip(batch, job.result(), strict=True):
                 if reference.row is row:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from thinwire.frame import Direction
 from thinwire.pipeline.link.boundary import StepPlan
-from thinwire.pipeline.link.link_state import LinkEnd, Names
+from thinwire.pipeline.link.link_state import Names
 from thinwire.pipeline.link.receiver import LinkReceiver
 from thinwire.pipeline.link.sender import LinkSender
 from thinwire.schemes import Scheme
@@ -22,6 +22,7 @@ class EdgeEnd:
 
     def __init__(self, outgoing: LinkSender, incoming: LinkReceiver) -> None:
         self.outgoing, self.incoming = outgoing, incoming
+        self.links: tuple[LinkSender, LinkReceiver] = outgoing, incoming
         incoming.coding = outgoing.coding
         #: The other end, if it is in this process.
         self.peer: EdgeEnd | None = None
@@ -29,8 +30,7 @@ class EdgeEnd:
 
     def _share(self) -> None:
         """Give the backward link access to the values sent forward, if its scheme uses them."""
-        links: list[LinkEnd] = [self.outgoing, self.incoming]
-        forward, backward = sorted(links, key=lambda link: link.place.direction)
+        forward, backward = sorted(self.links, key=lambda link: link.place.direction)
         for index, state in backward.states.items():
             if isinstance(state, MaskEnd):
                 forward.states[index].supports = state.masks
@@ -40,7 +40,7 @@ class EdgeEnd:
 
     def recode(self, forward: Scheme, backward: Scheme) -> None:
         """Change the schemes, from the next step on; see ``LinkEnd.recode``."""
-        for link in (self.outgoing, self.incoming):
+        for link in self.links:
             link.recode(forward if link.place.direction == Direction.FORWARD else backward)
         self.outgoing.counters.codec = str(self.outgoing.scheme)
         self._share()

@@ -131,7 +131,7 @@ class LinkEnd(ABC):
                 visits = [self.visit(boundary, k, shape) for k, shape in enumerate(shapes)]
                 state.begin_step(visits, plan.dense)
                 if len(self.boundaries) == 1:
-                    self.resting = self._at_rest(state)
+                    self.resting = self._skipped_microbatches(state)
                     if self.device.type == "cpu" and self.scaled_by is None:
                         self._foresee(state, visits, shapes, boundary.dtype)
 
@@ -164,7 +164,7 @@ class LinkEnd(ABC):
     def _spent(self, seconds: float) -> None:
         """Count CPU time of encoding or decoding."""
 
-    def _at_rest(self, state: Sender | Receiver) -> frozenset[int]:
+    def _skipped_microbatches(self, state: Sender | Receiver) -> frozenset[int]:
         """Return the micro-batches that need not be sent: constant stages would compute stored
         values again."""
         if self.place.direction == Direction.BACKWARD or self.place.edge >= self.plan.frozen:

@@ -95,7 +95,7 @@ class LinkReceiver(LinkEnd):
         arrived = time.thread_time()
         try:
             with self.coding:
-                tensors = self._fast_path(microbatch, data) or self._tensors(microbatch, data)
+                tensors = self._fast_path(microbatch, data) or self._decode_all(microbatch, data)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
         self.transport.release(handle)  # decoded tensors do not refer to it
@@ -132,12 +132,9 @@ class LinkReceiver(LinkEnd):
             return None
         return [y] if fast_message.decode(native.address(data, len(head)), y.data_ptr()) else None
 
-    def _tensors(self, microbatch: int, data: memoryview) -> list[Tensor | None]:
+    def _decode_all(self, microbatch: int, data: memoryview) -> list[Tensor | None]:
         _, sections = frame.parse(data, self.place_of(microbatch))
         frame.raise_abort(sections)
-        return self._decode_all(sections, microbatch)
-
-    def _decode_all(self, sections: list[Section], microbatch: int) -> list[Tensor | None]:
         by_tensor: dict[int, list[Section]] = {}
         for section in sections:
             section.payload = section.payload.to(self.device)
