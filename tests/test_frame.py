@@ -222,7 +222,7 @@ HOSTILE = {
     "an unknown direction": (forged(entry(), direction=4), "unknown direction 4"),
     "more sections than there are": (forged(entry(), count=65535), "past the end"),
     "fewer sections than there are": (forged(entry() * 2), "bytes follow the last section"),
-    "no section": (forged(b"", count=0), "does not decode alone"),
+    "no section": (forged(b"", count=0), "cannot be decoded without its state"),
     "a payload beyond the end": (forged(entry(size=1 << 40)), "claims 1099511627776 payload"),
     "a payload of 2^64 - 1 bytes": (forged(entry(size=U64)), "claims .* 0 are left"),
     "payloads that overlap in sum": (
@@ -399,7 +399,7 @@ def bound(**changes: Any) -> bytes:
     ],
 )
 def test_a_frame_bound_to_an_edge_is_not_unpacked(data: bytes) -> None:
-    with pytest.raises(FrameError, match="bound to an edge and its state"):
+    with pytest.raises(FrameError, match="bound to an edge and cannot be decoded"):
         tw.unpack(data)
 
 

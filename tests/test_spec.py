@@ -207,7 +207,7 @@ def test_a_taken_name_is_refused():
 
 @pytest.mark.parametrize("name", ["Int4", "4bit", "a b", "a:b", ""])
 def test_a_name_that_the_grammar_cannot_read_is_refused(name):
-    with pytest.raises(ValueError, match="is no spec name"):
+    with pytest.raises(ValueError, match="is not a valid spec name"):
         register_codec(name)
 
 

@@ -1,4 +1,4 @@
-"""thinwire: train PyTorch models over slow networks; what crosses a link is compressed."""
+"""thinwire: train PyTorch models over slow networks by compressing their communication."""
 
 from __future__ import annotations
 

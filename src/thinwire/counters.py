@@ -1,4 +1,4 @@
-"""What has crossed a link: messages, bytes and values, by kind, and the time spent on them."""
+"""Counters of the messages, bytes and values that have crossed a link, and of the time spent."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ class Tally:
         self.values += values
 
     def add_all(self, other: Mapping[str, int]) -> None:
-        """Count what another tally, as a dictionary of its fields, has counted."""
+        """Add the counts of another tally, given as a dictionary of its fields."""
         for name, value in other.items():
             setattr(self, name, getattr(self, name) + value)
 
 
-#: By the name of a kind: the energy to be coded without what both ends expect, and with it.
+#: Maps the name of a kind to the energy to encode without prediction, and with it.
 Gained = dict[str, list[float]]
 
 
 def add_gains(gained: Gained, found: Iterable[tuple[Kind, float, float]]) -> None:
-    """Count what was ``found`` to be gained by what both ends expect."""
+    """Add the measured prediction gains ``found`` to ``gained``."""
     for kind, plain, left in found:
         sums = gained.setdefault(kind.name.lower(), [0.0, 0.0])
         sums[0] += plain
@@ -60,7 +60,7 @@ def add_gains(gained: Gained, found: Iterable[tuple[Kind, float, float]]) -> Non
 
 
 def gain_db(gained: Gained) -> dict[str, float]:
-    """By kind, how much less there was to be coded in dB, of which 6 are a bit a value."""
+    """Return the prediction gain of each kind in dB; 6 dB save one bit per value."""
     sums = {kind: (plain, left) for kind, (plain, left) in gained.items() if plain and left}
     return {kind: 10 * math.log10(plain / left) for kind, (plain, left) in sums.items()}
 
@@ -73,13 +73,15 @@ SUMS = ("training", "steady", "evaluation")  # fields of LinkCounters
 
 @dataclasses.dataclass
 class LinkCounters:
-    """One directed link's sums: training, evaluation, and training without first and second visits
-    that are coded in their own way.
+    """The traffic counters of one directed link.
 
-    ``kinds`` has those of training by number of the kind. ``rested``: micro-batches of training for
-    which nothing was sent, since the receiver remembers them, and ``rested_values`` what they hold.
-    ``gained``: of the steps that were measured. ``overhead``: bytes that the transport adds to each
-    message, there and back. ``value_bytes``: what torch would send of a value on the average.
+    ``training`` and ``evaluation`` count all messages. ``steady`` counts training without the first
+    and second visits that are encoded in their own way, and ``kinds`` counts training by section
+    kind. ``rested`` is the number of training micro-batches that were skipped because the receiver
+    had cached them, and ``rested_values`` is the number of their values. ``gained`` holds the
+    prediction gains of the measured steps. ``overhead`` is the number of bytes that the transport
+    adds to each message, in both directions. ``value_bytes`` is the average size of a value as
+    PyTorch would send it.
     """
 
     edge: int
@@ -110,20 +112,21 @@ class LinkCounters:
             self.kinds[section.kind].add(size, size + share, n)
 
     def tallies(self, kind: Kind) -> tuple[Tally, ...]:
-        """What to add a message of training to that has one section."""
+        """Return the tallies that count a training message with a single section of ``kind``."""
         return (*self._whole(kind in _EARLY), self.kinds[kind])
 
     def stand_for(self, values: int) -> None:
-        """What was counted in a step stands for so many more values, of which none was sent."""
+        """Count ``values`` more values that the messages of a step represent without sending
+        them."""
         for tally in self._whole(False):
             tally.values += values
 
     def _whole(self, early: bool) -> tuple[Tally, ...]:
-        """The sums over messages of training to which one belongs."""
+        """Return the tallies that count a whole training message."""
         return (self.training,) if early else (self.training, self.steady)
 
     def state(self) -> dict[str, Any]:
-        """Everything counted, as JSON values that ``add`` takes."""
+        """Return all counts as JSON values, for ``add``."""
         return {
             "edge": self.edge,
             "direction": self.direction,
@@ -136,7 +139,7 @@ class LinkCounters:
         }
 
     def add(self, state: Mapping[str, Any]) -> None:
-        """Count what ``state`` says that was counted before."""
+        """Add the counts of a saved ``state``."""
         self.rested += state["rested"]
         self.rested_values += state["rested_values"]
         for name, sums in state["gained"].items():
@@ -149,18 +152,18 @@ class LinkCounters:
 
     @property
     def hit_rate(self) -> float | None:
-        """The share of values whose sample was remembered, those of micro-batches at rest among
-        them; None before the first value."""
+        """The fraction of values whose sample was cached, including those of skipped micro-batches,
+        or None before the first value."""
         repeated = sum(self.kinds[kind].values for kind in _LATER) + self.rested_values
         visited = self.training.values + self.rested_values
         return repeated / visited if visited else None
 
     def _sent(self, tally: Tally) -> int:
-        """What a sum over messages has put on the link, the transport's own part included."""
+        """Return the bytes that a tally has put on the link, including the transport overhead."""
         return tally.bytes + self.overhead * tally.messages
 
     def _uncompressed(self, values: int) -> int:
-        """What torch would send of so many values."""
+        """Return the bytes that PyTorch would send for this number of values."""
         return round(self.value_bytes * values)
 
     def report(self) -> dict[str, Any]:
@@ -196,10 +199,10 @@ class LinkCounters:
 
 @dataclasses.dataclass
 class Timers:
-    """Seconds of one rank since the last ``take``.
+    """The seconds that one rank has spent since the last ``take``.
 
-    ``encode_s`` and ``decode_s`` are the CPU time of the thread that trains, without the
-    transport's; the others are of the clock on the wall.
+    ``encode_s`` and ``decode_s`` are CPU time of the training thread, without that of the
+    transport. The other fields are wall-clock time.
     """
 
     compute_s: float = 0.0
@@ -208,12 +211,12 @@ class Timers:
     decode_s: float = 0.0
 
     def add(self, seconds: Mapping[str, float]) -> None:
-        """Count what others have taken, by the names of the fields."""
+        """Add the result of another ``take``."""
         for name, value in seconds.items():
             setattr(self, name, getattr(self, name) + value)
 
     def take(self) -> dict[str, float]:
-        """The sums so far, which start again at 0."""
+        """Return the sums, and reset them to zero."""
         values = dataclasses.asdict(self)
         for name in values:
             setattr(self, name, 0.0)
@@ -221,13 +224,13 @@ class Timers:
 
 
 def link_name(edge: int, direction: str) -> str:
-    """A directed link as people read it: ``forward 0→1``."""
+    """Return the display name of a directed link, such as ``forward 0→1``."""
     first, second = (edge, edge + 1) if direction == "forward" else (edge + 1, edge)
     return f"{direction} {first}→{second}"
 
 
 def sum_reports(reports: list[dict[str, Any]]) -> dict[str, Any]:
-    """One report for several counters of the same kind of traffic."""
+    """Combine the reports of several counters of the same kind of traffic."""
     total = dict(reports[0])
     for other in reports[1:]:
         for name in total.keys() & other.keys():

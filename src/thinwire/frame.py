@@ -1,6 +1,6 @@
 """The wire format: header, section table, payloads, checksum, as ``docs/wire-format.md`` says.
 
-Nothing in a received frame is trusted: every count and length is checked against what is there,
+Nothing in a received frame is trusted: every count and length is checked against the data,
 and the checksum (XXH3, 64 bits) is verified before the section table is read.
 """
 
@@ -33,7 +33,7 @@ _MAX_DIMS = 16
 _MAX_NAME = 255
 #: The most that one section adds to a frame besides its payload, row mask and versions.
 MAX_ENTRY_BYTES = _SECTION.size + 1 + _MAX_NAME + 8 * _MAX_DIMS + 8
-#: Of one tensor.
+#: The maximum number of sections of one tensor.
 MAX_SECTIONS = 9
 _ALL_ROWS = 0xFFFFFFFF
 _STATEFUL, _PREDICTED = 0x80, 0x40  # beside the kind
@@ -66,9 +66,9 @@ _DTYPE_CODES = {dtype: code for code, dtype in enumerate(_DTYPES)}
 
 
 class Direction(enum.IntEnum):
-    """Which way a frame goes over its edge; the others belong to no edge.
+    """The direction of a frame on its edge. ``CONTROL`` and ``EXCHANGE`` frames have no edge.
 
-    Of an ``EXCHANGE`` the micro-batch is the bucket, and the edge the round.
+    In an ``EXCHANGE`` frame, the micro-batch field holds the bucket and the edge field the round.
     """
 
     FORWARD = 0
@@ -91,14 +91,14 @@ class Kind(enum.IntEnum):
     ABSENT = 4  # no gradient: decodes to zeros
     NONFINITE = 5  # a gradient with a NaN or an infinity: decodes to NaN, touches no state
     CONTROL = 6  # text or numbers between steps
-    ABORT = 7  # the sender gave up; the payload is the reason
+    ABORT = 7  # the sender aborted; the payload is the reason
     SAME = 8  # the value is the reference, as far as the receiver could tell; no payload
-    REPAIR = 9  # FIRST, since the two ends did not hold the same of these rows
+    REPAIR = 9  # FIRST, since the references of these rows differed between the two ends
     SECOND = 10  # CHANGE at the second visit, in a codec of its own
-    DENSE = 11  # a value as it is, before compression begins; what is remembered of it is exact
-    RESIDUAL = 12  # what earlier values lacked, to be added to the VALUE of the same rows
-    MAP = 13  # no rows: what both ends expect by, once the step counts
-    APART = 14  # no rows: positions of the other sections' rows, as they are
+    DENSE = 11  # an uncompressed value, before compression begins; it is cached exactly
+    RESIDUAL = 12  # the error of earlier values, to be added to the VALUE of the same rows
+    MAP = 13  # no rows: the linear map for predictions, used once the step is committed
+    APART = 14  # no rows: positions of the other sections' rows, uncompressed
 
 
 _DIRECTIONS = frozenset(int(direction) for direction in Direction)
@@ -190,8 +190,8 @@ def seal(place: Place, sections: Sequence[Section], view: memoryview, start: int
 
 
 def is_intact(data: memoryview, head: bytes, payload_nbytes: int) -> bool:
-    """Whether ``data`` is an undamaged frame that begins with ``head``, which tells all of it but
-    the ``payload_nbytes`` that follow."""
+    """Return whether ``data`` is an undamaged frame of ``head`` and ``payload_nbytes`` more
+    bytes."""
     end = len(head) + payload_nbytes
     return (
         len(data) == end + CHECKSUM_BYTES
@@ -201,7 +201,7 @@ def is_intact(data: memoryview, head: bytes, payload_nbytes: int) -> bool:
 
 
 def checksum(data: Buffer) -> bytes:
-    """What follows the bytes ``data`` of a frame."""
+    """Return the checksum that follows the bytes ``data`` of a frame."""
     return xxhash.xxh3_64_digest(data)[::-1]  # which is big-endian
 
 
@@ -232,7 +232,8 @@ def text_section(kind: Kind, text: str) -> Section:
 
 
 def abort_section(kind: str, why: str) -> Section:
-    """What a sender that gives up sends in place of a message: its error's name, and its text."""
+    """Return the section that an aborting sender sends instead of a message, with its error's name
+    and text."""
     text = f"{kind}\n{why}".encode()[:_ABORT_TEXT].decode("utf-8", "ignore")
     return text_section(Kind.ABORT, text)
 
@@ -276,13 +277,14 @@ def entry(section: Section, payload_nbytes: int) -> bytes:
 
 
 def state(keys: int, versions: Sequence[int]) -> bytes:
-    """What follows ``entry`` where a section is coded against a state."""
+    """Return the bytes that follow ``entry`` if a section is encoded against a state."""
     return struct.pack(f"<Q{len(versions)}I", keys, *versions)
 
 
 @functools.lru_cache(maxsize=1024)
 def _described(codec: str, dtype: torch.dtype, shape: tuple[int, ...]) -> tuple[int, bytes]:
-    """(the dtype's code, the codec's name and the shape as bytes): alike in every step."""
+    """Return the dtype's code, and the codec's name and the shape as bytes. They are cached because
+    every step needs the same ones."""
     if dtype not in _DTYPE_CODES or len(shape) > _MAX_DIMS:
         raise ValueError(
             f"a tensor of {dtype} with {len(shape)} dimensions cannot be framed; "
@@ -455,7 +457,7 @@ def unpack(frame: Buffer | Tensor) -> Tensor:
     section = sections[0] if len(sections) == 1 else Section(Kind.CONTROL)
     bound = section.rows is not None or section.versions is not None or section.predicted
     if bound or section.kind != Kind.VALUE:
-        raise FrameError("bound to an edge and its state: it does not decode alone")
+        raise FrameError("the frame is bound to an edge and cannot be decoded without its state")
     try:
         coder = codec(section.codec)
         return coder.decode(section.payload, section.shape, section.dtype)

@@ -32,7 +32,7 @@ T = TypeVar("T")
 _WORD = re.compile(r"[A-Za-z0-9_.+\-/]+")
 _NAME = re.compile(r"[a-z][a-z0-9_\-]*")
 _FLAGS = {"on": True, "off": False, "true": True, "false": False}
-_RESERVED = ("off", "default", "as-trained")  # what the command takes beside specs
+_RESERVED = ("off", "default", "as-trained")  # keywords of the command line
 _MAX_LENGTH = 200
 
 
@@ -101,7 +101,7 @@ class _Option:
     default: Any  # dataclasses.MISSING where required
     nested: bool  # the value is itself a spec
     derive: Callable[[Any], Any] | None  # a default that depends on the other options
-    example: str | None  # what it looks like where it is given by its value alone
+    example: str | None  # an example value, if the option is positional
 
     @property
     def required(self) -> bool:
@@ -158,13 +158,13 @@ def _describe(kind: Any) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class _Entry:
-    """A registered name: its class, what the name itself fixes, and the remaining options."""
+    """A registered name: its class, the fields that the name presets, and the remaining options."""
 
     kind: Kind
     cls: type[Named]
     preset: Mapping[str, Any]
     options: Mapping[str, _Option]
-    yields: bool = False  # another name for what has one: a user's class may take it
+    yields: bool = False  # whether a user's class may take over the name
 
     @property
     def takes_specs(self) -> bool:
@@ -191,7 +191,9 @@ def register(
     that is no frozen dataclass or lacks a method.
     """
     if not _NAME.fullmatch(name):
-        raise ValueError(f"{name!r} is no spec name: use lower-case letters, digits, '-' and '_'")
+        raise ValueError(
+            f"{name!r} is not a valid spec name: use lower-case letters, digits, '-' and '_'"
+        )
     if name in _RESERVED:
         raise ValueError(f"{name!r} stands for something else; choose another name")
 
@@ -235,7 +237,7 @@ _BASES = {
 
 
 def _check_class(cls: Any, kind: Kind) -> None:
-    """Raise ValueError for what cannot be named in spec strings."""
+    """Raise ValueError if the class cannot be named in spec strings."""
     parameters = vars(cls).get("__dataclass_params__")
     if not issubclass(cls, Named) or parameters is None or not parameters.frozen:
         raise ValueError(
@@ -263,18 +265,21 @@ def names_of(module: str) -> list[str]:
 
 
 def note(module: str, name: str) -> None:
-    """What a plugin registers elsewhere: no spec by itself, but a source or an adapter."""
+    """Record that a plugin has registered something that is not a spec, such as a source or an
+    adapter."""
     _NOTED.setdefault(module, []).append(name)
 
 
 def noted(module: str) -> list[str]:
-    """The names of such things that ``module`` registers."""
+    """Return the names that ``note`` has recorded for ``module``."""
     return list(_NOTED.get(module, ()))
 
 
 def registered() -> dict[str, object]:
-    """The registered names as they are now, each with what changes when it is registered anew; an
-    optimizer's as ``optimizer sgd``."""
+    """Map each registered name to an object that changes when the name is registered again.
+
+    An optimizer's name has a prefix, as in ``optimizer sgd``.
+    """
     return dict(_REGISTRY)
 
 
@@ -338,7 +343,7 @@ def parse(text: str, kind: Literal["optimizer"] | None = None) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def _parsed(text: str, kind: Literal["optimizer"] | None) -> Any:
-    """The value of a string, which a run asks for in many places; frozen, so all share it."""
+    """Parse a spec string. Results are frozen, so that all callers can share them."""
     reader = _Reader("".join(text.split()), text, kind)
     value = reader.spec([])
     if not reader.done:
@@ -347,7 +352,7 @@ def _parsed(text: str, kind: Literal["optimizer"] | None) -> Any:
 
 
 def forget() -> None:
-    """Make each spec anew that is read from now on, as another process does."""
+    """Clear the cache, so that specs are parsed from scratch, as in another process."""
     _parsed.cache_clear()
 
 

@@ -38,6 +38,7 @@ MISTAKES = {
     "an unknown codec": (["--spec", "itn4"], "--spec: in spec 'itn4': unknown codec or scheme"),
     "an option that is not there": (["own.py", "--spec", "sign:lot=1"], "sign has no option 'lot'"),
     "a missing file": (["nowhere.py"], "can't read the plugin nowhere.py: No such file"),
+    "a spec for a file": (["delta(int4)"], "to check a spec, write --spec 'delta(int4)'"),
     "a missing plugin": (["--plugin", "nowhere.py", "--spec", "int4"], "can't read the plugin"),
     "a file that fails": (["bad.py"], "bad.py:2: NameError: name 'y' is not defined"),
     "a file without codecs": (["empty.py"], "empty.py registers nothing"),

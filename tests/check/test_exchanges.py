@@ -32,6 +32,7 @@ def statuses(spec: str) -> dict[str, str]:
         (None, "powersgd:2,iters=2", {"closer"}),
         (None, "liec(int4,every=3)", {"agree", "closer"}),
         (None, "local(int8,every=3,lr=1,momentum=0)", set()),
+        (None, "local(gossip(int8),every=2)", set()),
         ("lion", "lion(betas=0.8/0.9)", {"replicas"}),
         (None, "quantized-adam(int8,warmup=3)", set()),
     ],

@@ -216,7 +216,7 @@ WRONG: dict[str, tuple[Methods, Methods, Methods, Methods, str]] = {
         "of torch has",
     ),
     "input": ({}, {}, after("encode", in_place), {}, "it was changed"),
-    "alias": ({}, {}, {}, {"receive": uncloned}, "the state has changed with what was returned"),
+    "alias": ({}, {}, {}, {"receive": uncloned}, "the state has changed with the returned tensor"),
     "agree": ({}, {"begin_step": every_row_moves}, {}, {}, "digests"),
     "evaluation": (
         {"stateless": lambda self: Evaluated(self.codec)},

@@ -90,5 +90,5 @@ def test_a_scale_beyond_float16_is_an_error():
 
 @pytest.mark.parametrize("spec", ["topk:0.1/acsgd-int4", "randk:0.1/rudakov-int4"])
 def test_they_code_no_values_of_others(spec):
-    with pytest.raises(SpecError, match="is no codec for the kept values"):
+    with pytest.raises(SpecError, match="is not a codec for the kept values"):
         codec(spec)

@@ -47,7 +47,7 @@ def test_thinwire_data_shows_what_a_plugin_reads(tmp_path, capsys):
     assert main(["data", str(path), "--plugin", str(SQLITE)]) == 0
     assert "sqlite, 2 rows" in capsys.readouterr().out
     assert main(["check", str(SQLITE)]) == 2
-    assert "nothing to check: sqlite is no codec" in capsys.readouterr().err
+    assert "nothing to check: sqlite is not a codec" in capsys.readouterr().err
 
 
 def test_a_fault_of_a_reader_is_one_line_with_the_file(tmp_path):

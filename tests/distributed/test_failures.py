@@ -113,7 +113,7 @@ def test_a_bad_activation_stops_all_ranks_naming_stage_microbatch_and_tensor(
     assert found[1]["type"] == "NonFiniteError"
     assert {found[r]["type"] for r in (0, 2, 3)} == {"PeerAborted"}
     assert {found[r]["kind"] for r in (0, 2, 3)} == {"NonFiniteError"}
-    assert all("given up" in o["again"] for o in found)
+    assert all("was aborted" in o["again"] for o in found)
 
 
 def test_no_reference_is_updated_with_a_bad_activation(pool: Pool) -> None:

@@ -512,7 +512,7 @@ def test_a_frozen_stage_that_is_changed_is_refused(pool: Pool, how: str) -> None
     found = pool.run(changed, how, False, world_size=4, raises=False)
     assert found[1].type_name == "ValueError"
     for error in found:
-        assert "stage 1 was frozen, and what it computed is remembered" in error.message
+        assert "stage 1 was frozen and its outputs are cached" in error.message
         assert "make a new pipeline" in error.message
     assert {error.type_name for error in found} == {"ValueError", "PeerAborted"}
 

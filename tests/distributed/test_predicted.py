@@ -111,7 +111,7 @@ def test_a_checkpoint_has_what_was_learned(pool: Pool, tmp_path: Path) -> None:
 
 def test_what_cannot_be_read_is_learned_anew_by_both(pool: Pool, tmp_path: Path) -> None:
     found = pool.run(train, folder=str(tmp_path), spoil="file", world_size=2)
-    assert any("learns its predictions anew" in line for line in found[0].lines)
+    assert any("learns its predictions from scratch" in line for line in found[0].lines)
     assert found[0].lines == found[1].lines
     ends = [v for one in found for k, v in one.digests.items() if k.startswith("edge 0 forward")]
     assert len(set(ends)) == 1
@@ -355,7 +355,7 @@ def adopted(rank: int, world_size: int, folder: str, scheme: str) -> tuple[list[
     ("scheme", "why"),
     [
         ("", ""),
-        ("predicted(int2,by=position)", "it was of predicted(int2,by=position)"),
+        ("predicted(int2,by=position)", "saved for predicted(int2,by=position)"),
         ("nonsense", "unknown codec or scheme 'nonsense'"),
     ],
 )

@@ -96,6 +96,7 @@ def test_a_stopped_and_resumed_run_equals_an_uninterrupted_one_bit_for_bit(
     assert "goes on after step 6" in found[0].shown
     assert "dropped" not in found[0].shown
     assert "anew" not in found[0].shown
+    assert "from scratch" not in found[0].shown
     assert_equal_runs(Path(whole), Path(cut))
     if "frozen" in case:
         summary = json.loads((Path(cut) / "summary.json").read_text())
@@ -261,7 +262,7 @@ def test_another_forward_scheme_drops_the_references_and_says_so(
     assert found[0].how == "complete"
     (line,) = (line for line in found[0].shown.splitlines() if "dropped" in line)
     assert line == (
-        "resume: references of forward 0→1 are dropped (they were of delta(int4), not of "
+        "resume: references of forward 0→1 are dropped (saved for delta(int4), not "
         "delta(int4,ref=fp32)): samples are sent as first visits"
     )
 

@@ -71,7 +71,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire bench`` with these arguments and return its exit code. Raises ConfigError."""
     parser = Parser(
         prog="thinwire bench",
-        description="Measure on this machine what codecs cost, or what a pipeline gains.",
+        description="Benchmark codecs, pipelines or gradient exchanges on this machine.",
         epilog=_EXAMPLES,
     )
     parser.add_argument("what", nargs="?", help="what to measure: codecs, pipeline or exchange")
@@ -127,7 +127,7 @@ def _parser() -> Parser:
 def _size(text: str) -> int:
     match = re.fullmatch(r"([0-9]{1,12})([KMG]?)", text.strip().upper())
     if match is None:
-        raise ConfigError(f"--sizes: '{text}' is no number of values; write 64K, 4M or 4194304")
+        raise ConfigError(f"--sizes: '{text}' is not a number of values; write 64K, 4M or 4194304")
     numel = int(match[1]) * _SUFFIXES[match[2]]
     if numel % ROW or not 0 < numel < _MAX_SIZE:
         raise ConfigError(

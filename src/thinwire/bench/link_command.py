@@ -1,5 +1,5 @@
-"""What ``thinwire bench pipeline`` and ``exchange`` share: the options of a link, their own
-namespaces, and the document."""
+"""The common code of ``thinwire bench pipeline`` and ``exchange``: link options, namespaces, and
+the JSON document."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Columns = Mapping[str, Callable[[dict[str, Any]], str]]
 _INSIDE = "_inside"
 _MIN_RATE, _MAX_BUSY = 1e5, 256
 _OPTIONS = {
-    "--rate": "bit rate of the link each way, as 100mbit,1gbit (default 100mbit)",
+    "--rate": "bandwidth of the link in each direction, as 100mbit,1gbit (default 100mbit)",
     "--latency": "one-way latency, as 0,30ms (default 0)",
     "--busy": "other processes that keep a core busy meanwhile (default 0)",
     "--out": "a file to which the JSON document is written as well",
@@ -67,7 +67,7 @@ class LinkCommand:
     ) -> int:
         """Measure in new namespaces, print the results, and return the exit code.
 
-        ``measure`` yields the rows of each link, and what else it knows of it. ``empty``: the rows
+        ``measure`` yields the rows of each link, and a description of the link. ``empty``: the rows
         where no link can be shaped.
         """
         from thinwire.bench import machine
@@ -118,7 +118,7 @@ def with_speedups(rows: Rows) -> Rows:
 
 
 def cell(name: str, form: str = "", unit: float | None = None) -> Callable[[dict[str, Any]], str]:
-    """Return what formats a field of a row."""
+    """Return a function that formats a field of a row."""
     return lambda row: (
         "–" if row[name] is None else format(row[name] / unit if unit else row[name], form)
     )

@@ -27,7 +27,7 @@ def writable(text: str) -> Path:
     path = Path(text)
     try:
         if text == "" or path.is_dir():
-            raise ConfigError(f"--out: '{text}' is no file; name one, as bench.json")
+            raise ConfigError(f"--out: '{text}' is not a file; name one, as bench.json")
         if not os.access(path if path.exists() else path.parent, os.W_OK):
             raise ConfigError(f"--out: can't write {text}; its folder must be there, and writable")
     except (OSError, ValueError) as error:  # a name too long, or with a NUL character

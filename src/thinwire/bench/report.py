@@ -21,8 +21,8 @@ def show(screen: Console, document: dict[str, Any]) -> None:
         screen.print()
         screen.print(_table(numel, [row for row in document["rows"] if row["numel"] == numel]))
     screen.print(
-        "x copy: a torch copy_ of the uncompressed tensor takes so many times as long. Peers: so "
-        "many times as long as ours; who they are is in docs/bench.md.",
+        "x copy: the speed-up over a torch copy_ of the uncompressed tensor. Peers: the speed-up "
+        "over other libraries, which docs/bench.md describes.",
         soft_wrap=True,
     )
 
@@ -32,7 +32,7 @@ def heading(machine: dict[str, Any]) -> str:
     heap_note = (
         "freed memory kept, so that no peer pays for page faults"
         if machine["heap_kept"]
-        else "the C library can't be told to keep freed memory: peers pay for page faults"
+        else "the C library cannot keep freed memory: peers pay for page faults"
     )
     text = (
         f"{machine['cpu']}, {machine['cores']} cores, kernels: {machine['level']}; "
@@ -45,7 +45,7 @@ def heading(machine: dict[str, Any]) -> str:
     )
     if machine["level"] == "eager":
         reason = machine["why_eager"] or "as asked for"
-        text += f"\nnote: measured is the slower torch twin of the kernels ({reason})"
+        text += f"\nnote: the slower torch twin of the kernels was measured ({reason})"
     return text
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -22,9 +23,9 @@ if TYPE_CHECKING:
     from thinwire.check.suite import Report
 
 _EXAMPLES = """examples:
-  thinwire check sign.py                            what the file registers
+  thinwire check sign.py                            everything that the file registers
   thinwire check grid.py --spec grid:bits=5         with other options as well
-  thinwire check --spec 'delta(int4)' --json        what is built in
+  thinwire check --spec 'delta(int4)' --json        a built-in scheme
 """
 
 
@@ -73,10 +74,15 @@ def read_options(arguments: Sequence[str]) -> Options:
     """Parse the arguments, without importing torch; raises ConfigError."""
     parser = Parser(
         prog="thinwire check",
-        description="Try all that is asked of a codec, a scheme, an exchange or an optimizer.",
+        description="Test a codec, scheme, exchange or optimizer against all requirements.",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("files", nargs="*", metavar="FILE", help="of which all is checked")
+    parser.add_argument(
+        "files",
+        nargs="*",
+        metavar="FILE",
+        help="a Python file; everything that it registers is checked",
+    )
     parser.add_argument(
         "--spec",
         action="append",
@@ -90,6 +96,9 @@ def read_options(arguments: Sequence[str]) -> Options:
     given = parser.read(arguments)
     if not given.files and not given.spec:
         raise ConfigError("nothing to check: name a Python file, or a codec by --spec")
+    for file in given.files:
+        if set(file) & set("(:") and not file.endswith(".py") and not os.path.lexists(file):
+            raise ConfigError(f"'{file}' is not a file; to check a spec, write --spec '{file}'")
     return Options(tuple(given.files), tuple(given.spec), tuple(given.plugin), given.json)
 
 
@@ -120,7 +129,7 @@ def _specs(options: Options) -> list[str]:
         specs.append(spec)
     if not specs:
         raise ConfigError(
-            f"nothing to check: {', '.join(dict.fromkeys(sources))} is no codec, scheme, exchange, "
-            "optimizer or source; try a data format with thinwire data --plugin FILE"
+            f"nothing to check: {', '.join(dict.fromkeys(sources))} is not a codec, scheme, "
+            "exchange, optimizer or source; try a data format with thinwire data --plugin FILE"
         )
     return list(dict.fromkeys(specs))

@@ -16,7 +16,7 @@ _LENGTHS = ([0, 1], [5, 2], [1, 40], [40, 17, 0])
 _LONG = 40_000  # values, over which torch's reductions use several threads
 
 
-@requirement("rows", "each row has the bytes and the values that it has alone, whatever others do")
+@requirement("rows", "a row's bytes and decoded values do not depend on the other rows")
 def rows(codec: Codec) -> str | None:
     if codec.together:
         raise NotApplicable("it says that it codes rows together")
@@ -70,7 +70,7 @@ def lengths(codec: Codec) -> None:
             plain, other_payload = (
                 encoded(codec, values, sizes, row_seeds) for values in (x, padded)
             )
-            need(torch.equal(plain, other_payload), "the bytes depend on what is beyond the length")
+            need(torch.equal(plain, other_payload), "the bytes depend on the padding")
             y = codec.decode(plain, x.shape, x.dtype, None, sizes)
             for row, size in enumerate(sizes):
                 need(not y[row, size:].any(), f"row {row} has values beyond its length")
@@ -101,7 +101,7 @@ def sizes(codec: Codec) -> None:
         for n in (*range(70), *range(120, 140), 255, 256, 257, 1000, 1023, 1024, 1025):
             with on(f"{n} values of {dtype}"):
                 size, most = codec.row_nbytes(n, dtype), codec.most_row_nbytes(n, dtype)
-                need(type(size) is int and size >= 0, f"{size!r} is no number of bytes")
+                need(type(size) is int and size >= 0, f"{size!r} is not a number of bytes")
                 before = max(before, size)
                 need(most >= before, f"{most} by most_row_nbytes, but {before} for a shorter row")
 
@@ -161,7 +161,7 @@ def out(codec: Codec) -> None:
     for name, target in targets.items():
         with on(f"{describe(x)}, decoded into a {name} tensor"):
             y = codec.decode(expected, x.shape, x.dtype, out=target)
-            need(y is target, "what is returned is another tensor")
+            need(y is target, "another tensor is returned")
             need(torch.equal(target, values), "other values than without it")
 
 

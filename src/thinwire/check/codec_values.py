@@ -183,7 +183,7 @@ def scales(codec: Codec) -> str | None:
     return "; ".join(notes) or None
 
 
-@requirement("direction", "decoded values do not point away from what was encoded")
+@requirement("direction", "decoded values do not point away from the input")
 def direction(codec: Codec) -> None:
     x = normal(4, 300)
     with on(describe(x)):
@@ -206,7 +206,7 @@ def constant(codec: Codec) -> str | None:
     return "; ".join(notes.values()) or None
 
 
-@requirement("pack", "tw.unpack gives what decode gives")
+@requirement("pack", "tw.unpack returns the same values as decode")
 def pack(codec: Codec) -> None:
     for shape in ((1,), (3, 5, 7)):
         x = normal(*shape)
@@ -232,7 +232,7 @@ def alias(codec: Codec) -> None:
             need(torch.equal(payload, kept), "the payload changes with the values")
 
 
-@requirement("device", "a CUDA device decodes to the bit what the CPU decodes, and encodes there")
+@requirement("device", "a CUDA device encodes, and decodes bit-identically to the CPU")
 def device(codec: Codec) -> str | None:
     if not torch.cuda.is_available():
         raise NotApplicable("there is no CUDA device here")

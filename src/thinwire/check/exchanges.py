@@ -69,7 +69,7 @@ def spec(subject: Exchange) -> None:
     need_spec(subject, "exchange", exchange)
 
 
-@requirement("mean", "what comes out is near the mean of what the ranks have given")
+@requirement("mean", "the result is close to the mean of the ranks' inputs")
 def mean(subject: Exchange) -> str | None:
     given = [_given(rank) for rank in range(RANKS)]
     with on(f"{len(SHAPES)} tensors of {RANKS} ranks, {_STEPS} steps"):
@@ -90,7 +90,7 @@ def mean(subject: Exchange) -> str | None:
     return f"over {_STEPS} steps {100 * error:.2g} % from the sum of the means"
 
 
-@requirement("agree", "all ranks have the same to the bit, unless `agrees` is False")
+@requirement("agree", "all ranks get bit-identical results, unless `agrees` is False")
 def agree(subject: Exchange) -> None:
     if not subject.agrees:
         raise NotApplicable("agrees is False: each rank has a mean of its own")
@@ -118,12 +118,12 @@ def closer(subject: Exchange) -> str | None:
             values = list(_step(averager, values).means)
         return before, _whole(values)
 
-    with on(f"{_STEPS} steps, each on what came of the one before"):
+    with on(f"{_STEPS} steps, each on the result of the previous one"):
         pairs = together(work)
         before, after = (torch.stack(rank_values) for rank_values in zip(*pairs, strict=True))
         ratio = float((after - after.mean(0)).norm() / (before - before.mean(0)).norm())
         need(ratio < 0.9, f"they are {ratio:.2g} times as far apart as before")
-    return f"{_STEPS} steps leave {100 * ratio:.2g} % of what lay between them"
+    return f"{_STEPS} steps leave {100 * ratio:.2g} % of the distance between them"
 
 
 @requirement("absent", "a tensor that some ranks lack counts as zeros there")
@@ -145,7 +145,7 @@ def absent(subject: Exchange) -> None:
             )
 
 
-@requirement("finite", "where a rank's value is not finite no rank has a mean, and nothing moves")
+@requirement("finite", "if a value is not finite, no rank has a mean and no state changes")
 def finite(subject: Exchange) -> None:
     plain = [_given(rank) for rank in range(RANKS)]
 
@@ -165,7 +165,7 @@ def finite(subject: Exchange) -> None:
             need(equal(before, after), f"the state of rank {rank} has changed")
 
 
-@requirement("state", "from its saved state it goes on as if nothing had happened")
+@requirement("state", "it resumes exactly from its saved state")
 def state(subject: Exchange) -> None:
     given = [_given(rank) for rank in range(RANKS)]
 
@@ -186,7 +186,7 @@ def state(subject: Exchange) -> None:
                 need(equal(list(values), list(unbroken)), "other values than without a stop")
 
 
-@requirement("input", "the tensors that it is given stay as they are")
+@requirement("input", "its input tensors are not modified")
 def unchanged(subject: Exchange) -> None:
     given = [_given(rank, steps=2) for rank in range(RANKS)]
     before = [[[x.clone() for x in step if x is not None] for step in rank] for rank in given]
@@ -195,9 +195,9 @@ def unchanged(subject: Exchange) -> None:
         need(equal(given, before), "they were changed")
 
 
-@requirement("replicas", "replicas of a small model train over it, and end with one model")
+@requirement("replicas", "replicas train with it, and end equal unless `agrees` is False")
 def replicas(subject: Exchange) -> None:
-    def work(rank: int, transport: Transport) -> tuple[float, float, list[Tensor]]:
+    def work(rank: int, transport: Transport) -> tuple[float, float, list[Tensor], bool]:
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.02 if subject.has_momentum else 0.1)
         averages = averages_of(
@@ -217,14 +217,16 @@ def replicas(subject: Exchange) -> None:
             need(not skipped, f"step {step + 1} is skipped")
             optimizer.step()
             averages.end_step(step == _TRAINED - 1)
-        return losses[0], losses[-1], [p.detach().clone() for p in model.parameters()]
+        # local steps agree only if the exchange inside them does
+        agrees = subject.agrees and averages.agrees
+        return losses[0], losses[-1], [p.detach().clone() for p in model.parameters()], agrees
 
     with on(f"{_TRAINED} steps of {RANKS} ranks"):
         results = together(work)
         first, last = (sum(result[k] for result in results) / RANKS for k in (0, 1))  # type: ignore[misc]
         need(last < 0.9 * first, f"the loss went from {first:.3g} to {last:.3g}")
         same = all(equal(result[2], results[0][2]) for result in results)
-        need(same or not subject.agrees, "parameters differ between ranks")
+        need(same or not results[0][3], "parameters differ between ranks")
 
 
 _TRAINED = 40

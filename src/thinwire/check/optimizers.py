@@ -108,7 +108,7 @@ def absent(subject: OptimizerSpec) -> None:
         need(finite, "parameters that are not finite")
 
 
-@requirement("repeatable", "from the same start it comes to the same parameters, to the bit")
+@requirement("repeatable", "the same initial state leads to bit-identical parameters")
 def repeatable(subject: OptimizerSpec) -> None:
     results = []
     for _ in range(2):
@@ -119,7 +119,7 @@ def repeatable(subject: OptimizerSpec) -> None:
         need(equal(*results), "other parameters the second time")
 
 
-@requirement("state", "from what a checkpoint keeps it goes on as if nothing had happened")
+@requirement("state", "it resumes exactly from a checkpoint")
 def state(subject: OptimizerSpec) -> None:
     model = small_model()
     stepper = _over(subject, model, 0.01)
@@ -143,7 +143,7 @@ def state(subject: OptimizerSpec) -> None:
         need(equal(_values(model), _values(resumed_model)), "other parameters than without a stop")
 
 
-@requirement("replicas", "where it exchanges by itself replicas learn and stay one model")
+@requirement("replicas", "if it communicates by itself, replicas learn and stay equal")
 def replicas(subject: OptimizerSpec) -> None:
     if not subject.exchanges:
         raise NotApplicable("it takes no transport: gradients are averaged for it")

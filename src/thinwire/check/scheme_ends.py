@@ -1,4 +1,5 @@
-"""Requirements on the ends of a scheme: what they send and return, without side effects."""
+"""Requirements on the ends of a scheme: their messages and results, and the absence of side
+effects."""
 
 from __future__ import annotations
 
@@ -42,7 +43,7 @@ def shapes(scheme: Scheme) -> None:
                 need(bool(torch.isfinite(y).all()), "values that are not finite")
 
 
-@requirement("direction", "what is received does not point away from what was sent")
+@requirement("direction", "received values do not point away from the sent ones")
 def direction(scheme: Scheme) -> None:
     ends, inner = Ends(scheme), 0.0
     for step in steps(_SOME):
@@ -80,7 +81,7 @@ def padding(scheme: Scheme) -> None:
         (sent, received), (others, _) = ends.step(step), other.step(padded)
         for k, (visit, x) in enumerate(step):
             with on(describe_microbatch(visit, x)):
-                need(sent[k] == others[k], "the bytes depend on what is beyond the length")
+                need(sent[k] == others[k], "the bytes depend on the padding")
                 for row, size in enumerate(visit.lengths):
                     rest = received[k].reshape(len(visit.lengths), WIDTH)[row, size:]
                     need(not rest.any(), f"row {row} has values beyond its length")
@@ -105,7 +106,7 @@ def sizes(scheme: Scheme) -> None:
     for n in (*range(70), 127, 128, 129, 1000):
         with on(f"row_nbytes({n}, torch.float32)"):
             size = scheme.row_nbytes(n, torch.float32)
-            need(type(size) is int and size >= 0, f"{size!r} is no number of bytes")
+            need(type(size) is int and size >= 0, f"{size!r} is not a number of bytes")
             need(size >= before, f"{size}, but {before} for a shorter row")
             before = size
 
@@ -147,7 +148,7 @@ def keys(scheme: Scheme) -> None:
         raise Broken("it was coded, though needs_keys is true")
 
 
-@requirement("repeatable", "two senders that are given the same send the same")
+@requirement("repeatable", "two senders with equal inputs send equal bytes")
 def repeatable(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for number, step in enumerate(steps(2 * _SOME)):
@@ -179,7 +180,7 @@ def unchanged(scheme: Scheme) -> None:
                 sent = on_the_wire(ends.sender.encode(before, k, visit))
                 need(torch.equal(before, x), "it was changed")
                 before.zero_()
-                need(sent == other.send(x, k, visit), "what was sent depends on later changes")
+                need(sent == other.send(x, k, visit), "the message depends on later changes")
                 ends.take(sent, k, visit)
                 other.take(sent, k, visit)
         ends.end()
@@ -188,12 +189,12 @@ def unchanged(scheme: Scheme) -> None:
             need(equal(ends.states, other.states), "the state has changed with it, afterwards")
 
 
-@requirement("alias", "what a receiver returns is no part of its state")
+@requirement("alias", "a receiver's result shares no memory with its state")
 def alias(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in steps(_SOME):
         sections, expected = ends.step(step), other.step(step)
         with on(describe_microbatch(*step[0])):
-            need(equal(sections, expected), "the state has changed with what was returned")
+            need(equal(sections, expected), "the state has changed with the returned tensor")
         for y in sections[1]:
             y.fill_(7)

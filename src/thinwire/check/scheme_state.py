@@ -30,7 +30,7 @@ from thinwire.schemes import Scheme
 _MANY, _SOME = 24, 8
 
 
-@requirement("agree", "both ends have one digest after every step, whatever the order of its parts")
+@requirement("agree", "both ends have equal digests after each step, in any micro-batch order")
 def agree(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for number, step in enumerate(steps(_MANY)):
@@ -162,7 +162,7 @@ def _loaded(ends: Ends) -> Ends:
     for old, new in ((ends.sender, fresh.sender), (ends.receiver, fresh.receiver)):
         state = old.state_dict()
         invalid = [name for name, value in state.items() if type(value) is not Tensor]
-        need(not invalid, f"{', '.join(map(repr, invalid))} is no plain tensor")
+        need(not invalid, f"{', '.join(map(repr, invalid))} is not a plain tensor")
         new.load_state_dict(state)
     return fresh
 

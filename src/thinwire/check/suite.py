@@ -97,10 +97,10 @@ def _left_out(requirement: Requirement[Codec]) -> Requirement[Codec]:
 
 
 def examine(text: str, progress: Callable[[str], None] = lambda requirement: None) -> Report:
-    """Check all requirements on what a spec string names; ``progress`` is called with the next
-    one's name.
+    """Check all requirements on the object that a spec string names.
 
-    Raises SpecError if the string is invalid.
+    ``progress`` is called with the name of each requirement before it is checked. Raises SpecError
+    if the string is invalid.
     """
     value = read(text)
     results = []

@@ -61,11 +61,11 @@ class ErrorBound(Codec):
 
     def __post_init__(self) -> None:
         if not 0 < self.error < math.inf:
-            raise SpecError(f"bound: {self.error:g} is no error above 0; raw:zstd has none")
+            raise SpecError(f"bound: {self.error:g} is not an error above 0; raw:zstd is lossless")
         if self.error >= 1 and not self.absolute:
             raise SpecError(
-                f"bound: {self.error:g} is no share of the range; 1 % is bound:0.01, or write "
-                f"bound:{self.error:g},absolute"
+                f"bound: {self.error:g} is not a fraction of the range; 1 % is bound:0.01, or "
+                f"write bound:{self.error:g},absolute"
             )
         _rate(self.link)
 
@@ -204,7 +204,7 @@ def _rate(link: str) -> float:
 
 
 def _counting(count: float) -> np.dtype[Any]:
-    """The smallest unsigned type of so many numbers."""
+    """The smallest unsigned type for this many numbers."""
     return np.min_scalar_type(int(count) - 1)
 
 

@@ -36,7 +36,7 @@ def shrunk(data: Tensor, width: int) -> Tensor:
 
 def restored(coded: Tensor, count: int, width: int) -> Tensor:
     """Return the bytes of ``count`` values, in new memory; raises ValueError unless ``coded`` is
-    what ``shrunk`` makes of so many."""
+    a result of ``shrunk`` for this number of values."""
     if len(coded) == count * width:
         return coded.clone(memory_format=torch.contiguous_format)
     data, at = np.empty((count, width), np.uint8), 0

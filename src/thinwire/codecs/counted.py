@@ -1,7 +1,7 @@
-"""What codecs have in common that keep as many of a row's values as its data ask for.
+"""The base of sparse codecs for which the number of kept values depends on the data.
 
-A row's bytes are the number of its kept values, the number of bytes that follow (both uint32), and
-those, as ``topk`` codes so many.
+A row's bytes are the number of kept values and the number of bytes that follow (both uint32), and
+then the kept values as ``topk`` encodes them.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ _HEAD_BYTES = 8
 
 
 class Selection(NamedTuple):
-    """How many values of a row are kept: the largest. ``above``: 0-dim float32, where
-    exactly those are greater."""
+    """The number of a row's largest values that are kept. ``above`` is an optional 0-dim float32
+    threshold that exactly these values exceed."""
 
     kept: int
     above: Tensor | None = None
@@ -38,12 +38,12 @@ class Counted(Codec):
     @property
     @abstractmethod
     def values(self) -> Codec:
-        """What the kept values are coded in."""
+        """The codec of the kept values."""
 
     @property
     @abstractmethod
     def _modulus(self) -> int:
-        """Of the code of the gaps; see ``thinwire.native.topk``."""
+        """The modulus of the code for the gaps; see ``thinwire.native.topk``."""
 
     @abstractmethod
     def most(self, n: int) -> int:
@@ -51,7 +51,8 @@ class Counted(Codec):
 
     @abstractmethod
     def _select(self, x: Tensor, row: int) -> Selection | None:
-        """What is kept of ``x`` [1, n], which is row ``row``; None where a value is not finite."""
+        """Select the values to keep of ``x`` [1, n], which is row ``row``; None if a value is not
+        finite."""
 
     @property
     def sparse(self) -> bool:
@@ -96,8 +97,8 @@ class Counted(Codec):
         return at
 
     def _encode_row(self, x: Tensor, selection: Selection, seed: Tensor, out: Tensor) -> int | None:
-        """What is kept of ``x`` [1, n] into ``out``; returns its bytes, None where a value cannot
-        be coded."""
+        """Encode the kept values of ``x`` [1, n] into ``out``, and return the number of bytes, or
+        None if a value cannot be encoded."""
         k = selection.kept
         rows = self._row(x.shape[1], k, x.dtype, selection.above)
         values = None if self.values == sparsity.RAW else x.new_zeros((1, k))

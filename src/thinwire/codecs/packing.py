@@ -80,7 +80,7 @@ class Form:
 
     @classmethod
     def of(cls, name: str, part: object, rows: int, most: int | None) -> Form:
-        """Return the form of a part with so many rows; raises ValueError if the part is invalid."""
+        """Return the form of a part with this many rows; raises ValueError if it is invalid."""
         inner = part.values if isinstance(part, Ragged) else part
         tensor = inner.tensor if isinstance(inner, Bits) else inner
         width = inner.width if isinstance(inner, Bits) else None

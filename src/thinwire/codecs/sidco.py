@@ -39,10 +39,11 @@ _NEVER = 1e9
 
 
 class Adaption(NamedTuple):
-    """How many stages the thresholds of one tensor take, and what was seen of them.
+    """The number of stages for the thresholds of one tensor, and the statistics that adapt it.
 
-    After every fifth call their number moves by one if, on average, a fifth more or less than asked
-    for has passed: down for more, up for less, until that made it worse; then the other way.
+    After every fifth call, the number changes by one if on average a fifth more or fewer values
+    than requested have passed. It goes down for more and up for fewer, and the direction is
+    reversed when a change has made the result worse.
     """
 
     stages: float

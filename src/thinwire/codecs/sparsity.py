@@ -73,7 +73,7 @@ def values_codec(name: str, coder: str) -> Codec:
     codec = parse(coder) if coder in usable else None
     if not isinstance(codec, Codec) or not codec.fixed_size or codec.together:
         raise SpecError(
-            f"{name}: {coder!r} is no codec for the kept values{nearest(coder, usable)}"
+            f"{name}: {coder!r} is not a codec for the kept values{nearest(coder, usable)}"
         )
     return codec
 

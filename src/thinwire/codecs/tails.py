@@ -1,12 +1,12 @@
-"""The magnitude that only a given share of a tensor's values exceeds, without sorting them.
+"""Estimate the magnitude that a given fraction of a tensor's values exceeds, without sorting.
 
-A distribution is fitted to the magnitudes, and its quantile taken; then again to what lies beyond,
-in several stages (SIDCo, Abdelmoniem et al. 2021, arXiv 2101.10761). Zeros are left out of all
-fits. Two things differ from the paper. A stage counts what is still to go, so it makes good a bad
-fit of the stage before. And of many values all stages but the last, which has to be exact, look at
-a sample.
+A distribution is fitted to the magnitudes and its quantile is taken. This is repeated on the values
+beyond the quantile, in several stages (SIDCo, Abdelmoniem et al. 2021, arXiv 2101.10761). Zeros are
+left out of all fits. Two things differ from the paper. Each stage counts the remaining values, so
+that it corrects a bad fit of the stage before. In large tensors, all stages but the last, which has
+to be exact, use a sample.
 
-Nothing here waits for the device: a stage is a pass over the values, and transfers none.
+Nothing here synchronizes with the device: a stage is one pass over the values, and transfers none.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ Fit = Literal["e", "p", "gp"]
 
 #: The share that the first of several stages leaves.
 _FIRST = 0.25
-#: From so many values on, one in _STRIDE is the sample: a prime, so that it meets all columns.
+#: From this size on, one value in _STRIDE is sampled. The stride is prime, to meet all columns.
 _MANY = 1 << 18
 _STRIDE = 13
 #: Values that are worked on at a time on the CPU, in its second-level cache.
 _AT_ONCE = 1 << 17
-#: variance / mean² of what is nearly constant.
+#: The variance / mean² of nearly constant values.
 _LEAST_SPREAD = 1e-6
 _NEWTON_STEPS = 6
-#: How far a count may be off, and how often that is mended.
+#: The relative tolerance of a count, and the maximum number of corrections.
 _CLOSE = 0.1
 _CORRECTIONS = 4
 
@@ -44,8 +44,10 @@ class Fitted(NamedTuple):
 
 
 def threshold(x: Tensor, share: float, fit: Fit, stages: int) -> Fitted:
-    """Of 1-D floats ``x``, in float32 on its device; NaN or too much where there is no fit, as of
-    constant magnitudes."""
+    """Return the threshold of 1-D floats ``x``, in float32 on its device.
+
+    It is NaN or too large if no distribution fits, as for constant magnitudes.
+    """
     sample = x[::_STRIDE].contiguous() if x.numel() >= _MANY else x
     low, high = sample.aminmax()
     scale = torch.maximum(-low, high).to(torch.float32).reciprocal()  # squares stay in range
@@ -67,15 +69,18 @@ def threshold(x: Tensor, share: float, fit: Fit, stages: int) -> Fitted:
 
 
 def corrected(x: Tensor, fitted: Fitted, passed: int, wanted: int) -> tuple[Tensor, int]:
-    """A threshold that about ``wanted`` values of ``x`` exceed, and how many do, where ``passed``
-    exceed the fitted one: as if the tail were a power between two thresholds."""
+    """Return a threshold that about ``wanted`` values of ``x`` exceed, and their exact number.
+
+    ``passed`` values exceed the fitted threshold. The tail is taken to follow a power law between
+    two thresholds.
+    """
     at, earlier = torch.stack((fitted.above, fitted.before)).tolist()
     count, best = int(fitted.beyond), (fitted.above, passed)
     for _ in range(_CORRECTIONS):
         if not 0 < at < math.inf or abs(best[1] - wanted) <= 1 + _CLOSE * wanted:
             break
         here, there = math.log(max(passed, 0.5)), math.log(max(count, 0.5))
-        exponent = -0.5  # of a threshold in its count, where one is all that is known
+        exponent = -0.5  # of the threshold as a power of its count, if only one is known
         if earlier > 0 and here != there:
             exponent = math.log(at / earlier) / (here - there)
         earlier, count = at, passed
@@ -93,8 +98,8 @@ def count_above(x: Tensor, above: Tensor) -> Tensor:
 
 
 def _excesses(x: Tensor, scale: Tensor, above: Tensor) -> Tensor:
-    """By how much scaled magnitudes exceed ``above``: the number that do, sum and sum of squares,
-    float64 [3]."""
+    """Return the count, sum and sum of squares of the excesses of scaled magnitudes over ``above``,
+    as float64 [3]."""
     sums: list[Tensor] = []
     for part in _parts(x):
         excess = part.abs().to(torch.float32).mul_(scale).sub_(above).relu_()

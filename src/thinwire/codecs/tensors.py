@@ -24,7 +24,7 @@ from thinwire.spec import Named
 
 __all__ = ["Bits", "OfTensors", "Ragged", "TensorCodec"]
 
-#: Up to so many values, part sizes are determined by encoding zeros. For longer rows this runs on
+#: Up to this length, part sizes are determined by encoding zeros. For longer rows this runs on
 #: the meta device, without memory, since the length may come from a received frame.
 _MOST_ZEROS = 1 << 24
 #: Errors that a decode may raise on parts that no encode has produced.

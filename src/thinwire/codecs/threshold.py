@@ -54,7 +54,7 @@ class Threshold(Counted):
 
     @property
     def _modulus(self) -> int:
-        """That of a quarter of the most that can be kept."""
+        """The modulus for a quarter of the maximum number of kept values."""
         return topk.modulus(min(Fraction(1), 1 / (4 * self._times**2)))
 
     def most(self, n: int) -> int:

@@ -21,7 +21,7 @@ def valid_values(x2: Tensor, sizes: list[int] | None) -> Tensor:
 
 
 def fill_valid(y2: Tensor, sizes: list[int] | None, values: Tensor) -> None:
-    """Spread what ``valid_values`` gave over the rows of ``y2``, with zeros beyond their sizes."""
+    """Write the result of ``valid_values`` to the rows of ``y2``, padded with zeros."""
     if sizes is None:
         y2.copy_(values.view(y2.shape))
         return

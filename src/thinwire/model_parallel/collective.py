@@ -35,14 +35,14 @@ _SHARED: weakref.WeakKeyDictionary[Any, Collective] = weakref.WeakKeyDictionary(
 
 
 class Arrived(NamedTuple):
-    """The tensors from each rank, and whether any rank wants gradients for what it has sent."""
+    """The tensors from each rank, and whether any rank wants gradients for its sent tensors."""
 
     tensors: list[list[Tensor]]
     needs_grad: bool
 
 
 def stateless(spec: str | Codec) -> Codec:
-    """Return the codec of a collective; raises SpecError for what only a pipeline's links take."""
+    """Return the codec of a collective; raises SpecError if it works only on a pipeline's links."""
     chosen = spec if isinstance(spec, Codec) else codec(spec)
     if not chosen.alone:
         raise SpecError(f"{chosen} is for a pipeline's links; give a codec such as 'int8'")
@@ -267,10 +267,12 @@ class Collective:
         self.peers.close()
 
     def _carry(self, messages: list[list[Section]]) -> tuple[list[list[Section]], list[Round]]:
-        """Send each rank its message; returns those of all ranks, and the rounds that hold them.
+        """Send each rank its message, and return the messages of all ranks and the rounds that hold
+        them.
 
-        A receive has to be posted with its size. A message beyond the room that its receiver keeps
-        is announced first, and both ends keep more from then on: most calls take a single round.
+        A receive has to be posted with its size. A message that exceeds the receiver's buffer is
+        announced first, and both ends use a larger buffer from then on, so that most calls take a
+        single round.
         """
         others = self.peers.others
         sizes = {rank: frame.nbytes(messages[rank]) for rank in others}
@@ -327,7 +329,7 @@ def _json_of(message: Sequence[Section], expected: Any, rank: int) -> Any:
 
 
 def _first_fault(notes: Sequence[Sequence[Any]]) -> str:
-    """Return what is wrong with a call, in the same words on all ranks; empty if nothing is."""
+    """Return the error message of a call, which is the same on all ranks, or an empty string."""
     for rank, (kind, spec, _, fault) in enumerate(notes):
         if fault:
             return f"rank {rank}: {fault}"

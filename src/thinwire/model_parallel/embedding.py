@@ -207,7 +207,7 @@ class ShardedEmbedding(nn.Module):
                     f"there is no table {name!r}{nearest(str(name), map(str, self.rows))}"
                 )
             if not isinstance(asked, Tensor) or (asked.is_floating_point() and asked.numel()):
-                raise ValueError(f"the ids of table {name!r} are no tensor of integers")
+                raise ValueError(f"the ids of table {name!r} are not an integer tensor")
             wanted[name], rows = asked.long(), self.rows[name]
             for end in map(int, wanted[name].aminmax() if asked.numel() else ()):
                 if not 0 <= end < rows:
@@ -262,7 +262,8 @@ def _key(name: Any) -> str:
 
 
 def _placed(rows: Mapping[Any, int], ranks: int) -> dict[Any, int]:
-    """Give all ranks as many tables, which evens out traffic; the largest to those with least."""
+    """Assign equally many tables to each rank, to balance traffic, and the largest ones to the
+    ranks with the fewest rows."""
     loads, owners = [(0, 0)] * ranks, {}
     for name in sorted(rows, key=lambda name: -rows[name]):
         rank = owners[name] = loads.index(min(loads))
@@ -273,5 +274,5 @@ def _placed(rows: Mapping[Any, int], ranks: int) -> dict[Any, int]:
 def _whole(what: str, value: Any, least: int) -> int:
     value = value.item() if isinstance(value, Tensor) else value
     if not isinstance(value, numbers.Integral) or value < least:
-        raise ValueError(f"{what}: {value!r} is no whole number of at least {least}")
+        raise ValueError(f"{what}: {value!r} is not an integer of at least {least}")
     return int(value)

@@ -132,7 +132,7 @@ class Route:
 
 
 class _WayBack(torch.autograd.Function):
-    """Ties what was received to what was sent."""
+    """Connects the received tensors to the sent ones in the autograd graph."""
 
     @staticmethod
     def forward(

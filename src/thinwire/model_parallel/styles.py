@@ -18,13 +18,11 @@ from thinwire.codecs import Codec
 from thinwire.model_parallel.collective import Collective, stateless
 from thinwire.model_parallel.tensor import TensorGroup
 
-_WHOLE, _SLICED = Replicate(), Shard(-1)
+_WHOLE, _SHARDED = Replicate(), Shard(-1)
 
 
 class _CodedStyle(ParallelStyle):
-    """forward, backward: the codecs of activations and of their gradients. input_layouts,
-    output_layouts: as torch's, ``Replicate()`` or ``Shard(-1)``. collective: None for the one that
-    all layers on the mesh share."""
+    """The base of the tensor-parallel styles; see ``ColwiseParallel`` for the arguments."""
 
     #: The placements of weight and bias, and of the input and output that they work with.
     _parameters: tuple[Placement, Placement]
@@ -44,14 +42,14 @@ class _CodedStyle(ParallelStyle):
         self._input = input_layouts or self._layouts[0]
         self._output = output_layouts or self._layouts[1]
         for layout in (self._input, self._output):
-            if layout not in (_WHOLE, _SLICED):
+            if layout not in (_WHOLE, _SHARDED):
                 raise ValueError(f"a layout is Replicate() or Shard(-1), not {layout!r}")
 
     @abstractmethod
     def _multiply(
         self, group: TensorGroup, x: Tensor, weight: Tensor, bias: Tensor | None
     ) -> Tensor:
-        """Apply this rank's slice of the layer."""
+        """Apply this rank's shard of the layer."""
 
     def _apply(self, module: nn.Module, device_mesh: DeviceMesh) -> nn.Module:
         if type(module).forward is not nn.Linear.forward:
@@ -111,7 +109,7 @@ class ColwiseParallel(_CodedStyle):
         parallelize_module(mlp, mesh, plan)
     """
 
-    _parameters, _layouts = (Shard(0), Shard(0)), (_WHOLE, _SLICED)
+    _parameters, _layouts = (Shard(0), Shard(0)), (_WHOLE, _SHARDED)
 
     def _multiply(
         self, group: TensorGroup, x: Tensor, weight: Tensor, bias: Tensor | None
@@ -149,7 +147,7 @@ class RowwiseParallel(_CodedStyle):
         parallelize_module(mlp, mesh, plan)
     """
 
-    _parameters, _layouts = (Shard(1), _WHOLE), (_SLICED, _WHOLE)
+    _parameters, _layouts = (Shard(1), _WHOLE), (_SHARDED, _WHOLE)
 
     def _multiply(
         self, group: TensorGroup, x: Tensor, weight: Tensor, bias: Tensor | None

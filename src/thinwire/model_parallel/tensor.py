@@ -1,4 +1,4 @@
-"""Tensor parallelism as in Megatron-LM: ranks hold slices of a matrix, and sum or gather results.
+"""Tensor parallelism as in Megatron-LM: ranks hold shards of a matrix, and sum or gather results.
 
 Each operation sends in one direction of the pass only; coding counts as the identity in the other.
 """
@@ -23,7 +23,7 @@ _Map = Callable[[Tensor], Tensor]
 
 @dataclasses.dataclass
 class TensorGroup:
-    """The ranks that share matrices, and their codecs; ``kind`` names what is sent forward."""
+    """The ranks that share matrices, and their codecs; ``kind`` names the forward traffic."""
 
     collective: Collective
     forward: Codec

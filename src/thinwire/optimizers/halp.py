@@ -36,14 +36,16 @@ Group = dict[str, Any]
 
 
 class HALP(Optimizer):
-    """``step`` takes two closures. Groups may differ in all up to ``rounding`` but the period.
+    """SVRG with low-precision steps (HALP). ``step`` takes two closures.
 
-    period: steps between two full gradients; None: there are none. mu: the strong convexity; too
-    small a one makes the grid coarse, too large a one narrow. bits: None for no grid. scale: by the
-    gradient of each ``tensor``, the ``global`` one, or a number for a fixed grid around zero.
-    rounding: ``stochastic``, by ``seed``, or ``nearest``.
+    ``period`` is the number of steps between two full gradients, or None for no full gradients.
+    ``mu`` is the strong convexity: too small a value makes the grid coarse, and too large a value
+    makes it narrow. ``bits`` is the width of the grid, or None for no grid. ``scale`` fits the grid
+    to the gradient of each ``tensor`` or to the ``global`` one, or is a number for a fixed grid
+    around zero. ``rounding`` is ``stochastic``, seeded by ``seed``, or ``nearest``. Parameter
+    groups may differ in all arguments up to ``rounding``, except ``period``.
 
-    With a ``spec``, ``group`` or ``transport``, as those of ``GradientReducer``, replicas average
+    With a ``spec``, ``group`` or ``transport``, as in ``GradientReducer``, replicas average
     gradient differences by ``spec`` and full gradients exactly, and hold the same parameters.
     """
 
@@ -66,7 +68,7 @@ class HALP(Optimizer):
         transport: Transport | None = None,
     ) -> None:
         if period is not None and (period % 1 or period < 1):
-            raise ValueError(f"period={period!r} is no number of steps")
+            raise ValueError(f"period={period!r} is not a number of steps")
         check_seed(seed)
         self.period, self.seed, self.steps = period and int(period), seed, 0
         self._noise = torch.Generator()
@@ -104,7 +106,7 @@ class HALP(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Closure | None = None, full: Closure | None = None) -> Any:
-        """Take a step; returns what ``closure`` returns at the parameters before it.
+        """Take a step; returns the result of ``closure`` at the parameters before it.
 
         ``closure`` calls ``backward()`` on the mean loss of a batch. It is called twice, with the
         same random numbers of torch. ``full`` does so for all data, at the start of each period.
@@ -193,7 +195,7 @@ class HALP(Optimizer):
                 state["scale"] = norm / (group["mu"] * (2 ** (group["bits"] - 1) - 1))
 
     def _moved(self, w: Tensor, change: Tensor | None, group: Group) -> tuple[Tensor, Group]:
-        """Return a parameter's next value, and what is new of its state."""
+        """Return a parameter's next value, and the updates of its state."""
         news: Group = {}
         state = self.state[w]
         direction = _direction(w, change, state, group["weight_decay"])
@@ -251,7 +253,7 @@ class HALP(Optimizer):
         return None if self._means is None else self._means.peers
 
     def report(self) -> dict[str, Any]:
-        """Return what this rank has sent to replicas, as plain numbers."""
+        """Return the traffic from this rank to other replicas, as plain numbers."""
         return {} if self._means is None else self._means.report()
 
     def take_timers(self) -> dict[str, float]:

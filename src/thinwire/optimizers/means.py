@@ -77,7 +77,7 @@ class Means:
         self._coded.load_state_dict(own)
 
     def report(self) -> dict[str, Any]:
-        """Return what this rank has sent, both ways together."""
+        """Return this rank's traffic, exact and compressed together."""
         return self._coded.report()
 
     def take_timers(self) -> dict[str, float]:

@@ -56,7 +56,7 @@ class OptimizerSpec(Named):
     def over(self, params: Iterable[Any], lr: float, **given: Any) -> torch.optim.Optimizer:
         """Create the optimizer for ``params``, as torch's optimizers take them.
 
-        ``given``: what the run can supply, such as ``transport``, for optimizers that take it.
+        ``given`` holds arguments from the run, such as ``transport``, for those that take them.
         """
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
         given = {name: value for name, value in given.items() if name in self.takes}

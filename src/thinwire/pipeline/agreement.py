@@ -59,7 +59,9 @@ def check_deadline(seconds: float) -> None:
 def check_numbers(window: int, seed: int, max_grad_norm: float | None) -> None:
     """Raise ValueError for invalid settings of a pipeline."""
     if not isinstance(window, int) or window < 1:
-        raise ValueError(f"window={window!r}: a whole number of receives to post ahead, from 1")
+        raise ValueError(
+            f"window={window!r}: the number of receives to post ahead must be a positive integer"
+        )
     if not isinstance(seed, int):
         raise ValueError(f"seed={seed!r} is not an integer")
     if max_grad_norm is not None and not (
@@ -195,7 +197,7 @@ class Agreement:
                 f"rank {self._rank} was called for another kind of step than the first stage's rank"
             )
         if ids is not None and not isinstance(ids, Tensor):
-            return f"rank {self._rank} was given sample_ids that are no tensor"
+            return f"rank {self._rank} was given sample_ids that are not a tensor"
         if ids is not None and header["ids"] not in (None, keys_of(ids)):
             return f"rank {self._rank} was given other sample_ids than the first stage's rank"
         if lengths is not None and header["lengths"] != row_lengths(lengths).tolist():
@@ -237,9 +239,10 @@ def sizes_of(request: Request) -> tuple[int, int | None]:
 
 
 def header(request: Request, known: str | None) -> dict[str, Any]:
-    """Return what the first stage's rank announces about a step, as JSON values.
+    """Return the header with which the first stage's rank announces a step, as JSON values.
 
-    ``known``: a digit for each row, 1 if its input is the same as at the sample's last visit.
+    ``known`` has a digit for each row, which is 1 if its input is the same as at the sample's last
+    visit.
     """
     rows, seq_len = sizes_of(request)
     ids, following, lengths = request.sample_ids, request.next_ids, request.lengths
@@ -270,7 +273,8 @@ def _texts(request: Request) -> list[list[int]]:
 
 
 def _positions_of(inputs: Sequence[Tensor]) -> list[int | None]:
-    """The positions of each input; of a single one ``seq_len`` tells."""
+    """Return the number of positions of each input, or nothing for a single input, for which
+    ``seq_len`` suffices."""
     lengths = [x.shape[1] if x.dim() > 1 else None for x in inputs]
     return lengths if len(lengths) > 1 else []
 

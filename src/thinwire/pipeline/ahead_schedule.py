@@ -8,7 +8,7 @@ from __future__ import annotations
 from thinwire.pipeline.torch_internals import ReorderedSchedule
 
 AHEAD = "Ahead1F1B"
-#: That of torch's Interleaved1F1B with one stage on each rank; 1F1B has 1.
+#: The depth of torch's Interleaved1F1B with one stage on each rank; 1F1B has 1.
 USUAL_DEPTH = 2
 
 
@@ -24,7 +24,7 @@ class ScheduleAhead1F1B(ReorderedSchedule):
     depth = USUAL_DEPTH
 
     def run_ahead(self, depth: int) -> None:
-        """Change the depth between two steps, on all ranks alike."""
+        """Change the depth between two steps, equally on all ranks."""
         if not isinstance(depth, int) or depth < 1:
             raise ValueError(f"ahead={depth!r} is not a number of forward passes from 1 on")
         if depth != self.depth:

@@ -41,12 +41,13 @@ class Tie:
 
 @dataclasses.dataclass(frozen=True)
 class Setup:
-    """What all ranks agreed on: the largest micro-batch, and this rank's tied parameters.
+    """The setup on which all ranks have agreed: the largest micro-batch, and this rank's tied
+    parameters.
 
-    ``doubts``: why each stage may compute something else at a sample's next visit, or None.
-    ``outputs``: how many tensors each hands over. ``mean_loss``: the loss is the mean of those of
-    the micro-batches, as the last stage has it. ``ranks``: the result of ``placement.describe`` for
-    each rank.
+    ``doubts`` has, for each stage, the reason why its output may differ at a sample's next visit,
+    or None. ``outputs`` has the number of output tensors of each stage. ``mean_loss`` is whether
+    the last stage averages the losses of the micro-batches. ``ranks`` has the result of
+    ``placement.describe`` for each rank.
     """
 
     max_rows: int

@@ -61,7 +61,8 @@ class ChunkedHead:
 
     @contextlib.contextmanager
     def bypassed(self) -> Iterator[list[Tensor]]:
-        """Collect what a forward pass gives to the layer, which gets no positions instead."""
+        """Collect the layer's inputs in a forward pass, and give it an input without positions
+        instead."""
         taken: list[Tensor] = []
 
         def take(layer: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:

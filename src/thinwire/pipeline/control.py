@@ -52,11 +52,11 @@ class Control:
         return [r for r in range(len(self.addresses)) if r != self.rank]
 
     def allow_rows(self, rows: int, tensors: int, positions: int = 0) -> None:
-        """Allow for messages about the rows of a step.
+        """Raise the size limits so that messages can describe the ``rows`` of a step.
 
-        They hold ids, lengths and versions as digits, and for each of the ``tensors`` on links the
-        rows' versions and digests in parts. A row of so many ``positions`` may be packed with as
-        many texts.
+        They hold ids, lengths and versions as digits, and the rows' versions and partial digests
+        for each of the ``tensors`` on links. A packed row may hold as many texts as it has
+        ``positions``.
         """
         self._max[_HEADER] = _SMALL + (96 + 2 * positions) * rows
         self._max[_RESULT] = _SMALL + 96 * rows + tensors * (_DIGITS * PARTS + 48 * rows)
@@ -100,7 +100,7 @@ class Control:
     # Messages within a step, at most one on each numbered topic.
 
     def expect(self, topic: int, source: int, max_bytes: int) -> None:
-        """Post the receive for what ``source`` will ``tell`` on a topic in this step."""
+        """Post the receive for the value that ``source`` sends on a topic in this step."""
         self._max[_TOPICS + topic] = _SMALL + max_bytes
         self._post(_TOPICS + topic, source)
 

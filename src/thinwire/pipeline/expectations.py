@@ -1,7 +1,7 @@
 """The learned predictions of a rank's links: save, compare and reset them.
 
 Both ends of a link learn the same. At intervals they compare hashes; if these differ, both ends
-start to learn anew, which costs bits but does not affect correctness.
+learn from scratch, which costs bits but does not affect correctness.
 """
 
 from __future__ import annotations
@@ -95,7 +95,8 @@ class LearnedExpectations:
         return written
 
     def load(self, folder: Path, written: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-        """Restore the predictions that ``save`` wrote; returns by link why some start anew."""
+        """Restore the predictions that ``save`` wrote, and return by link why some start from
+        scratch."""
         reasons = {}
         for end in self._held:
             end.state.forget()
@@ -105,7 +106,7 @@ class LearnedExpectations:
             if not entries:
                 reasons[end.name] = "the checkpoint holds nothing"
             elif entries[0]["scheme"] != str(end.link.scheme):
-                reasons[end.name] = f"it was of {entries[0]['scheme']}, not of {end.link.scheme}"
+                reasons[end.name] = f"saved for {entries[0]['scheme']}, not {end.link.scheme}"
             else:
                 try:
                     end.read(folder / _file_of(end.where))
@@ -135,7 +136,7 @@ class LearnedExpectations:
                     raise ValueError("the checkpoint holds nothing")
                 file, spec = files[0]
                 if scheme(spec).evaluated() != end.link.scheme:
-                    raise ValueError(f"it was of {spec}")
+                    raise ValueError(f"saved for {spec}")
                 end.read(file)
             except (ValueError, OSError, SafetensorError) as error:
                 end.state.forget()
@@ -148,6 +149,6 @@ def _file_of(where: Mapping[str, Any]) -> str:
 
 
 def lines(reasons: Iterable[Mapping[str, str]], what: str) -> list[str]:
-    """Return a line for each link about what happens to its predictions, with the reason."""
+    """Return a line for each link that says ``what`` happens to its predictions, and why."""
     reason_of = {name: reason for by_link in reasons for name, reason in by_link.items()}
     return [f"link {name} {what} ({reason})" for name, reason in sorted(reason_of.items())]

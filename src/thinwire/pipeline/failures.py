@@ -37,7 +37,7 @@ class Failures:
     def check(self) -> None:
         """Raise LinkError if the pipeline was aborted."""
         if self.reason is not None:
-            raise LinkError(f"this pipeline has given up: {self.reason}")
+            raise LinkError(f"this pipeline was aborted: {self.reason}")
 
     @contextlib.contextmanager
     def shared(self) -> Iterator[None]:
@@ -46,7 +46,7 @@ class Failures:
         try:
             yield
         except BaseException as error:
-            # after an error in a sender thread, this one only hears that its neighbour gives up
+            # after an error in a sender thread, this one only hears that its neighbour aborts
             in_threads = (end.outgoing.error_in_thread for end in self._ends)
             origin = origin_of(next(filter(None, in_threads), error), self._rank)
             kind, self.reason = reason_of(origin, self._rank)

@@ -96,7 +96,7 @@ def _doubt_of(module: nn.Module) -> str | None:
     if isinstance(module, _BatchNorm):
         return "mixes the rows of a micro-batch in training mode"
     if isinstance(module, _InstanceNorm) and module.track_running_stats:
-        return "counts what it sees in training mode"
+        return "tracks running statistics in training mode"
     return None
 
 
@@ -122,9 +122,9 @@ class Watch:
         self._tensors: dict[str, tuple[Tensor, int, int]] | None = None  # with version, address
 
     def changed(self) -> str | None:
-        """Return what has changed since the last step, in one line; None if nothing has.
+        """Describe the change since the last step in one line, or return None if there is none.
 
-        Changes before the first step are no error, as no outputs are stored yet, unless a
+        Changes before the first step are not an error, as no outputs are cached yet, unless a
         checkpoint was loaded.
         """
         current, index = self._look(), self.stage.stage_index
@@ -132,7 +132,7 @@ class Watch:
             if self.expected not in (None, self.digest()):
                 return (
                     f"stage {index} is frozen, and its weights are not those of the checkpoint, "
-                    f"which remembers what they computed: load them, {_MAKE_NEW}"
+                    f"which has cached their outputs: load them, {_MAKE_NEW}"
                 )
             if is_trainable(self.stage.submod):
                 return (
@@ -146,8 +146,8 @@ class Watch:
         if change is None:
             return None
         return (
-            f"stage {index} was frozen, and what it computed is remembered; since "
-            f"the last step it is not: {change}; {_MAKE_NEW}"
+            f"stage {index} was frozen and its outputs are cached, but it has changed since "
+            f"the last step: {change}; {_MAKE_NEW}"
         )
 
     @contextlib.contextmanager
@@ -190,7 +190,7 @@ def _difference(
     """Return which tensor has changed, or None."""
     for name in before.keys() | after.keys():
         if name not in before or name not in after:
-            return f"{name!r} came or went"
+            return f"{name!r} was added or removed"
         (tensor, *old_state), (new_tensor, *new_state) = before[name], after[name]
         if tensor is not new_tensor or old_state != new_state:
             return f"{name!r} has been changed"
@@ -205,10 +205,10 @@ def _random_state(device: torch.device) -> tuple[Any, ...]:
 
 
 class Frozen:
-    """The constant stages, from the first on, as known to all ranks.
+    """The leading constant stages, as known to all ranks.
 
-    stages: this rank's. doubts: the result of ``doubt`` for each stage of the pipeline. edges:
-    those whose receiver stores what it gets.
+    ``stages`` are those of this rank. ``doubts`` has the result of ``doubt`` for each stage of the
+    pipeline. ``edges`` are the edges whose receiver caches its inputs.
     """
 
     def __init__(
@@ -251,8 +251,7 @@ class Frozen:
         return self._inputs.known(boundaries, inputs, keys, lengths, texts)
 
     def changed(self) -> str | None:
-        """Return what has changed in this rank's stages since the last step; None if nothing
-        has."""
+        """Describe a change in this rank's stages since the last step, or return None."""
         reasons = [watch.changed() for watch in self._watches]
         return next((why for why in reasons if why), None)
 

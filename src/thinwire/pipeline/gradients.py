@@ -30,8 +30,8 @@ class Replicas(Protocol):
     def average(self, scale: float, told: Any) -> list[Any]:
         """Average all gradients in place; if one is not finite, some are NaN on all ranks.
 
-        State changes wait for ``settle``. ``told``: a JSON value for the other replicas; returns
-        those of all.
+        State changes wait for ``settle``. ``told`` is a JSON value to send to the other replicas,
+        and the values of all replicas are returned.
         """
 
     def settle(self, counts: bool) -> None:
@@ -43,13 +43,14 @@ class Replicas(Protocol):
 
 
 class Slices(Protocol):
-    """The ranks that hold other slices of this rank's matrices, each in a pipeline of its own."""
+    """The ranks that hold the other tensor-parallel shards of this rank's matrices, each in a
+    pipeline of its own."""
 
     def holds(self, parameter: nn.Parameter) -> bool:
-        """Return whether a parameter is a slice; all these ranks have the others alike."""
+        """Return whether a parameter is a shard; all other parameters are equal on these ranks."""
 
     def agree(self, stop: bool) -> tuple[float, bool]:
-        """Return the sum of squares of all slices' gradients, and whether any rank is to stop."""
+        """Return the sum of squares of all shards' gradients, and whether any rank is to stop."""
 
     def abort(self, kind: str, why: str) -> None:
         """Tell these ranks that this one aborts, with the name and text of its error."""
@@ -87,11 +88,11 @@ class Gradients:
         return earlier
 
     def gather(self, earlier: Earlier, scale: float, message: Any, step: int) -> list[Any]:
-        """Combine the gradients after ``step``: average over replicas, divide by ``scale``, sum
-        tied ones.
+        """Average the gradients of ``step`` over replicas, divide them by ``scale``, and sum tied
+        ones.
 
-        Then add the ``earlier`` ones. Returns what all replicas have ``told``. Error feedback waits
-        for ``settle``.
+        The ``earlier`` gradients are added afterwards. Returns the ``message`` of every replica.
+        Error feedback waits for ``settle``.
         """
         replicas = [message]
         if self._replicas is not None:
@@ -121,10 +122,10 @@ class Gradients:
                 others.abort(kind, why)
 
     def square_norm(self) -> float:
-        """Return the sum of squares of this rank's gradients; a tied one counts only at one owner,
-        a slice not at all.
+        """Return the sum of squares of this rank's gradients.
 
-        Replicas whose gradients differ say what it is for all, so that they clip alike.
+        A tied gradient counts at only one owner, and tensor-parallel shards are left out. If the
+        gradients of replicas differ, the reducer supplies a common value, so that all clip equally.
         """
         shared: float | None = getattr(self._replicas, "square_norm", None)
         if shared is not None:

@@ -56,7 +56,7 @@ _DRAIN_SECONDS = 1.0
 
 
 class _RankReport(NamedTuple):
-    """What a rank reports to the others at the end of a step."""
+    """The values that a rank reports to the others at the end of a step."""
 
     loss: float
     tokens: int
@@ -336,9 +336,11 @@ class Pipeline:
             lines += [
                 f"samples run through frozen stages once more ({r})" for r in input_errors if r
             ]
-            lines += learned_lines(prediction_errors, "learns its predictions anew")
+            lines += learned_lines(prediction_errors, "learns its predictions from scratch")
             if not self._expectations.conclude(digests):
-                lines.append("predictions differ at the two ends of a link: they are learned anew")
+                lines.append(
+                    "predictions differ at the two ends of a link: both start from scratch"
+                )
             lines += sorted({reason for reason in tied_errors if reason})
             if not self._references.compare(self._control.gather_setup):
                 lines.append("references that differ at the two ends of a link are dropped")
@@ -585,7 +587,7 @@ class Pipeline:
             return dataclasses.replace(result, aux_loss=aux_loss)
 
     def _planned(self, request: Request) -> StepPlan:
-        """Return the step's plan; if this replica refuses it, the other replicas are told."""
+        """Return the step's plan; if this replica refuses it, notify the other replicas."""
         try:
             return self._agreement.plan(request)
         except ValueError as error:
@@ -764,8 +766,8 @@ class Pipeline:
             self._control.deadline = max(self._control.deadline, turns * self.deadline)
 
     def _settle(self) -> None:
-        """Free the sent buffers, as all ranks have received everything, and end the start-up
-        deadlines."""
+        """Free the sent buffers, as all ranks have received everything, and end the longer timeouts
+        of the first step."""
         self.transport.flush(self.deadline)
         self._control.deadline = self.deadline
         for end in self._ends:

@@ -1,4 +1,4 @@
-"""How the devices of a pipeline's ranks decide who carries an edge, and where it is coded."""
+"""Decide from the devices of the ranks which backend carries an edge, and where it is encoded."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _LOG = logging.getLogger(__name__)
 
 
 def describe(stages: Sequence[PipelineStage]) -> dict[str, Any]:
-    """Return what the other ranks must know of this one for ``Placement``, as JSON values."""
+    """Describe this rank for the ``Placement`` of the other ranks, as JSON values."""
     kind = stages[0].device.type
     direct = any(f"{kind}:" in b and b in dist.get_backend_config(stages[0].group) for b in _DIRECT)
     return {

@@ -82,7 +82,7 @@ class Storage:
             raise ValueError(f"{name}={value!r}: a whole number from {least}")
         folder: Any = self.folder
         if not isinstance(folder, str | Path | None):
-            raise ValueError(f"folder={folder!r} is no path")
+            raise ValueError(f"folder={folder!r} is not a path")
         object.__setattr__(self, "folder", None if folder is None else Path(folder))
 
     @property
@@ -348,7 +348,7 @@ class LinkReferences:
         self.repairs += len(keys)
         if isinstance(link, LinkSender):
             _LOG.warning(
-                "link %s: the two ends did not hold the same of %d samples; they are sent anew",
+                "link %s: the references of %d samples differed at the two ends; resending them",
                 name,
                 len(keys),
             )

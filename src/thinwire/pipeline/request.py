@@ -39,9 +39,9 @@ def input_error(
     n_microbatches: int,
     fixed: bool,
 ) -> str | None:
-    """Return what is wrong with the first stage's inputs, in one line; None if they are valid.
+    """Return a one-line error message for the first stage's inputs, or None if they are valid.
 
-    ``fixed``: an edge uses torch's own operations, which accept only the declared shape.
+    ``fixed`` is whether an edge uses torch's own operations, which accept only the declared shape.
     """
     inputs, next_ids = request.inputs, request.next_ids
     if len(inputs) != len(boundaries):
@@ -79,8 +79,8 @@ def input_error(
 
 
 def context_error(context: Any, rows: int | None) -> str | None:
-    """Return what is wrong with a step's ``context`` for this number of rows (None: any); None if
-    valid."""
+    """Return an error message for the ``context`` of ``rows`` rows (None for any number), or None
+    if it is valid."""
     if context is None:
         return None
     if not isinstance(context, Mapping):
@@ -119,7 +119,8 @@ def context_digests(context: Mapping[str, Tensor] | None) -> dict[str, str]:
 
 
 def _ids_error(what: str, ids: Any, rows: int | None) -> str | None:
-    """Return what is wrong with the ids of ``rows`` rows (None: of any number); None if valid."""
+    """Return an error message for the ids of ``rows`` rows (None for any number), or None if they
+    are valid."""
     if ids is None:
         return None
     row_count = "rows" if rows is None else rows
@@ -136,7 +137,7 @@ def _ids_error(what: str, ids: Any, rows: int | None) -> str | None:
 
 
 def _scale_error(loss_scale: Any) -> str | None:
-    """Return what is wrong with a loss scale; None if it is valid."""
+    """Return an error message for a loss scale, or None if it is valid."""
     if loss_scale is None:
         return None
     if isinstance(loss_scale, int | float) and 0 < loss_scale <= sys.float_info.max:

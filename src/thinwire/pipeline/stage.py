@@ -102,12 +102,12 @@ class PipelineStage(pipelining.PipelineStage):
         self.stopwatch = devices.Stopwatch(self.device)
         #: Whether a micro-batch's loss is a mean over its rows, of which others may have more.
         self.mean_loss = False
-        #: What torch's own operations have sent of activations and gradients, where edges are its.
+        #: The traffic of activations and gradients on edges that use torch's own operations.
         self.activations = LinkCounters(stage_index, "forward", "off")
         self.gradients = LinkCounters(stage_index - 1, "backward", "off")
         #: Watches the forward of a stage that may be skipped.
         self.watch: Watch | None = None
-        #: Micro-batches of the step whose output nobody will read.
+        #: The micro-batches of the step that can be skipped, as nobody will read their output.
         self.resting: frozenset[int] = frozenset()
         #: Further keyword arguments of the module's forward.
         self.options: Mapping[str, Any] = {}
@@ -144,7 +144,7 @@ class PipelineStage(pipelining.PipelineStage):
         owners = self.stage_index_to_group_rank
         return self.is_first or owners[self.stage_index - 1] == self.group_rank
 
-    # What the schedule asks for: no operations of its own where an edge is ours.
+    # The schedule's hooks. They return no operations for an edge with compressed links.
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> list[Any]:
         if self.previous is None:
@@ -221,7 +221,7 @@ class PipelineStage(pipelining.PipelineStage):
         elif not self._is_skipped(mb_index):
             super().set_local_bwd_input(next_stage_bwd_outputs, mb_index)
 
-    # Compute, on what has arrived.
+    # The forward and backward passes, on the received tensors.
 
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         if self.router_loss is None or not self._plan.train:
@@ -235,7 +235,7 @@ class PipelineStage(pipelining.PipelineStage):
             release_gradients(self)
         if self.previous is not None:
             release_inputs(self)
-            # whatever comes is taken in, for the next visits
+            # Messages are decoded even if the stage is skipped, to update the references.
             received = self.previous.incoming.receive(fwd_chunk_id, wanted=not is_skipped)
             if not is_skipped:
                 super().set_local_fwd_input(self._on_device(received), fwd_chunk_id)

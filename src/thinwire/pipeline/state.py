@@ -125,7 +125,7 @@ def load_references(
         if entry is None:
             reasons[name] = "the checkpoint holds none"
         elif scheme(entry["scheme"]).keyed != link.scheme.keyed:
-            reasons[name] = f"they were of {entry['scheme']}, not of {link.scheme}"
+            reasons[name] = f"saved for {entry['scheme']}, not {link.scheme}"
         else:
             try:
                 tensors = checkpoint.restore(
@@ -193,14 +193,14 @@ def load_tied(tied: TiedGradients, folder: Path, written: str | None) -> str | N
     """Restore ``tied`` from ``save_tied``; returns a line if that is not possible."""
     if written is None or not tied.state():
         return None
-    reason = f"it was of {written}, not of {tied.exchange}"
+    reason = f"saved for {written}, not {tied.exchange}"
     if written == str(tied.exchange):
         try:
             tied.load(load_file(folder / _TIED_FILE))
             return None
         except (ValueError, OSError, SafetensorError) as error:
             reason = str(error)
-    return f"what was lost of tied gradients is dropped ({reason})"
+    return f"the error feedback of tied gradients is dropped ({reason})"
 
 
 def without_references(reasons: Mapping[str, str]) -> list[str]:

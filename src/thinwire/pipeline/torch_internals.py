@@ -1,7 +1,7 @@
 """The undocumented parts of torch's pipeline schedules that thinwire uses.
 
 Nothing else in thinwire refers to an undocumented name of torch's engine, so that a different
-release needs changes only here. ``missing`` says what a release lacks.
+release needs changes only here. ``missing`` finds attributes that a release lacks.
 """
 
 from __future__ import annotations

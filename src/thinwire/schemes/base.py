@@ -158,7 +158,7 @@ class End(ABC):  # noqa: B024  its two roles are abstract
     #: By micro-batch, which values a message has transmitted, bool [rows, n]: masks for the link in
     #: the other direction. None if that link does not use them.
     supports: dict[int, Tensor] | None = None
-    #: What both ends have learned for predicting the tensor, if they do.
+    #: The state that both ends have learned for predicting the tensor, if any.
     learned: Expectations | None = None
     #: This rank's end of the forward link for the same tensor, if this scheme uses activations.
     activations: End | None = None

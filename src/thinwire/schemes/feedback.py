@@ -206,7 +206,7 @@ class _FeedbackSender(Sender):
 def _coded(
     coder: Codec, x: Tensor, visit: Visit, rows: Sequence[int], space: Space
 ) -> tuple[Tensor, Tensor]:
-    """Encode ``rows`` of ``x`` [all rows, n]; return the payload, and what it decodes to."""
+    """Encode ``rows`` of ``x`` [all rows, n]; return the payload and its decoded values."""
     part, lengths = rows_at(x, rows), lengths_at(visit, rows)
     payload = coder.encode(part, len(rows), lengths, seeds_at(visit, rows), space.rest)
     space.took(payload)

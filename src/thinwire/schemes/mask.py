@@ -68,8 +68,8 @@ class SharedMask(Scheme):
 
 
 class MaskEnd(End):
-    """One end of the backward link; ``masks`` has, by micro-batch, what the forward link has
-    transmitted."""
+    """One end of the backward link. ``masks`` has, by micro-batch, the positions that the forward
+    link has transmitted."""
 
     def __init__(self, codec: TopK, name: str) -> None:
         self._codec, self._name = codec, name

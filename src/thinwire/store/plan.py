@@ -25,7 +25,7 @@ class Visit(enum.Enum):
     FIRST = "first"  # no reference, or one of another length: a value that becomes the reference
     AGAIN = "again"  # the reference is there: its change
     REPEAT = "repeat"  # the sample's second occurrence in this step: a value, state untouched
-    UNKEPT = "unkept"  # no room for a reference: a value, state untouched
+    UNKEPT = "unkept"  # no capacity for a reference: a value, state untouched
 
 
 @dataclasses.dataclass(frozen=True)

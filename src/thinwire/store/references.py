@@ -16,7 +16,7 @@ from thinwire.store.reference import Reference
 from thinwire.store.slots import slot_size
 from thinwire.store.tier import Tier
 
-#: Digests are compared in this many parts; if one differs, only its keys are sent anew.
+#: Digests are compared in this many parts; if one differs, only its keys are sent again.
 PARTS = 64
 _MASK = (1 << 64) - 1
 

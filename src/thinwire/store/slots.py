@@ -2,7 +2,7 @@
 
 There is one file for each slot size. A slot that a checkpoint names is never overwritten: a new row
 goes elsewhere, and the slot is free once the checkpoint is released. A checkpoint is therefore a
-list of slots, and costs only what has changed since the last one.
+list of slots, and costs only the rows that have changed since the last one.
 
 Rows of many lengths need slots of many sizes. If the files may not grow any further, free slots at
 the end of other files are released, then larger slots are used.

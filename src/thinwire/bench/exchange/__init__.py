@@ -1,1 +1,1 @@
-"""``thinwire bench exchange``: what replicas take to average over a shaped link."""
+"""``thinwire bench exchange``: measure how long replicas take to average over a shaped link."""

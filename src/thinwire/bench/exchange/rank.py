@@ -18,7 +18,7 @@ from thinwire.bench.hosts import serve
 from thinwire.data_parallel import GradientReducer, averages_of
 from thinwire.data_parallel.exchanges import Local, exchange
 
-_WARM_UP = 2  # DistributedDataParallel forms its buckets anew after the first step
+_WARM_UP = 2  # DistributedDataParallel rebuilds its buckets after the first step
 
 
 class _Matrices(nn.Module):

@@ -33,7 +33,7 @@ _UNSHAPED_RATE = 100e9  # bit/s of the kernel's link when the ranks emulate a sl
 
 @dataclass(frozen=True)
 class PipelineBenchmark:
-    """What to measure; rates in bit/s, latencies in seconds."""
+    """The cases to measure; bandwidths in bit/s, latencies in seconds."""
 
     rates: Sequence[float]
     latencies: Sequence[float]

@@ -81,7 +81,7 @@ def _course(command: LinkCommand) -> PipelineBenchmark:
         product = values[0] * values[-1] * (values[1] if len(values) > 1 else 0)
         if not 0 < product <= _MAX_VALUES:
             raise ConfigError(
-                f"--shape: '{options.shape}' is no shape of 1 to {_MAX_VALUES:,} values; write "
+                f"--shape: '{options.shape}' is not a shape of 1 to {_MAX_VALUES:,} values; write "
                 "4x256x128"
             )
         settings |= dict(zip(("rows", "positions", "features"), values, strict=True))
@@ -129,8 +129,8 @@ def _plans(texts: Sequence[str] | None) -> list[str]:
             forward, backward = driver.specs(plan)
             if not backward:
                 raise ConfigError(
-                    f"--plan: '{text}' is no plan; write {', '.join((*STOCK, *NAMED, AUTO))}, or "
-                    "both schemes, as 'delta(int4) / int8'"
+                    f"--plan: '{text}' is not a known plan; write "
+                    f"{', '.join((*STOCK, *NAMED, AUTO))}, or both schemes, as 'delta(int4) / int8'"
                 )
             try:
                 tw.Plan(forward, backward)

@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import Any
 
 PORT = 29611
-PLAIN_BYTES = 3 << 20  # or what the link carries in _PLAIN_S
+PLAIN_BYTES = 3 << 20  # or the bytes that the link carries in _PLAIN_S
 _PLAIN_S, _MIN_PLAIN_BYTES = 0.4, 200_000
 _ENDING_S = 10
 _TUN = "/dev/net/tun"
@@ -194,7 +194,7 @@ def _connect(port: Port, rate: float, burst: str) -> None:
         port.run(f"ip addr add {port.address}/24 dev {port.device}")
         port.run("ip link set lo up")
         port.run("sysctl -q -w net.ipv4.tcp_congestion_control=reno")
-        # after a pause a connection would begin anew with some packets for each round trip
+        # after a pause a connection would restart with a few packets per round trip
         port.run("sysctl -q -w net.ipv4.tcp_slow_start_after_idle=0")
     else:
         port.run(f"ip link set {port.device} master switch")

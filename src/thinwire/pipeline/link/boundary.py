@@ -11,10 +11,11 @@ from torch import Tensor
 
 
 class Layout(NamedTuple):
-    """What a model says of a tensor between its stages; without it sizes tell.
+    """A model's description of a tensor between its stages. Without one, it is inferred from the
+    sizes.
 
-    ``input``: the number of the model's input that has as many positions, in the second dimension.
-    ``is_hidden``: it is an activation, which is coded.
+    ``input`` is the index of the model's input that has as many positions, in the second dimension.
+    ``is_hidden`` is whether the tensor is an activation, which is compressed.
     """
 
     input: int | None
@@ -62,11 +63,12 @@ class Boundary:
 
 @dataclasses.dataclass(frozen=True)
 class MicroBatch:
-    """What both ends know of one micro-batch: its rows, their samples and valid positions.
+    """The description of one micro-batch that both ends have: its rows, their samples and valid
+    positions.
 
-    ``known``: all its rows have the inputs that they had at their samples' last visits.
-    ``context``: what else this rank was given of its rows, by name. ``texts``: the lengths of
-    the texts in each row, if rows are packed.
+    ``known`` is whether all rows have the same inputs as at their samples' last visits. ``context``
+    holds these rows of the step's context tensors, by name. ``texts`` has the lengths of the texts
+    in each row, if rows are packed.
     """
 
     rows: int
@@ -79,13 +81,13 @@ class MicroBatch:
 
 @dataclasses.dataclass(frozen=True)
 class StepPlan:
-    """What both ends know of a step before anything is posted; ``next_keys``: of the next one.
+    """The description of a step that both ends have before any receive is posted.
 
-    ``frozen``: so many stages, from the first on, compute the same at each visit of a sample.
-    ``loss_scale``: what the loss is multiplied by before it goes back, None where it is not.
-    ``dense``: values travel as they are, and leave the state that codecs without loss would.
-    ``measure``: senders find out what coding loses. ``positions_of``: the positions of each input
-    of the model, where it has several.
+    ``next_keys`` are the sample ids of the next step. ``frozen`` is the number of leading stages
+    that compute the same output at each visit of a sample. ``loss_scale`` multiplies the loss
+    before the backward pass, unless it is None. With ``dense``, values are sent uncompressed and
+    leave the state that lossless codecs would. With ``measure``, senders measure the compression
+    error. ``positions_of`` has the number of positions of each input, if the model has several.
     """
 
     step: int
@@ -102,7 +104,7 @@ class StepPlan:
     positions_of: tuple[int | None, ...] = ()
 
     def shape(self, boundary: Boundary, rows: int) -> tuple[int, ...]:
-        """The largest shape of a tensor in a micro-batch of so many rows."""
+        """Return the largest shape of a tensor in a micro-batch of ``rows`` rows."""
         shape = boundary.shape_for(rows, self.seq_len)
         follows = boundary.layout.input if boundary.layout and self.positions_of else None
         positions = self.positions_of[follows] if follows is not None else None

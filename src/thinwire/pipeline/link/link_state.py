@@ -99,7 +99,7 @@ class LinkEnd(ABC):
 
     def repair(self, keys: Sequence[int]) -> None:
         """Drop the references of ``keys``, as the other end does too, so that their next visit
-        sends them anew."""
+        sends them again."""
         for index in self.stores:
             self.states[index].repair(keys)
 
@@ -246,7 +246,7 @@ class LinkEnd(ABC):
         return 1.0 / max(positions, 1)
 
     def _keys(self, microbatch: int) -> tuple[int, ...] | None:
-        """Return what identifies the rows of a micro-batch: sample ids, or slots in the batch."""
+        """Return the keys of the rows of a micro-batch: sample ids, or slots in the batch."""
         microbatches = self.plan.microbatches
         if not self.by_slot:
             return microbatches[microbatch].keys

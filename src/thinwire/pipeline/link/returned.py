@@ -1,4 +1,4 @@
-"""Validate what a scheme returned: a message larger than its receiver announced would end both
+"""Validate the results of a scheme: a message larger than its receiver announced would end both
 processes.
 
 Schemes may come from plug-ins, and the other end knows only what they declare.
@@ -17,7 +17,7 @@ _KINDS = frozenset(Kind) - {Kind.ABSENT, Kind.NONFINITE, Kind.CONTROL, Kind.ABOR
 
 
 def fault_of_sections(sections: object, shape: Sequence[int], most: int) -> str | None:
-    """Return what is wrong with the sections of a tensor of ``shape``; None if they are valid.
+    """Return an error message for the sections of a tensor of ``shape``; None if they are valid.
 
     ``most``: the payload bytes that the scheme has declared.
     """
@@ -29,7 +29,9 @@ def fault_of_sections(sections: object, shape: Sequence[int], most: int) -> str 
     for section in sections:
         payload = section.payload
         if payload.dtype != torch.uint8 or payload.dim() != 1 or not payload.is_contiguous():
-            return f"its sender returned a payload that is no contiguous 1-D uint8: {payload.dtype}"
+            return (
+                f"its sender returned a payload that is not contiguous 1-D uint8: {payload.dtype}"
+            )
         if section.kind not in _KINDS or section.shape != tuple(shape):
             name = getattr(section.kind, "name", section.kind)
             return f"its sender returned a section of kind {name} and shape {section.shape}"
@@ -49,7 +51,7 @@ def fault_of_sections(sections: object, shape: Sequence[int], most: int) -> str 
 
 
 def fault_of_tensor(y: object, shape: Sequence[int]) -> str | None:
-    """Return what is wrong with the decoded tensor of ``shape``; None if it is valid."""
+    """Return an error message for the decoded tensor of ``shape``; None if it is valid."""
     if isinstance(y, Tensor) and y.shape == tuple(shape):
         return None
     actual = f"shape {tuple(y.shape)}" if isinstance(y, Tensor) else type(y).__name__

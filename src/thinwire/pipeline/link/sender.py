@@ -101,7 +101,7 @@ class LinkSender(LinkEnd):
         self._drafts: dict[int, _Draft] = {}
         self._declared: set[tuple[Any, ...]] = set()  # tensors that were checked already
         self._last: _Deferred | None = None
-        #: What the sender thread has raised while it encoded.
+        #: The exception that the sender thread has raised while encoding.
         self.error_in_thread: Exception | None = None
         #: Where the first non-finite gradient of this step occurred.
         self.flagged = ""
@@ -300,7 +300,7 @@ class LinkSender(LinkEnd):
                 add_gains(gained, state.gained)
             state.gained.clear()
             state.sent = None
-            self.timers.encode_s -= time.thread_time() - start  # measuring is no part of encoding
+            self.timers.encode_s -= time.thread_time() - start  # measuring is not part of encoding
         return sections
 
     def _values(self, section: Section, boundary: Boundary, microbatch: int) -> int:

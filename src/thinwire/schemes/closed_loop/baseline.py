@@ -19,7 +19,7 @@ _EXACT = REFERENCE_FORMATS["fp32"]
 
 @dataclasses.dataclass
 class Baseline:
-    """What both ends know about some rows before these are decoded.
+    """The information that both ends have about some rows before they are decoded.
 
     base: their references, float32 [rows, n]; None: zeros. expected: the predicted values beyond
     the base; None: no prediction. change: whether the rows are sent as changes.

@@ -33,10 +33,11 @@ KIND_OF = {
 
 @dataclasses.dataclass(frozen=True)
 class LoopCoding:
-    """What a scheme tells its ends. ``name``: its spec. ``ref``: the storage format of references;
-    None: no references. ``by``: the sources from which values and changes are predicted.
+    """The configuration that a scheme passes to its ends.
 
-    ``reseeds``: send the value if the change has more energy.
+    ``name`` is its spec. ``ref`` is the storage format of references, or None if there are none.
+    ``by`` names the sources from which values and changes are predicted. With ``reseeds``, the
+    value is sent if the change has more energy.
     """
 
     name: str

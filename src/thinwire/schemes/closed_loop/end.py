@@ -27,7 +27,7 @@ _LEARNED = "learned."
 
 
 class LoopEnd(End):
-    """Holds the references, the step's plan, and what both ends learn for predictions.
+    """Holds the references, the step's plan, and the learned state for predictions.
 
     New references are written beside the old ones, and replace them when the whole tensor is coded,
     so that an error changes nothing. The replaced tensors are reused for the next message.
@@ -66,7 +66,7 @@ class LoopEnd(End):
         return self.store
 
     def keys_of(self, visit: Visit) -> tuple[int, ...]:
-        """Return what identifies the rows of a visit: their keys, or their indices if nothing is
+        """Return the identifiers of the rows of a visit: their keys, or their indices if nothing is
         stored."""
         return keys_of(visit) if self.store is not None else tuple(range(len(visit.lengths)))
 
@@ -246,7 +246,7 @@ class LoopEnd(End):
         visit: Visit,
         shape: tuple[int, ...],
     ) -> Baseline | None:
-        """Return what both ends know about ``rows`` before these are decoded as ``kind``.
+        """Return the baseline of ``rows``, known to both ends before they are decoded as ``kind``.
 
         None if that is nothing, or only their references.
         """

@@ -170,7 +170,7 @@ class FastExpected(FastMessage):
         return _Buffers(prediction, y, after, observed, follows)
 
     def _commit(self, buffers: _Buffers) -> None:
-        """Update the references, and record what was observed for learning."""
+        """Update the references, and record the observations for learning."""
         end, group, learned = self._end, self._group, self._learned
         rows, width = self.form.shape[0], self.form.width
         if self._change:

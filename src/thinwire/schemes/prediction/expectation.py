@@ -181,7 +181,7 @@ class Expectation:
         self.tables.learn(ids, values, largest)
 
     def _fit(self, samples: Sequence[_Sample]) -> None:
-        """Fit the map to what the tables leave of ``samples``."""
+        """Fit the map to the residual of ``samples`` after the tables."""
         if self.fit is None or not samples or len({len(sample.source.T) for sample in samples}) > 1:
             return
         ids = [torch.cat(part) for part in zip(*[sample.ids for sample in samples], strict=True)]

@@ -1,4 +1,4 @@
-"""Tables by several ids in sequence, each learning what those before it leave."""
+"""A sequence of tables by several ids, each of which learns the residual of the earlier ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from thinwire.schemes.prediction.table import Table
 
 
 class Tables:
-    """``count`` tables, whose sizes and width follow from what they learn."""
+    """``count`` tables, whose sizes and width follow from their training data."""
 
     def __init__(self, count: int) -> None:
         self._count = count
