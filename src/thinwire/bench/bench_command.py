@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from thinwire.bench import OPS, ROW
 from thinwire.bench.option_values import number, writable
@@ -71,7 +71,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire bench`` with these arguments and return its exit code. Raises ConfigError."""
     parser = Parser(
         prog="thinwire bench",
-        description="Measure on this machine what codecs cost, or what a pipeline gains.",
+        description="Benchmark codecs, pipelines or gradient exchanges on this machine.",
         epilog=_EXAMPLES,
     )
     parser.add_argument("what", nargs="?", help="what to measure: codecs, pipeline or exchange")
@@ -127,7 +127,7 @@ def _parser() -> Parser:
 def _size(text: str) -> int:
     match = re.fullmatch(r"([0-9]{1,12})([KMG]?)", text.strip().upper())
     if match is None:
-        raise ConfigError(f"--sizes: '{text}' is no number of values; write 64K, 4M or 4194304")
+        raise ConfigError(f"--sizes: '{text}' is not a number of values; write 64K, 4M or 4194304")
     numel = int(match[1]) * _SUFFIXES[match[2]]
     if numel % ROW or not 0 < numel < _MAX_SIZE:
         raise ConfigError(
@@ -185,16 +185,12 @@ def measure(options: Options) -> int:
             line.show,
         )
     report.show(console(to_stderr=options.json), document)
-    _write(options, document)
-    return 0
-
-
-def _write(options: Options, document: dict[str, Any]) -> None:
-    text = json.dumps(document, indent=1)
+    text = json.dumps(document, indent=1) + "\n"
     if options.json:
-        sys.stdout.write(text + "\n")
+        sys.stdout.write(text)
     if options.out is not None:
         try:
-            options.out.write_text(text + "\n")
+            options.out.write_text(text)
         except OSError as error:
             raise ConfigError(f"--out: can't write {options.out}: {error.strerror}") from None
+    return 0

@@ -65,12 +65,11 @@ def _whole(tensors: Sequence[Tensor | None]) -> Tensor:
 
 
 @requirement("spec", "its string, parsed, gives an equal exchange with the same string")
-def spec(subject: Exchange) -> str | None:
+def spec(subject: Exchange) -> None:
     need_spec(subject, "exchange", exchange)
-    return None
 
 
-@requirement("mean", "what comes out is near the mean of what the ranks have given")
+@requirement("mean", "the result is close to the mean of the ranks' inputs")
 def mean(subject: Exchange) -> str | None:
     given = [_given(rank) for rank in range(RANKS)]
     with on(f"{len(SHAPES)} tensors of {RANKS} ranks, {_STEPS} steps"):
@@ -82,12 +81,7 @@ def mean(subject: Exchange) -> str | None:
                 numels = [0 if x is None else x.numel() for x in step.means]
                 need(numels == sizes, f"tensors of {numels} values, not {sizes}")
         expected = torch.stack([_whole(step) for rank in given for step in rank]).sum(0) / RANKS
-        actual = (
-            torch.stack(
-                [_whole(step_result.means) for rank in results for step_result in rank]
-            ).sum(0)
-            / RANKS
-        )
+        actual = torch.stack([_whole(s.means) for rank in results for s in rank]).sum(0) / RANKS
         share = float(actual @ expected / (expected @ expected))
         need(share > 0.01, f"{100 * share:.3g} % of the mean")
         if not subject.has_momentum:
@@ -96,8 +90,8 @@ def mean(subject: Exchange) -> str | None:
     return f"over {_STEPS} steps {100 * error:.2g} % from the sum of the means"
 
 
-@requirement("agree", "all ranks have the same to the bit, unless `agrees` is False")
-def agree(subject: Exchange) -> str | None:
+@requirement("agree", "all ranks get bit-identical results, unless `agrees` is False")
+def agree(subject: Exchange) -> None:
     if not subject.agrees:
         raise NotApplicable("agrees is False: each rank has a mean of its own")
     results = _results(subject, [_given(rank) for rank in range(RANKS)])
@@ -108,7 +102,6 @@ def agree(subject: Exchange) -> str | None:
                 all(equal(steps_of_rank[step].means, first) for steps_of_rank in results),
                 "other values on other ranks",
             )
-    return None
 
 
 @requirement("closer", "ranks come closer to each other where `agrees` is False")
@@ -125,16 +118,16 @@ def closer(subject: Exchange) -> str | None:
             values = list(_step(averager, values).means)
         return before, _whole(values)
 
-    with on(f"{_STEPS} steps, each on what came of the one before"):
+    with on(f"{_STEPS} steps, each on the result of the previous one"):
         pairs = together(work)
         before, after = (torch.stack(rank_values) for rank_values in zip(*pairs, strict=True))
         ratio = float((after - after.mean(0)).norm() / (before - before.mean(0)).norm())
         need(ratio < 0.9, f"they are {ratio:.2g} times as far apart as before")
-    return f"{_STEPS} steps leave {100 * ratio:.2g} % of what lay between them"
+    return f"{_STEPS} steps leave {100 * ratio:.2g} % of the distance between them"
 
 
 @requirement("absent", "a tensor that some ranks lack counts as zeros there")
-def absent(subject: Exchange) -> str | None:
+def absent(subject: Exchange) -> None:
     if subject.averages != "gradients":
         raise NotApplicable(f"no rank lacks {subject.averages}")
     given = [_given(rank, steps=1) for rank in range(RANKS)]
@@ -150,11 +143,10 @@ def absent(subject: Exchange) -> str | None:
                 step.present == expected,
                 f"rank {rank} finds {step.present} of them, not {expected}",
             )
-    return None
 
 
-@requirement("finite", "where a rank's value is not finite no rank has a mean, and nothing moves")
-def finite(subject: Exchange) -> str | None:
+@requirement("finite", "if a value is not finite, no rank has a mean and no state changes")
+def finite(subject: Exchange) -> None:
     plain = [_given(rank) for rank in range(RANKS)]
 
     def work(rank: int, transport: Transport) -> tuple[list[bool], object, object]:
@@ -171,11 +163,10 @@ def finite(subject: Exchange) -> str | None:
         for rank, (missing, before, after) in enumerate(together(work)):
             need(missing[3], f"rank {rank} has a mean of it")
             need(equal(before, after), f"the state of rank {rank} has changed")
-    return None
 
 
-@requirement("state", "from its saved state it goes on as if nothing had happened")
-def state(subject: Exchange) -> str | None:
+@requirement("state", "it resumes exactly from its saved state")
+def state(subject: Exchange) -> None:
     given = [_given(rank) for rank in range(RANKS)]
 
     def work(rank: int, transport: Transport) -> list[Sequence[Tensor | None]]:
@@ -193,22 +184,20 @@ def state(subject: Exchange) -> str | None:
         for unbroken, *repeated in together(work):
             for values in repeated:
                 need(equal(list(values), list(unbroken)), "other values than without a stop")
-    return None
 
 
-@requirement("input", "the tensors that it is given stay as they are")
-def unchanged(subject: Exchange) -> str | None:
+@requirement("input", "its input tensors are not modified")
+def unchanged(subject: Exchange) -> None:
     given = [_given(rank, steps=2) for rank in range(RANKS)]
     before = [[[x.clone() for x in step if x is not None] for step in rank] for rank in given]
     _results(subject, given)
     with on(f"{len(SHAPES)} tensors"):
         need(equal(given, before), "they were changed")
-    return None
 
 
-@requirement("replicas", "replicas of a small model train over it, and end with one model")
-def replicas(subject: Exchange) -> str | None:
-    def work(rank: int, transport: Transport) -> tuple[float, float, list[Tensor]]:
+@requirement("replicas", "replicas train with it, and end equal unless `agrees` is False")
+def replicas(subject: Exchange) -> None:
+    def work(rank: int, transport: Transport) -> tuple[float, float, list[Tensor], bool]:
         model = small_model()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.02 if subject.has_momentum else 0.1)
         averages = averages_of(
@@ -228,15 +217,16 @@ def replicas(subject: Exchange) -> str | None:
             need(not skipped, f"step {step + 1} is skipped")
             optimizer.step()
             averages.end_step(step == _TRAINED - 1)
-        return losses[0], losses[-1], [p.detach().clone() for p in model.parameters()]
+        # local steps agree only if the exchange inside them does
+        agrees = subject.agrees and averages.agrees
+        return losses[0], losses[-1], [p.detach().clone() for p in model.parameters()], agrees
 
     with on(f"{_TRAINED} steps of {RANKS} ranks"):
         results = together(work)
         first, last = (sum(result[k] for result in results) / RANKS for k in (0, 1))  # type: ignore[misc]
         need(last < 0.9 * first, f"the loss went from {first:.3g} to {last:.3g}")
         same = all(equal(result[2], results[0][2]) for result in results)
-        need(same or not subject.agrees, "parameters differ between ranks")
-    return None
+        need(same or not results[0][3], "parameters differ between ranks")
 
 
 _TRAINED = 40
@@ -258,6 +248,5 @@ def small_loss(model: nn.Module, rank: int, step: int) -> Tensor:
     return loss
 
 
-REQUIREMENTS = (spec, mean, agree, closer, absent, finite, state, unchanged, replicas)
 #: For exchanges after several local steps.
 OF_PROGRESS = (spec, replicas)

@@ -1,4 +1,5 @@
-"""Requirements on the ends of a scheme: what they send and return, without side effects."""
+"""Requirements on the ends of a scheme: their messages and results, and the absence of side
+effects."""
 
 from __future__ import annotations
 
@@ -25,13 +26,12 @@ _SOME = 8
 
 
 @requirement("spec", "its string, parsed, gives an equal scheme with the same string")
-def spec(scheme: Scheme) -> str | None:
+def spec(scheme: Scheme) -> None:
     need_spec(scheme, "scheme", tw.scheme)
-    return None
 
 
 @requirement("shapes", "a receiver returns finite floats of the shape that was sent")
-def shapes(scheme: Scheme) -> str | None:
+def shapes(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in steps(_SOME):
         _, received = ends.step(step)
@@ -41,11 +41,10 @@ def shapes(scheme: Scheme) -> str | None:
                 fits = y.shape == x.shape and y.dtype.is_floating_point
                 need(fits, f"{y.dtype} {tuple(y.shape)}")
                 need(bool(torch.isfinite(y).all()), "values that are not finite")
-    return None
 
 
-@requirement("direction", "what is received does not point away from what was sent")
-def direction(scheme: Scheme) -> str | None:
+@requirement("direction", "received values do not point away from the sent ones")
+def direction(scheme: Scheme) -> None:
     ends, inner = Ends(scheme), 0.0
     for step in steps(_SOME):
         _, received = ends.step(step)
@@ -54,11 +53,10 @@ def direction(scheme: Scheme) -> str | None:
             sent, returned = (values.reshape(rows, -1).double() for values in (x, y))
             inner += sum(float(sent[r, :n] @ returned[r, :n]) for r, n in enumerate(visit.lengths))
     need(inner >= 0, f"their inner product is {inner:.3g}: is a sign inverted?")
-    return None
 
 
 @requirement("dtypes", "bfloat16, float16 and float64 are coded as float32 is")
-def dtypes(scheme: Scheme) -> str | None:
+def dtypes(scheme: Scheme) -> None:
     for dtype in (torch.bfloat16, torch.float16, torch.float64):
         ends = Ends(scheme)
         for step in steps(_SOME):
@@ -68,11 +66,10 @@ def dtypes(scheme: Scheme) -> str | None:
                 with on(describe_microbatch(visit, x)):
                     need(y.numel() == x.numel(), f"{y.numel()} values")
                     need(bool(torch.isfinite(y).all()), "values that are not finite")
-    return None
 
 
 @requirement("padding", "values beyond a row's length change no byte and are received as zeros")
-def padding(scheme: Scheme) -> str | None:
+def padding(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in steps(_SOME):
         padded = []
@@ -84,15 +81,14 @@ def padding(scheme: Scheme) -> str | None:
         (sent, received), (others, _) = ends.step(step), other.step(padded)
         for k, (visit, x) in enumerate(step):
             with on(describe_microbatch(visit, x)):
-                need(sent[k] == others[k], "the bytes depend on what is beyond the length")
+                need(sent[k] == others[k], "the bytes depend on the padding")
                 for row, size in enumerate(visit.lengths):
                     rest = received[k].reshape(len(visit.lengths), WIDTH)[row, size:]
                     need(not rest.any(), f"row {row} has values beyond its length")
-    return None
 
 
 @requirement("sizes", "at most row_nbytes are sent of a row, and longer rows never need fewer")
-def sizes(scheme: Scheme) -> str | None:
+def sizes(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -110,14 +106,13 @@ def sizes(scheme: Scheme) -> str | None:
     for n in (*range(70), 127, 128, 129, 1000):
         with on(f"row_nbytes({n}, torch.float32)"):
             size = scheme.row_nbytes(n, torch.float32)
-            need(type(size) is int and size >= 0, f"{size!r} is no number of bytes")
+            need(type(size) is int and size >= 0, f"{size!r} is not a number of bytes")
             need(size >= before, f"{size}, but {before} for a shorter row")
             before = size
-    return None
 
 
 @requirement("out", "the bytes are the same where `out` has room for them")
-def out(scheme: Scheme) -> str | None:
+def out(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -136,36 +131,34 @@ def out(scheme: Scheme) -> str | None:
                 other.take(sent, k, visit)
         ends.end()
         other.end()
-    return None
 
 
 @requirement("keys", "without sample ids it works, or, if it says needs_keys, raises ValueError")
-def keys(scheme: Scheme) -> str | None:
+def keys(scheme: Scheme) -> None:
     ends, visit = Ends(scheme), make_visit(None, [WIDTH])
     x = normal(1, POSITIONS, FEATURES)
     with on(describe_microbatch(visit, x)):
         if not scheme.needs_keys:
             ends.step([(visit, x)])
-            return None
+            return
         try:
             ends.step([(visit, x)])
         except ValueError:
-            return None
+            return
         raise Broken("it was coded, though needs_keys is true")
 
 
-@requirement("repeatable", "two senders that are given the same send the same")
-def repeatable(scheme: Scheme) -> str | None:
+@requirement("repeatable", "two senders with equal inputs send equal bytes")
+def repeatable(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for number, step in enumerate(steps(2 * _SOME)):
         sections, expected = ends.step(step, shuffled=number), other.step(step, shuffled=number)
         with on(describe_microbatch(*step[0])):
             need(equal(sections, expected), "other bytes or values")
-    return None
 
 
 @requirement("generators", "the global generators of torch, numpy and Python are left alone")
-def generators(scheme: Scheme) -> str | None:
+def generators(scheme: Scheme) -> None:
     ends = Ends(scheme)
     for step in steps(_SOME):
         before = generators_now()
@@ -173,11 +166,10 @@ def generators(scheme: Scheme) -> str | None:
         with on(describe_microbatch(*step[0])):
             moved = [name for name, state in generators_now().items() if state != before[name]]
             need(not moved, f"the generator of {', '.join(moved)} has moved")
-    return None
 
 
 @requirement("input", "a sender neither changes nor keeps the tensor that it is given")
-def unchanged(scheme: Scheme) -> str | None:
+def unchanged(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in map(ends.announced, steps(_SOME)):
         ends.begin(step)
@@ -188,39 +180,21 @@ def unchanged(scheme: Scheme) -> str | None:
                 sent = on_the_wire(ends.sender.encode(before, k, visit))
                 need(torch.equal(before, x), "it was changed")
                 before.zero_()
-                need(sent == other.send(x, k, visit), "what was sent depends on later changes")
+                need(sent == other.send(x, k, visit), "the message depends on later changes")
                 ends.take(sent, k, visit)
                 other.take(sent, k, visit)
         ends.end()
         other.end()
         with on(describe_microbatch(*step[0])):
             need(equal(ends.states, other.states), "the state has changed with it, afterwards")
-    return None
 
 
-@requirement("alias", "what a receiver returns is no part of its state")
-def alias(scheme: Scheme) -> str | None:
+@requirement("alias", "a receiver's result shares no memory with its state")
+def alias(scheme: Scheme) -> None:
     ends, other = Ends(scheme), Ends(scheme)
     for step in steps(_SOME):
         sections, expected = ends.step(step), other.step(step)
         with on(describe_microbatch(*step[0])):
-            need(equal(sections, expected), "the state has changed with what was returned")
+            need(equal(sections, expected), "the state has changed with the returned tensor")
         for y in sections[1]:
             y.fill_(7)
-    return None
-
-
-REQUIREMENTS = (
-    spec,
-    shapes,
-    direction,
-    dtypes,
-    padding,
-    sizes,
-    out,
-    keys,
-    repeatable,
-    generators,
-    unchanged,
-    alias,
-)

@@ -59,7 +59,9 @@ def check_deadline(seconds: float) -> None:
 def check_numbers(window: int, seed: int, max_grad_norm: float | None) -> None:
     """Raise ValueError for invalid settings of a pipeline."""
     if not isinstance(window, int) or window < 1:
-        raise ValueError(f"window={window!r}: a whole number of receives to post ahead, from 1")
+        raise ValueError(
+            f"window={window!r}: the number of receives to post ahead must be a positive integer"
+        )
     if not isinstance(seed, int):
         raise ValueError(f"seed={seed!r} is not an integer")
     if max_grad_norm is not None and not (
@@ -115,21 +117,32 @@ class Agreement:
             if mismatch:
                 raise ValueError(mismatch)
             self._mode = announced["train"]
-        limits = self._limits
-        plan = step_plan(
-            announced,
-            self.step,
-            limits.microbatches,
-            limits.seed,
-            self._frozen.count,
-            request.context,
-        )
+        plan = self._step_plan(announced, request.context)
         if mismatch:
             with self._failures.shared():
                 for end in self._ends:
                     end.outgoing.begin_step(plan)  # so that the receivers hear of the error
                 raise ValueError(mismatch)
         return plan
+
+    def _step_plan(self, header: dict[str, Any], context: Mapping[str, Tensor] | None) -> StepPlan:
+        """Return the plan that follows from a header."""
+        ids, lengths, known = header["ids"], header["lengths"], header["known"]
+        count, texts = self._limits.microbatches, header.get("texts", ())
+        return StepPlan(
+            self.step,
+            header["train"],
+            split_rows(header["rows"], ids, lengths, count, known, context, texts),
+            header["seq_len"],
+            header["codec"],
+            self._limits.seed,
+            None if header["next"] is None else tuple(header["next"]),
+            self._frozen.count,
+            header["loss_scale"],
+            header["dense"],
+            header["measure"],
+            tuple(header["positions_of"]),
+        )
 
     def _announcement(self, first: PipelineStage, request: Request) -> dict[str, Any]:
         """Return the step's header, or the error in the first stage's inputs."""
@@ -160,7 +173,7 @@ class Agreement:
         microbatch_rows = -(-rows // self._limits.microbatches)
         part = {name: tensor[:microbatch_rows] for name, tensor in context.items()}
         for end in self._ends:
-            for link in (end.outgoing, end.incoming):
+            for link in end.links:
                 try:
                     link.check_context(part, microbatch_rows, seq_len)
                 except ValueError as error:
@@ -184,7 +197,7 @@ class Agreement:
                 f"rank {self._rank} was called for another kind of step than the first stage's rank"
             )
         if ids is not None and not isinstance(ids, Tensor):
-            return f"rank {self._rank} was given sample_ids that are no tensor"
+            return f"rank {self._rank} was given sample_ids that are not a tensor"
         if ids is not None and header["ids"] not in (None, keys_of(ids)):
             return f"rank {self._rank} was given other sample_ids than the first stage's rank"
         if lengths is not None and header["lengths"] != row_lengths(lengths).tolist():
@@ -226,9 +239,10 @@ def sizes_of(request: Request) -> tuple[int, int | None]:
 
 
 def header(request: Request, known: str | None) -> dict[str, Any]:
-    """Return what the first stage's rank announces about a step, as JSON values.
+    """Return the header with which the first stage's rank announces a step, as JSON values.
 
-    ``known``: a digit for each row, 1 if its input is the same as at the sample's last visit.
+    ``known`` has a digit for each row, which is 1 if its input is the same as at the sample's last
+    visit.
     """
     rows, seq_len = sizes_of(request)
     ids, following, lengths = request.sample_ids, request.next_ids, request.lengths
@@ -259,36 +273,10 @@ def _texts(request: Request) -> list[list[int]]:
 
 
 def _positions_of(inputs: Sequence[Tensor]) -> list[int | None]:
-    """The positions of each input; of a single one ``seq_len`` tells."""
+    """Return the number of positions of each input, or nothing for a single input, for which
+    ``seq_len`` suffices."""
     lengths = [x.shape[1] if x.dim() > 1 else None for x in inputs]
     return lengths if len(lengths) > 1 else []
-
-
-def step_plan(
-    header: dict[str, Any],
-    step: int,
-    n_microbatches: int,
-    seed: int,
-    frozen: int = 0,
-    context: Mapping[str, Tensor] | None = None,
-) -> StepPlan:
-    """Return the plan that follows from a header."""
-    ids, lengths, known_keys = header["ids"], header["lengths"], header["known"]
-    texts = header.get("texts", ())
-    return StepPlan(
-        step,
-        header["train"],
-        split_rows(header["rows"], ids, lengths, n_microbatches, known_keys, context, texts),
-        header["seq_len"],
-        header["codec"],
-        seed,
-        None if header["next"] is None else tuple(header["next"]),
-        frozen,
-        header["loss_scale"],
-        header["dense"],
-        header["measure"],
-        tuple(header["positions_of"]),
-    )
 
 
 def split_rows(

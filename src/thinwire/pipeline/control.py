@@ -10,7 +10,7 @@ from typing import Any
 from thinwire import frame
 from thinwire.counters import LinkCounters
 from thinwire.errors import FrameError, LinkError
-from thinwire.frame import Direction, Kind, Place, Section
+from thinwire.frame import Direction, Kind, Place
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.store.references import PARTS
 
@@ -52,11 +52,11 @@ class Control:
         return [r for r in range(len(self.addresses)) if r != self.rank]
 
     def allow_rows(self, rows: int, tensors: int, positions: int = 0) -> None:
-        """Allow for messages about the rows of a step.
+        """Raise the size limits so that messages can describe the ``rows`` of a step.
 
-        They hold ids, lengths and versions as digits, and for each of the ``tensors`` on links the
-        rows' versions and digests in parts. A row of so many ``positions`` may be packed with as
-        many texts.
+        They hold ids, lengths and versions as digits, and the rows' versions and partial digests
+        for each of the ``tensors`` on links. A packed row may hold as many texts as it has
+        ``positions``.
         """
         self._max[_HEADER] = _SMALL + (96 + 2 * positions) * rows
         self._max[_RESULT] = _SMALL + 96 * rows + tensors * (_DIGITS * PARTS + 48 * rows)
@@ -100,7 +100,7 @@ class Control:
     # Messages within a step, at most one on each numbered topic.
 
     def expect(self, topic: int, source: int, max_bytes: int) -> None:
-        """Post the receive for what ``source`` will ``tell`` on a topic in this step."""
+        """Post the receive for the value that ``source`` sends on a topic in this step."""
         self._max[_TOPICS + topic] = _SMALL + max_bytes
         self._post(_TOPICS + topic, source)
 
@@ -131,30 +131,25 @@ class Control:
         return Place(self.run if sub != _INIT else 0, sequence, sub, 0xFFFF, Direction.CONTROL)
 
     def _post(self, sub: int, source: int) -> None:
-        if (sub, source) not in self._posted:
-            self._posted[sub, source] = self._receive_from(source, sub, self._max[sub])
+        if (sub, source) in self._posted:
+            return
+        try:
+            handle = self.transport.post_receive(self.addresses[source], sub, self._max[sub])
+        except TransportError as error:
+            raise self._error("from", source, error) from error
+        self._posted[sub, source] = handle
 
     def _send(self, sub: int, target: int, value: Any) -> None:
         section = frame.text_section(Kind.CONTROL, json.dumps(value, separators=(",", ":")))
-        place = self._place(sub)
         size = frame.nbytes([section])
         if size > self._max.get(sub, size):
             raise LinkError(f"a control message of {size} bytes; at most {self._max[sub]} are read")
-        self._transmit(place, section, target, sub, 0)
-
-    def _transmit(self, place: Place, section: Section, target: int, sub: int, values: int) -> None:
-        self.counters.count([section], frame.nbytes([section]), [values], True)
-        parts = frame.build(place, [section])
+        self.counters.count([section], size, [0], True)
+        parts = frame.build(self._place(sub), [section])
         try:
             self.transport.send(self.addresses[target], sub, parts)
         except TransportError as error:
             raise self._error("to", target, error) from error
-
-    def _receive_from(self, source: int, sub: int, max_bytes: int) -> Handle:
-        try:
-            return self.transport.post_receive(self.addresses[source], sub, max_bytes)
-        except TransportError as error:
-            raise self._error("from", source, error) from error
 
     def _error(self, direction: str, other: int, why: Exception) -> LinkError:
         own_name, other_name = f"rank {self.rank}", self._names[other]
@@ -163,19 +158,15 @@ class Control:
     def _receive(self, sub: int, source: int) -> Any:
         self._post(sub, source)
         place = self._place(sub)
-        (section,) = self._parse(self._posted.pop((sub, source)), place, source)
         try:
-            return json.loads(bytes(section.payload.numpy()))
-        except ValueError as error:
-            raise LinkError(f"rank {source} sent invalid JSON") from error
-
-    def _parse(self, handle: Handle, place: Place, source: int) -> list[Section]:
-        try:
-            data = self.transport.wait(handle, self.deadline)
+            data = self.transport.wait(self._posted.pop((sub, source)), self.deadline)
             actual, sections = frame.parse(data)
             frame.raise_abort(sections)
             if actual != place or len(sections) != 1:
                 raise FrameError(f"a frame for {actual} arrived where {place} was expected")
         except (TransportError, FrameError) as error:
             raise self._error("from", source, error) from error
-        return sections
+        try:
+            return json.loads(bytes(sections[0].payload.numpy()))
+        except ValueError as error:
+            raise LinkError(f"rank {source} sent invalid JSON") from error

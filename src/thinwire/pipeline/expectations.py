@@ -1,7 +1,7 @@
 """The learned predictions of a rank's links: save, compare and reset them.
 
 Both ends of a link learn the same. At intervals they compare hashes; if these differ, both ends
-start to learn anew, which costs bits but does not affect correctness.
+learn from scratch, which costs bits but does not affect correctness.
 """
 
 from __future__ import annotations
@@ -40,10 +40,6 @@ class _LearningEnd:
         """The name of the tensor, equal at both ends."""
         return f"{self.name} {self.where['tensor']}"
 
-    @property
-    def file(self) -> str:
-        return _file_of(self.where)
-
     def read(self, file: Path) -> None:
         """Restore the state from a file. Raises ValueError, OSError or SafetensorError."""
         self.state.load_state_dict(load_file(file))
@@ -55,7 +51,7 @@ class LearnedExpectations:
     """The learned predictions of all link ends on this rank."""
 
     def __init__(self, ends: Sequence[EdgeEnd]) -> None:
-        links = [link for end in ends for link in (end.outgoing, end.incoming)]
+        links = [link for end in ends for link in end.links]
         self._held = [
             _LearningEnd(place_of(link, index), link, state.learned)
             for link in links
@@ -93,14 +89,14 @@ class LearnedExpectations:
         written = []
         for end in self._held:
             tensors = end.state.state_dict()  # none, where nothing was learned yet
-            save_file(
-                {name: t.contiguous().cpu() for name, t in tensors.items()}, folder / end.file
-            )
+            on_host = {name: t.contiguous().cpu() for name, t in tensors.items()}
+            save_file(on_host, folder / _file_of(end.where))
             written.append({**end.where, "scheme": str(end.link.scheme)})
         return written
 
     def load(self, folder: Path, written: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-        """Restore the predictions that ``save`` wrote; returns by link why some start anew."""
+        """Restore the predictions that ``save`` wrote, and return by link why some start from
+        scratch."""
         reasons = {}
         for end in self._held:
             end.state.forget()
@@ -110,10 +106,10 @@ class LearnedExpectations:
             if not entries:
                 reasons[end.name] = "the checkpoint holds nothing"
             elif entries[0]["scheme"] != str(end.link.scheme):
-                reasons[end.name] = f"it was of {entries[0]['scheme']}, not of {end.link.scheme}"
+                reasons[end.name] = f"saved for {entries[0]['scheme']}, not {end.link.scheme}"
             else:
                 try:
-                    end.read(folder / end.file)
+                    end.read(folder / _file_of(end.where))
                 except (ValueError, OSError, SafetensorError) as error:
                     end.state.forget()
                     reasons[end.name] = str(error)
@@ -140,7 +136,7 @@ class LearnedExpectations:
                     raise ValueError("the checkpoint holds nothing")
                 file, spec = files[0]
                 if scheme(spec).evaluated() != end.link.scheme:
-                    raise ValueError(f"it was of {spec}")
+                    raise ValueError(f"saved for {spec}")
                 end.read(file)
             except (ValueError, OSError, SafetensorError) as error:
                 end.state.forget()
@@ -153,6 +149,6 @@ def _file_of(where: Mapping[str, Any]) -> str:
 
 
 def lines(reasons: Iterable[Mapping[str, str]], what: str) -> list[str]:
-    """Return a line for each link about what happens to its predictions, with the reason."""
+    """Return a line for each link that says ``what`` happens to its predictions, and why."""
     reason_of = {name: reason for by_link in reasons for name, reason in by_link.items()}
     return [f"link {name} {what} ({reason})" for name, reason in sorted(reason_of.items())]

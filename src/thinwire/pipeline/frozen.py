@@ -39,6 +39,7 @@ from thinwire.pipeline.inputs import Inputs
 from thinwire.pipeline.link.boundary import Boundary
 
 _LOG = logging.getLogger(__name__)
+_NOT_SKIPPED = "stage %d is frozen, but %s: its forward is not skipped"
 _MAKE_NEW = "make a new pipeline, or pass skip_frozen=False"
 
 
@@ -95,7 +96,7 @@ def _doubt_of(module: nn.Module) -> str | None:
     if isinstance(module, _BatchNorm):
         return "mixes the rows of a micro-batch in training mode"
     if isinstance(module, _InstanceNorm) and module.track_running_stats:
-        return "counts what it sees in training mode"
+        return "tracks running statistics in training mode"
     return None
 
 
@@ -121,9 +122,9 @@ class Watch:
         self._tensors: dict[str, tuple[Tensor, int, int]] | None = None  # with version, address
 
     def changed(self) -> str | None:
-        """Return what has changed since the last step, in one line; None if nothing has.
+        """Describe the change since the last step in one line, or return None if there is none.
 
-        Changes before the first step are no error, as no outputs are stored yet, unless a
+        Changes before the first step are not an error, as no outputs are cached yet, unless a
         checkpoint was loaded.
         """
         current, index = self._look(), self.stage.stage_index
@@ -131,7 +132,7 @@ class Watch:
             if self.expected not in (None, self.digest()):
                 return (
                     f"stage {index} is frozen, and its weights are not those of the checkpoint, "
-                    f"which remembers what they computed: load them, {_MAKE_NEW}"
+                    f"which has cached their outputs: load them, {_MAKE_NEW}"
                 )
             if is_trainable(self.stage.submod):
                 return (
@@ -145,8 +146,8 @@ class Watch:
         if change is None:
             return None
         return (
-            f"stage {index} was frozen, and what it computed is remembered; since "
-            f"the last step it is not: {change}; {_MAKE_NEW}"
+            f"stage {index} was frozen and its outputs are cached, but it has changed since "
+            f"the last step: {change}; {_MAKE_NEW}"
         )
 
     @contextlib.contextmanager
@@ -189,7 +190,7 @@ def _difference(
     """Return which tensor has changed, or None."""
     for name in before.keys() | after.keys():
         if name not in before or name not in after:
-            return f"{name!r} came or went"
+            return f"{name!r} was added or removed"
         (tensor, *old_state), (new_tensor, *new_state) = before[name], after[name]
         if tensor is not new_tensor or old_state != new_state:
             return f"{name!r} has been changed"
@@ -204,10 +205,10 @@ def _random_state(device: torch.device) -> tuple[Any, ...]:
 
 
 class Frozen:
-    """The constant stages, from the first on, as known to all ranks.
+    """The leading constant stages, as known to all ranks.
 
-    stages: this rank's. doubts: the result of ``doubt`` for each stage of the pipeline. edges:
-    those whose receiver stores what it gets.
+    ``stages`` are those of this rank. ``doubts`` has the result of ``doubt`` for each stage of the
+    pipeline. ``edges`` are the edges whose receiver caches its inputs.
     """
 
     def __init__(
@@ -219,8 +220,9 @@ class Frozen:
         constant = next((s for s, why in enumerate(doubts) if why), len(doubts))
         for stage in self._stages:
             stage.watch = Watch(stage) if stage.stage_index < constant else None
-            if stage.stage_index == constant and constant in self._edges:
-                _explain(stage, doubts[constant])
+            could_be_skipped = stage.stage_index == constant and constant in self._edges
+            if could_be_skipped and not is_trainable(stage.submod):
+                _LOG.warning(_NOT_SKIPPED, constant, doubts[constant])
         self._retreat(constant)
 
     def _retreat(self, constant: int) -> None:
@@ -249,8 +251,7 @@ class Frozen:
         return self._inputs.known(boundaries, inputs, keys, lengths, texts)
 
     def changed(self) -> str | None:
-        """Return what has changed in this rank's stages since the last step; None if nothing
-        has."""
+        """Describe a change in this rank's stages since the last step, or return None."""
         reasons = [watch.changed() for watch in self._watches]
         return next((why for why in reasons if why), None)
 
@@ -268,7 +269,7 @@ class Frozen:
         if not broken:
             return -1
         index, reason = min(broken)
-        _LOG.warning("stage %d is frozen, but %s: its forward is not skipped", index, reason)
+        _LOG.warning(_NOT_SKIPPED, index, reason)
         return index
 
     def conclude(self, reports: Iterable[int]) -> None:
@@ -302,10 +303,3 @@ class Frozen:
         """Restore ``inputs``; raises ValueError if they are invalid."""
         if self.count:
             self._inputs.load(inputs)
-
-
-def _explain(stage: WatchedStage, reason: str | None) -> None:
-    """Log why a stage that looks frozen is not skipped."""
-    if not is_trainable(stage.submod):
-        index = stage.stage_index
-        _LOG.warning("stage %d is frozen, but %s: its forward is not skipped", index, reason)

@@ -99,7 +99,7 @@ class LinkEnd(ABC):
 
     def repair(self, keys: Sequence[int]) -> None:
         """Drop the references of ``keys``, as the other end does too, so that their next visit
-        sends them anew."""
+        sends them again."""
         for index in self.stores:
             self.states[index].repair(keys)
 
@@ -131,7 +131,7 @@ class LinkEnd(ABC):
                 visits = [self.visit(boundary, k, shape) for k, shape in enumerate(shapes)]
                 state.begin_step(visits, plan.dense)
                 if len(self.boundaries) == 1:
-                    self.resting = self._at_rest(state)
+                    self.resting = self._skipped_microbatches(state)
                     if self.device.type == "cpu" and self.scaled_by is None:
                         self._foresee(state, visits, shapes, boundary.dtype)
 
@@ -164,7 +164,7 @@ class LinkEnd(ABC):
     def _spent(self, seconds: float) -> None:
         """Count CPU time of encoding or decoding."""
 
-    def _at_rest(self, state: Sender | Receiver) -> frozenset[int]:
+    def _skipped_microbatches(self, state: Sender | Receiver) -> frozenset[int]:
         """Return the micro-batches that need not be sent: constant stages would compute stored
         values again."""
         if self.place.direction == Direction.BACKWARD or self.place.edge >= self.plan.frozen:
@@ -246,7 +246,7 @@ class LinkEnd(ABC):
         return 1.0 / max(positions, 1)
 
     def _keys(self, microbatch: int) -> tuple[int, ...] | None:
-        """Return what identifies the rows of a micro-batch: sample ids, or slots in the batch."""
+        """Return the keys of the rows of a micro-batch: sample ids, or slots in the batch."""
         microbatches = self.plan.microbatches
         if not self.by_slot:
             return microbatches[microbatch].keys
