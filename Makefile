@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-fast test-torch test-zoo test-parity test-combinations test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-long test-fast test-torch test-zoo test-parity test-combinations test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -38,7 +38,11 @@ demo: $(VENV)/installed
 # Two processes, of which the one that is done first takes over tests of the other. All in one, for a
 # debugger: ARGS="-n 0 --pdb"
 test: $(VENV)/installed-dev
-	$(RUN) pytest -n 2 --dist worksteal $(ARGS)
+	$(RUN) pytest -n 2 --dist worksteal -m 'not long' $(ARGS)
+
+# The few tests that take ten seconds or more: three minutes.
+test-long: $(VENV)/installed-dev
+	$(RUN) pytest -n 2 --dist loadfile -m long $(ARGS)
 
 # What most changes touch, in two minutes: all but the tests that start processes or compare kernels.
 SLOW := distributed machines study bench check native store/test_tier.py schemes/test_two_ends.py \

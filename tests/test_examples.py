@@ -53,11 +53,13 @@ def test_the_example_of_replicas_ends_with_equal_weights(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("name", "bits"), [("accelerated", 4.61), ("trainer", 4.23)], ids=["Accelerate", "Trainer"]
 )
+@pytest.mark.long
 def test_other_libraries_loops_average_in_four_bits(tmp_path: Path, name: str, bits: float) -> None:
     last = example(tmp_path, 2, f"{name}.py")[-1]
     assert last.endswith(f"{bits:.2f} bits a value between replicas")
 
 
+@pytest.mark.long
 def test_a_pretrained_model_is_tuned_by_a_short_loop(tmp_path: Path) -> None:
     assert len(FINETUNE.with_name("pretrained.py").read_text().splitlines()) < 60
     (tmp_path / "text.txt").write_text(" ".join(saved.texts(120)))

@@ -192,6 +192,7 @@ def test_processes_equal_one_that_codes_their_shares_in_turn(pool, ranks):
         assert nbytes == 2 * (ranks - 1) / ranks * 1024 * (10 * 4.125 + 3 * 32) / 8
 
 
+@pytest.mark.long
 def test_four_bits_between_replicas_reach_round_off_where_sgd_has_a_floor(pool):
     assert max(pool.run(replica, 100, 8, 1800)) < 1e-12
     assert min(pool.run(replica, None, None, 400)) > 1e-3

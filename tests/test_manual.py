@@ -60,15 +60,15 @@ def test_every_page_that_the_code_names_is_there() -> None:
     assert [page for page in sorted(pages) if not (ROOT / page).exists()] == []
 
 
-def test_every_room_of_the_code_is_there() -> None:
+def test_every_package_of_the_code_is_there() -> None:
     text = FENCED.sub("", (ROOT / "docs" / "code.md").read_text(encoding="utf-8"))
     paths = re.findall(r"`([\w/]+(?:/|\.py))`", text)
     assert len(paths) > 40
     places = (
         ROOT,
-        *(ROOT / "src/thinwire" / room for room in ("", "train", "pipeline", "schemes")),
+        ROOT / "src/thinwire",
+        *(ROOT / "src/thinwire").iterdir(),
     )
-    places += (ROOT / "src/thinwire/data_parallel",)
     assert [p for p in paths if not any((place / p).exists() for place in places)] == []
 
 

@@ -93,6 +93,7 @@ def test_one_process_resumes_a_run_and_deletes_the_checkpoint_that_it_read(syste
 
 
 @pytest.mark.parametrize(("starts", "joins"), [("win32", "darwin"), ("darwin", "win32")])
+@pytest.mark.long
 def test_start_and_join_train_on_sent_data_and_save_at_ctrl_c(starts, joins, tmp_path):
     with Cluster(tmp_path) as cluster:
         with tarfile.open(tmp_path / "texts.tar", "w") as archive:

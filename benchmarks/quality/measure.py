@@ -30,11 +30,13 @@ import thinwire as tw
 from benchmarks.quality.cases import Case
 from thinwire.checkpoint import metrics, run_folder
 from thinwire.checkpoint.stop import Stop
+from thinwire.planning.choosing import planned
 from thinwire.resolving import consistency, spec_checks
 from thinwire.settings import by_name, config
 from thinwire.tasks.gpt import model
 from thinwire.tasks.gpt import text as data
-from thinwire.train import build, loop
+from thinwire.train import loop
+from thinwire.train.place import RankPlace
 
 _KEPT: tuple[str, ...] = (
     "val_loss",
@@ -100,15 +102,15 @@ def _train(settings: config.Config) -> dict[str, Any]:
     spec_checks.check_plan(settings)
     torch.set_num_threads(settings.threads or 1)
     text = data.load(settings.data, settings.model.context)
-    settings = build.planned(settings, text)
-    place = build.RankPlace(rank=0, world_size=1, device=torch.device("cpu"))
+    settings = planned(settings, text)
+    place = RankPlace(rank=0, world_size=1, device=torch.device("cpu"))
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch) / "run"
         dist.init_process_group(
             "gloo", init_method=f"file://{scratch}/rendezvous", rank=0, world_size=1
         )
         try:
-            run_folder.create(dataclasses.replace(settings, out=str(folder)))
+            run_folder.create(dataclasses.replace(settings.draft(), out=str(folder)))
             own = run_folder.begin(settings, folder, rank=0, local_rank=0)
             summary = loop.train(settings, text, place, own, Console(quiet=True), Stop())
         finally:

@@ -76,7 +76,9 @@ COMMANDS = {
     "generate": Command("continue a text with the model of a run", f"{_RUNS}:generate", True),
     "export": Command("write the model of a run as other libraries read it", f"{_RUNS}:export"),
     "recalibrate": Command(
-        "estimate the statistics of a run's batch normalizations anew", f"{_RUNS}:recalibrate", True
+        "estimate the statistics of a run's batch normalizations again",
+        f"{_RUNS}:recalibrate",
+        True,
     ),
     "compensate": Command("repair a run for use without its codec", f"{_RUNS}:compensate"),
     "shrink": Command("prune and decompose a model to a budget", f"{_RUNS}:shrink"),
@@ -86,17 +88,16 @@ COMMANDS = {
         f"{_RUNS}:doctor",
         True,
     ),
-    "data": Command("show what would be trained on, and how it was read", f"{_RUNS}:data"),
+    "data": Command("show the training samples, and how the data was read", f"{_RUNS}:data"),
     "plan": Command(
         "find out on which machines to train, and how, before anything is run",
         "thinwire.plan.plan_command:run",
     ),
     "study": Command(
-        "compare plans over seeds, and tell it in one table", "thinwire.study.study_command:run"
+        "compare plans over seeds, and show the results in one table",
+        "thinwire.study.study_command:run",
     ),
-    "inspect": Command(
-        "show what a run folder tells: progress, checkpoints, traffic", f"{_RUNS}:inspect"
-    ),
+    "inspect": Command("show the progress, checkpoints and traffic of a run", f"{_RUNS}:inspect"),
     "report": Command("write one web page on runs", "thinwire.report.page.report:run"),
     "watch": Command("show that page while they go on", "thinwire.report.page.watch:run"),
     "check": Command(

@@ -40,6 +40,7 @@ needs_namespaces = pytest.mark.skipif(not possible(), reason="no namespaces can 
 
 @needs_namespaces
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_rows_have_what_was_sent_taken_and_predicted(tmp_path: Path) -> None:
     plans = ["--plan", "stock bf16", "--plan", "int4 / int8"]
     shown = done(*COMMAND, *plans, "--json", cwd=tmp_path, timeout=250).stdout

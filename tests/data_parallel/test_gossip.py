@@ -126,6 +126,7 @@ def test_a_word_that_is_no_graph_is_one_line() -> None:
         exchange("powergossip:rnig")
 
 
+@pytest.mark.long
 def test_powergossip_reaches_consensus_at_its_known_rate(monkeypatch) -> None:
     monkeypatch.setitem(globals(), "SHAPES", {"matrix": (100, 100)})
     before, after = models("powergossip:ring", 500, ranks=8)

@@ -163,6 +163,7 @@ def slowed_from(rank: int, world_size: int, *others: Any) -> Outcome:
         return slowed(rank, world_size, *others)
 
 
+@pytest.mark.long
 def test_a_link_that_becomes_slower_in_a_run_gets_fewer_bits(pool: Pool, tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text(8 * TEXT)
     shape = ["--model.dim=64", "--model.context=64", "--train.samples=32", "--train.epochs=6"]

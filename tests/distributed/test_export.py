@@ -24,7 +24,7 @@ def trained_and_exported(rank, world_size, options, folders, out):
     home = run_folder.visit(config, folder, rank, 0)
     place = runs.place_of(config, rank, world_size)
     with mock.patch.object(export, "_CHUNK_BYTES", 1000):
-        export.export_at_end(dataclasses.replace(config, export_to=out), place, home)
+        export.export_at_end(dataclasses.replace(config.draft(), export_to=out), place, home)
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ import json
 import re
 from http.server import BaseHTTPRequestHandler
 
+import pytest
 import torch
 
 import thinwire as tw
@@ -143,6 +144,7 @@ def with_trainers(folder):
     print("all alike")
 
 
+@pytest.mark.long
 def test_trainer_equals_itself_with_raw_and_resumes_what_is_compressed(tmp_path):
     assert "all alike" in forks.as_ranks(functools.partial(with_trainers, tmp_path), 2, tmp_path)
 

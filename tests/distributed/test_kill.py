@@ -140,6 +140,7 @@ def at_every_point(rank: int, world_size: int, begun: str | None, whole: str, op
 
 
 @pytest.mark.parametrize("which", ["first", "third"])
+@pytest.mark.long
 def test_a_rank_that_is_killed_at_any_point_of_a_checkpoint_leaves_a_run_to_resume(
     which: str, pool: Pool, tmp_path: Path
 ) -> None:

@@ -56,6 +56,7 @@ def test_slices_learn_what_whole_matrices_learn(train, slices, options):
         ["--parallel.data=2", "--parallel.sync-every=3"],
     ],
 )
+@pytest.mark.long
 def test_slices_stay_alike_and_resume_to_the_bit(train, options):
     whole = train("whole", 4, SLICED, *options)
     saved = runs.digests(whole, ("model",))
@@ -98,7 +99,7 @@ def test_a_kind_goes_before_the_preset_and_an_option_before_the_file(tmp_path):
         ("--parallel.tensor=3", "model.heads 4 can't be shared"),
         ("--gradients=topk:0.1", "doesn't go with --gradients"),
         ("--nproc=3", "start 2 or a multiple"),
-        ("--forward=auto", "doesn't go with an automatic plan"),
+        ("--train.compile=eager", "doesn't go with --train.compile"),
         ("--plan.traffic=hybrid", "did you mean 'zhybrid'"),
         ("--plan.traffic.tensor_forward=delta(int4)", "tensor_forward: .* is a scheme"),
         ("--plan.traffic.min_bytes=few", "min_bytes"),

@@ -16,6 +16,7 @@ import thinwire as tw
 from tests import forks
 from tests.models import families
 
+pytestmark = pytest.mark.long
 ROWS = [{"input_ids": ids, "labels": ids} for ids in families.tokens(96)]
 LENGTH = len(ROWS[0]["input_ids"])
 #: Plain SGD has no state, and Trainer saves that of the first rank's optimizer only.

@@ -27,6 +27,7 @@ def cluster(tmp_path):
         yield made
 
 
+@pytest.mark.long
 def test_a_run_cut_a_hundred_times_equals_one_over_gloo(cluster, pool, tmp_path):
     words = ["--forward=raw", "--backward=raw", "--steps=130", "--checkpoint.every=20"]
     machines, draw, cuts = (cluster.train(*words), cluster.join()), random.Random(0), 0

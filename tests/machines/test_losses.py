@@ -39,6 +39,7 @@ def last_step(folder):
     ],
     ids=["gossip", "a stage of the first replica", "the first rank"],
 )
+@pytest.mark.long
 def test_a_run_keeps_going_without_a_killed_rank_and_resumes_with_it(words, killed, cluster):
     (folder := cluster.folder / "first").mkdir()
     words = [*TINY, *THREE, *words, f"--data.path={text_in(folder)}", "--parallel.keep-going"]
@@ -55,6 +56,7 @@ def test_a_run_keeps_going_without_a_killed_rank_and_resumes_with_it(words, kill
     assert "goes on after step 40" in resumed.stdout
 
 
+@pytest.mark.long
 def test_replicas_come_and_go(cluster):
     words = ["--nodes=3", *THREE, "--parallel.sync-every=20", "--pipeline.microbatches=1"]
     first = cluster.train(*words, "--steps=100000")

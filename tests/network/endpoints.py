@@ -49,6 +49,10 @@ def gloo(size: int = 2) -> list[Any]:
 NODES: list[Node] = []  # to be closed after a test
 
 
+async def meet(node: Node, cards: list[Any]) -> None:
+    node.meet(cards)
+
+
 def sealed(size: int = 2, relayed: bool = False, via: Any = lambda address: address) -> list[Any]:
     """Endpoints behind TLS; ``relayed``: none listens. ``via`` gives the way to the relay."""
     key = Key()
@@ -57,7 +61,7 @@ def sealed(size: int = 2, relayed: bool = False, via: Any = lambda address: addr
     nodes = [Node(key, address, "127.0.0.1", () if relayed else (0,)) for _ in range(size)]
     NODES.extend([relay, *nodes])
     for node in nodes:
-        node.run(node.meet([other.card for other in nodes]))
+        node.run(meet(node, [other.card for other in nodes]))
     return [SealedTransport(node, [other.card.name for other in nodes]) for node in nodes]
 
 

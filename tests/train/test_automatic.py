@@ -152,12 +152,12 @@ def test_a_shared_matrix_keeps_its_few_bits_where_links_are_left_to_torch() -> N
 
 def test_what_replicas_may_send_goes_with_when_they_exchange() -> None:
     def last(*words: str) -> str:
-        return [*_fitting(read_arguments(["--parallel.data=2", *words]), _ADAPTED)][-1]
+        return [*_fitting(resolve(read_arguments(["--parallel.data=2", *words])), _ADAPTED)][-1]
 
     assert last().startswith("local(sparseloco:")
     assert last("--parallel.sync-every=5").startswith("adaptive(")
     assert last("--checkpoint.every=3") == last()  # A checkpoint waits for the next exchange.
-    config = _with_gradients(read_arguments(["--parallel.data=2"]), last())
+    config = _with_gradients(resolve(read_arguments(["--parallel.data=2"])), last())
     assert (config.parallel.sync_every, config.plan.gradients) == (
         2,
         "sparseloco:0.25/sign2,decay=0.95",

@@ -65,7 +65,7 @@ def test_the_default_scheme_is_told_with_the_reason(words: tuple[str, ...], line
 def test_nothing_is_told_of_a_scheme_that_was_given() -> None:
     told: list[str] = []
     given = config("--forward=int4")
-    assert planned(given, TEXT, told.append) == given
+    assert planned(given, TEXT, told.append).draft() == given
     assert not told
 
 

@@ -256,6 +256,7 @@ def test_a_network_on_images_trains_in_processes_and_tells_its_accuracy(tmp_path
     assert not (tmp_path / "other").exists()
 
 
+@pytest.mark.long
 def test_torchrun_launches_the_same_run(plain: Run, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     subprocess.run(

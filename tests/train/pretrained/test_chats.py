@@ -91,6 +91,7 @@ OTHERS = {"deepseekv4_1_flash", "deepseekv4_1_flash_1017", "muse_spark"}
 IN_PARTS = {"idefics2", "idefics3", "llava_next", "smolvlm"}  # TRL's processors convert them
 
 
+@pytest.mark.long
 def test_the_templates_of_trl_count_the_tokens_that_trl_counts(tmp_path: Path) -> None:
     trl = pytest.importorskip("trl.chat_template_utils")
     files = Path(trl.__file__).with_name("chat_templates").glob("*.jinja")

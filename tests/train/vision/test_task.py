@@ -10,6 +10,7 @@ import torch
 from tests.images import idx_in, labelled, write_idx
 from thinwire.commands.arguments import read_arguments
 from thinwire.planning import step_time, storage
+from thinwire.planning.choosing import planned
 from thinwire.report import overview, step_costs
 from thinwire.resolving import consistency
 from thinwire.settings.config import Config, ConfigError
@@ -18,6 +19,7 @@ from thinwire.tasks.batches import Split
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.vision import task
 from thinwire.train import build
+from thinwire.train.place import RankPlace
 
 
 def made(folder: Path, *words: str) -> tuple[Config, Data, Split, Model]:
@@ -55,7 +57,7 @@ def test_the_default_scheme_follows_from_the_visits_of_a_variant(
 ) -> None:
     config, data, _, _ = made(tmp_path, *words)
     told: list[str] = []
-    build.planned(config, data, told.append)
+    planned(config, data, told.append)
     assert told[0].startswith(line)
 
 
@@ -107,7 +109,7 @@ def test_fewer_images_are_spread_over_all_and_more_than_there_are_is_one_line(
     assert len(some.validation) == len(every.validation)
     config, data, _, _ = made(tmp_path, "--train.samples=90")
     with pytest.raises(ConfigError, match=r"train.samples is 90, but .* has 48 samples to train"):
-        build.build(config, data, build.RankPlace(0, 1, torch.device("cpu")), tmp_path)
+        build.build(config, data, RankPlace(0, 1, torch.device("cpu")), tmp_path)
 
 
 def test_images_whose_activations_do_not_fit_are_one_line(

@@ -78,6 +78,10 @@ class Local(Exchange):
             )
         check_rounds(self.every, self.overlap, self.fragments)
 
+    @property
+    def agrees(self) -> bool:  # type: ignore[override]
+        return getattr(self.spec, "agrees", True)
+
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
     ) -> Averaging:
