@@ -59,7 +59,7 @@ def test_calls_of_tools_have_their_arguments_as_an_object() -> None:
     ("value", "says"),
     [
         ("plain words", "is a text, neither JSON"),
-        ([], "is no list of messages"),
+        ([], "is not a list of messages"),
         ([HI[0], "Hello"], "has str as message 2"),
         ([{"content": "Hi", "id": 3}], "has no role in message 1, only content, id"),
         ([{"role": "user"}], "has nothing that the user says in message 1"),

@@ -115,7 +115,7 @@ def test_packing_has_a_limit(folder):
         ("a.zip", b"PK\x03\x04 and no more", "damaged"),
         ("a.pkl", b"\x80\x04\x95", "a pickle"),
         ("a.xls", b"<html><table>", "a web page"),
-        ("a.parquet", b"PAR1 and no more", "no intact parquet file"),
+        ("a.parquet", b"PAR1 and no more", "not a valid parquet file"),
     ],
 )
 def test_a_file_that_cannot_be_read_is_named_with_the_cause(folder, name, content, cause):

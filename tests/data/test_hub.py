@@ -136,7 +136,7 @@ def test_what_was_fetched_is_read_without_the_hub(hub):
     hub.shutdown()
     hub.server_close()
     assert len(tables.read("shop/reviews/data/train.csv").tables) == 1
-    with pytest.raises(DataError, match=r"shop/other here, and http://127\S+ can't be asked"):
+    with pytest.raises(DataError, match=r"shop/other here, and http://127\S+ can't be reached"):
         tables.read("shop/other")
 
 
@@ -234,7 +234,7 @@ def test_a_card_decides_without_the_hub_too(hub):
     hub.shutdown()
     hub.server_close()
     assert texts("shop/card") == expected
-    with pytest.raises(DataError, match="can't be asked"):
+    with pytest.raises(DataError, match="can't be reached"):
         texts("shop/card/de")
 
 

@@ -41,7 +41,7 @@ def test_no_label_is_no_class() -> None:
     names = ("neg", "pos")
     assert [labels.spelled(v, names) for v in (0, 1, -1, 2, None)] == ["neg", "pos", *[None] * 3]
     assert [labels.spelled(v) for v in ("", " ", None, float("nan"), -1)] == [*[None] * 4, "-1"]
-    with pytest.raises(ValueError, match="list, no class"):
+    with pytest.raises(ValueError, match="list, not a class"):
         labels.spelled([1, 2])
 
 

@@ -52,7 +52,7 @@ def test_pictures_are_read_from_what_datasets_writes(form: str, tmp_path: Path) 
     assert grays(found.parts["train"]) == [0, 1, 3]
     assert grays(found.parts["validation"]) == [9]
     lacking = {thing.what: thing.count for thing in found.left_out if thing.why == "no label"}
-    assert lacking == {"the train part": 1, "the test part": 2}
+    assert lacking == {"the train split": 1, "the test split": 2}
 
 
 def test_a_table_without_a_column_for_the_classes_is_one_line(tmp_path: Path) -> None:
@@ -83,7 +83,7 @@ def test_images_of_cifar_are_pictures_too(tmp_path: Path) -> None:
     colours = [content[second + plane * 32 * 32] for plane in range(3)]
     assert grays(found.parts["train"])[1] == tuple(colours)
     (tmp_path / "train.bin").write_bytes(content[:-1])
-    with pytest.raises(DataError, match="lacks a file, or has a damaged one"):
+    with pytest.raises(DataError, match="not a multiple of the 3,074"):
         pictures.find(str(tmp_path))
 
 
@@ -145,7 +145,7 @@ def test_names_with_numbers_are_classes_unless_a_camera_gave_them(tmp_path: Path
     found = pictures.find(f"{tmp_path}/train,{tmp_path}/test")
     assert found is not None
     assert found.parts["train"].labels == ["cat", "cat", "dog", "dog"]
-    assert found.notes == ("the classes are in the names of the pictures",)
+    assert found.notes == ("the classes are in the names of the images",)
     with pytest.raises(DataError, match="in no folders"):
         pictures.find(str(tmp_path / "img"))
 

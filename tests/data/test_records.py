@@ -86,7 +86,7 @@ def test_a_file_that_is_named_is_trained_on_whatever_its_name(tmp_path: Path) ->
     assert sizes(load(tmp_path / "test.csv")) == {"train": 2}
     found = load(tmp_path / "test.csv", validation=str(tmp_path / "dev.csv"))
     assert sizes(found) == {"train": 2, "validation": 2}
-    with pytest.raises(DataError, match="only parts to validate or test on"):
+    with pytest.raises(DataError, match="only validation or test splits"):
         load(tmp_path)
 
 
@@ -215,7 +215,7 @@ GOOD = '{"text": "one", "label": 1}\n'
         ("a.jsonl", GOOD + '{"text": 5, "label": 1}', "a.jsonl line 2: 'text' is int, neither"),
         ("a.jsonl", '{"id": 1, "label": 1}', "line 1: there is neither a column 'text'"),
         ("a.jsonl", '{"text": "\\ud83d", "label": 1}', "line 1: 'text' has half a character"),
-        ("a.jsonl", '{"text": "a", "label": [1, 2]}', "line 1: 'label' is list, no class"),
+        ("a.jsonl", '{"text": "a", "label": [1, 2]}', "line 1: 'label' is list, not a class"),
         ("a.jsonl", '{"text": "a", "label": null}', "has no records but 1 with no label"),
         (
             "a.jsonl",

@@ -354,10 +354,10 @@ def test_a_spreadsheet_of_libreoffice_is_read_or_says_how_to_save_it(tmp_path, m
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        ('{"text": "a"}\n{"text": "b\n', "line 2 is no JSON"),
-        ('```json\n{"text": "a"}', "line 1 is no JSON: Expecting value, not '```json'"),
+        ('{"text": "a"}\n{"text": "b\n', "line 2 is not valid JSON"),
+        ('```json\n{"text": "a"}', "line 1 is not valid JSON: Expecting value, not '```json'"),
         ('[{"text": "a"},', "ends within its list"),
-        ('[{"text": "a"}, 3]', "line 1 is no JSON object"),
+        ('[{"text": "a"}, 3]', "line 1 is not a JSON object"),
         ("[" * 100_000, "nested too deep"),
         ('[{"text": "a"}]\n{"text": "b"}', "line 2 goes on after the end of its list"),
         ('{"a": [{"x": 1}], "b": [{"y": 1}]}', "several lists of records: a, b"),

@@ -237,7 +237,7 @@ def test_what_tied_weights_do_not_allow_is_refused(pool: Pool, tmp_path: Path) -
         (["--train.frozen=4"], "nothing would be left to train"),
         (
             ["--parallel.data=2", "--parallel.sync_every=2", "--pipeline.schedule=1F1B"],
-            "average apart",
+            "copies diverge",
         ),
         (["--model.dtype=bfloat16"], "small changes of weights would be lost"),
     ):

@@ -95,7 +95,7 @@ def test_a_kind_goes_before_the_preset_and_an_option_before_the_file(tmp_path):
 @pytest.mark.parametrize(
     ("option", "line"),
     [
-        ("--parallel.tensor=3", "model.heads 4 can't be shared"),
+        ("--parallel.tensor=3", "model.heads 4 is not a multiple"),
         ("--gradients=topk:0.1", "doesn't go with --gradients"),
         ("--nproc=3", "start 2 or a multiple"),
         ("--forward=auto", "doesn't go with an automatic plan"),

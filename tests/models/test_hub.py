@@ -78,7 +78,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         ("somebody/private", "no folder somebody/private, and no config.json for that id on http"),
         ("somebody/closed", "for a private model log in with 'hf auth login', or set HF_TOKEN"),
         ("somebody/old", "has no revision 'v0'; name a branch, tag or commit"),
-        ("somebody/down", r"can't be asked \(HfHubHTTPError: .*503.*; try again with a network"),
+        ("somebody/down", r"can't be reached \(HfHubHTTPError: .*503.*; try again with a network"),
         ("/nowhere/at/all", "there is no folder /nowhere/at/all$"),
         ("hub-", "there is no folder hub-; did you mean 'hub'"),
     ],

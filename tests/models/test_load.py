@@ -71,11 +71,11 @@ def test_a_missing_or_damaged_file_and_a_hostile_index_are_named(shards: Path) -
     with pytest.raises(ValueError, match=f"{name} is missing"):
         tw.load(shards, 0, 2)
     (shards / name).write_bytes(b"\xff" * 100)
-    with pytest.raises(ValueError, match="no intact safetensors file"):
+    with pytest.raises(ValueError, match="not a valid safetensors file"):
         tw.load(shards, 0, 2)
     kept["weight_map"]["model.embed_tokens.weight"] = "../secret.safetensors"
     index.write_text(json.dumps(kept))
-    with pytest.raises(ValueError, match="which is no file of it"):
+    with pytest.raises(ValueError, match="which is outside the model"):
         tw.load(shards, 0, 2)
     kept["weight_map"]["model.embed_tokens.weight"] = kept["weight_map"]["lm_head.weight"]
     index.write_text(json.dumps(kept))
@@ -89,10 +89,10 @@ def test_a_missing_or_damaged_file_and_a_hostile_index_are_named(shards: Path) -
 def test_weights_of_another_kind_or_shape_are_refused_with_what_to_do(tmp_path: Path) -> None:
     saved.save(tmp_path, "LlamaForCausalLM")
     (tmp_path / "model.safetensors").rename(tmp_path / "pytorch_model.bin")
-    with pytest.raises(ValueError, match="save it anew with transformers"):
+    with pytest.raises(ValueError, match="save it again with transformers"):
         tw.load(tmp_path, 0, 2)
     (tmp_path / "pytorch_model.bin").rename(tmp_path / "model.safetensors")
-    with pytest.raises(ValueError, match=r"embed_tokens.weight has shape .* as by its config"):
+    with pytest.raises(ValueError, match=r"embed_tokens.weight has shape .* as its config"):
         tw.load(tmp_path, 0, 2, hidden_size=32)
     with pytest.raises(ValueError, match=r"lacks .* of the model's weights"):
         tw.load(tmp_path, 1, 2, num_hidden_layers=8)
@@ -157,7 +157,7 @@ def test_adapters_that_begin_from_the_weights_are_refused(tmp_path: Path) -> Non
 
     saved.save(tmp_path)
     dora = peft.LoraConfig(r=2, target_modules=["q_proj"], use_dora=True)
-    with pytest.raises(ValueError, match="none of plain LoRA"):
+    with pytest.raises(ValueError, match="not plain LoRA"):
         tw.load(tmp_path, 0, 2, prepare=lambda model: peft.get_peft_model(model, dora))
 
 
@@ -182,7 +182,7 @@ def test_code_that_a_model_brings_is_neither_run_nor_asked_about(
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"auto_map": own}))
     (tmp_path / "mine.py").write_text("raise SystemExit('it was run')")
     monkeypatch.setattr("builtins.input", lambda *_: pytest.fail("it was asked about"))
-    with pytest.raises(ValueError, match="brings code of its own, which is not run"):
+    with pytest.raises(ValueError, match="needs custom code, which is not run"):
         tw.load(tmp_path, 0, 2)
-    with pytest.raises(ConfigError, match="no tokenizer: it brings code of its own"):
+    with pytest.raises(ConfigError, match="no tokenizer: it needs custom code"):
         Tokenizer(str(tmp_path))

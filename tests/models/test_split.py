@@ -203,5 +203,5 @@ class Residual(nn.Sequential):
 
 
 def test_a_subclass_that_runs_in_another_way_is_another_model() -> None:
-    with pytest.raises(ValueError, match="Residual is no architecture that is known"):
+    with pytest.raises(ValueError, match="Residual is not a known architecture"):
         tw.split(Residual(nn.Linear(4, 4), nn.Linear(4, 4)), 2)

@@ -214,7 +214,7 @@ def test_a_model_without_lists_is_cut_between_its_modules() -> None:
 
 @pytest.mark.parametrize(
     ("way", "why"),
-    [("remembers", "too much would have to be sent"), ("decides", "by values after 'embed'")],
+    [("remembers", "too much would have to be sent"), ("decides", "on values after 'embed'")],
 )
 def test_what_later_stages_would_not_know_is_found(way: str, why: str) -> None:
     with pytest.raises(ValueError, match=f"it has 1 piece, since .*{why}"):

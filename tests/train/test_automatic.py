@@ -109,7 +109,11 @@ def test_edges_are_spelled_in_settings() -> None:
     config = consistency.resolved(read_arguments(["--nproc=4", f"--plan.edges={text}"]))
     spec_checks.check_plan(config)
     assert plan_of(dataclasses.replace(config.plan, forward="tile")).schemes(0) is None
-    for wrong, says in (("0", "is no edge"), ("0: int4", "is no edge"), ("7: off", "names edge 7")):
+    for wrong, says in (
+        ("0", "is not an edge"),
+        ("0: int4", "is not an edge"),
+        ("7: off", "names edge 7"),
+    ):
         with pytest.raises(ConfigError, match=says):
             spec_checks.check_plan(
                 consistency.resolved(read_arguments(["--nproc=4", f"--plan.edges={wrong}"]))

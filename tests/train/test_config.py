@@ -188,12 +188,12 @@ BAD_FILES = [
     ("[model]\ndim = true\n", "model.dim = true is not a whole number"),
     ('[link]\ntransport = "glo"\n', "unknown value 'glo'; did you mean 'gloo'?"),
     ("model = 3\n", "unknown setting 'model'"),
-    ("[model\n", "is no valid TOML"),
+    ("[model\n", "is not valid TOML"),
     ('[link]\ntransport = "g\\nlo"\n', "unknown value 'g\\nlo'"),
     ('"a\\nb" = 1\n', "unknown setting 'a\\nb'"),
     ('["a\\u001bb"]\nx = 1\n', "unknown section [a\\x1bb]"),
-    (f"nproc = {'9' * 5000}\n", "is no valid TOML"),
-    (f"nproc = {'[' * 5000}\n", "is no valid TOML"),
+    (f"nproc = {'9' * 5000}\n", "is not valid TOML"),
+    (f"nproc = {'[' * 5000}\n", "is not valid TOML"),
 ]
 
 
@@ -240,7 +240,7 @@ BAD_COMBINATIONS = [
     (["--model.context", "100000000000"], "but this machine has"),
     (["--train.batch", "10000000000"], "but this machine has"),
     (["--link.latency", "soon"], "link.latency: 'soon'"),
-    (["--model.dim", "130"], "model.dim 130 is no multiple of model.heads 4"),
+    (["--model.dim", "130"], "model.dim 130 is not a multiple of model.heads 4"),
     (
         ["--train.batch", "4", "--pipeline.microbatches", "8"],
         "train.batch 4 can't be cut into 8 micro-batches",
@@ -267,7 +267,7 @@ BAD_COMBINATIONS = [
     ),
     (
         ["--pipeline.cuts", "layer1"],
-        "--pipeline.cuts layer1: 'layer1' is no number of blocks; write 3,5 to cut after the third",
+        "--pipeline.cuts layer1: 'layer1' is not a block count; write 3,5 to cut after the third",
     ),
     (["--data.augment", "crop-flip"], "--data.augment crop-flip is a setting of resnet8, resnet10"),
     ([*RESNET, "--data.variants", "4"], "data.variants is 4, but data.augment is none; set --data"),

@@ -32,11 +32,11 @@ def test_a_cut_is_where_it_was_named_and_makes_as_many_stages_and_processes() ->
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["--pipeline.cuts=6"], "has 6 blocks, so nothing is left behind number 6; cut before it"),
-        (["--pipeline.cuts=0"], "0 is not behind the cut before it; count blocks from the first"),
-        (["--pipeline.cuts=3,3"], "3 is not behind the cut before it"),
-        (["--pipeline.cuts=3,"], "'' is no number of blocks; write 3,5"),
-        (["--pipeline.cuts=-1"], "'-1' is no number of blocks"),
+        (["--pipeline.cuts=6"], "has 6 blocks, so nothing is left after number 6; cut before it"),
+        (["--pipeline.cuts=0"], "0 is not after the previous cut; count blocks from the first"),
+        (["--pipeline.cuts=3,3"], "3 is not after the previous cut"),
+        (["--pipeline.cuts=3,"], "'' is not a block count; write 3,5"),
+        (["--pipeline.cuts=-1"], "'-1' is not a block count"),
         (["--pipeline.cuts=3", "--pipeline.stages=3"], "makes 2 stages, but pipeline.stages is 3"),
         (["--pipeline.cuts=3", "--nproc=4"], "2 stages by pipeline.cuts on 4 processes"),
     ],
@@ -68,7 +68,7 @@ def test_a_pretrained_model_is_cut_there_too(tmp_path: Path) -> None:
             x = stage.eval()(x)
     names = [{n.split(".")[2] for n in s.named_tensors() if ".layers." in n} for s in stages]
     assert [len(blocks) for blocks in names] == [1, len(set.union(*names)) - 1]
-    with pytest.raises(ConfigError, match="nothing is left behind number 9"):
+    with pytest.raises(ConfigError, match="nothing is left after number 9"):
         Pretrained(
             read_arguments([f"--model.path={model}", "--pipeline.cuts=9", "--pipeline.stages=2"]),
             8,

@@ -1,6 +1,6 @@
-"""What people's files hold: found, told apart by their content, and read into rows.
+"""Finds data files, detects their formats from their content, and reads them into rows.
 
-``files`` finds them, in folders, archives and by patterns; ``tables`` reads each into a ``Table``
-or a ``Document``; ``splits`` says which part of the data a name stands for; ``records`` makes of
-rows what is trained on: a text or a conversation, and its label.
+``files`` finds them in folders, in archives and by patterns. ``tables`` reads each into a ``Table``
+or a ``Document``. ``splits`` maps names to splits. ``records`` turns rows into training records: a
+text or a conversation, and its label.
 """

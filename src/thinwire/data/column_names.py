@@ -1,4 +1,4 @@
-"""What people call the columns of their tables, as ``columns.plain`` writes names."""
+"""The usual names of table columns, in the spelling of ``columns.plain``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ REJECTED = {"rejected", "non preferred output"}
 CHOICES = {"choices", "options"}
 HISTORIES = {"history"}
 TOOLS = {"tools", "functions"}
-FURTHER = {"input", "context"}  # what an instruction or a question is about
+FURTHER = {"input", "context"}  # the context of an instruction or a question
 SYSTEMS = {"system", "system prompt", "system message", "system instruction"}
 LABELS = {
     *("label", "labels", "class", "classes", "class index", "class name", "class label", "y"),

@@ -11,7 +11,7 @@ from thinwire.data.files import File
 from thinwire.data.table import Row, Table
 from thinwire.errors import DataError
 
-_BATCH = 256  # rows; a row may have a picture
+_BATCH = 256  # rows; a row may have an image
 _INDEX = "__index_level_"  # how pandas names the numbers of rows
 
 
@@ -37,7 +37,7 @@ def read(file: File, head: bytes) -> Table:
                 yield _batches(source, head)
         except pyarrow.ArrowException as error:
             reason = str(error).partition("\n")[0].rstrip(".")
-            raise DataError(f"{file.name} is no intact {form} file: {reason}") from None
+            raise DataError(f"{file.name} is not a valid {form} file: {reason}") from None
         except OSError as error:
             raise DataError(f"can't read {file.name}: {error}") from None
 
@@ -79,7 +79,7 @@ def _texts(batch: Any) -> Any:
 
     for place, field in enumerate(batch.schema):
         if pyarrow.types.is_binary(field.type):
-            with contextlib.suppress(pyarrow.ArrowInvalid):  # pictures, and the like
+            with contextlib.suppress(pyarrow.ArrowInvalid):  # images, and the like
                 column = batch.column(place).cast(pyarrow.string())
                 batch = batch.set_column(place, field.name, column)
     return batch

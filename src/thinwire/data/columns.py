@@ -1,7 +1,7 @@
-"""Which columns of a table hold the text or the conversation, the label, and the part.
+"""Finds the columns of a table that hold the text or the conversation, the label and the split.
 
-Names that were given count first, then the usual names in any spelling, then what is in the
-columns. Where two could be meant, the DataError names them and the option that chooses.
+Names from the settings come first, then the usual names in any spelling, and then the contents of
+the columns. If two columns could be meant, the DataError names them and the option that chooses.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from thinwire.spec import nearest
 
 Rows = Sequence[Mapping[str, Any]]
 
-_MOST_PARTS = 10  # spellings of them in a column
+_MOST_SPLITS = 10  # spellings of them in a column
 _MEDIUM = re.compile(r"\.[a-z]\w{1,3}\b|://|^data:|bytes", re.IGNORECASE)  # a file, or its content
 _MOST_CLASSES = 50  # of a column that is taken for the label by what is in it
 
 
 class NoColumnError(DataError):
-    """A table without a text; ``reason``: the same without where."""
+    """A table has no column with texts. ``reason`` is the message without a location."""
 
     reason = "no column with texts"
 
@@ -39,11 +39,17 @@ class NestedError(NoColumnError):
 
 @dataclasses.dataclass(frozen=True)
 class Columns:
-    """``text``: a text or, of the kind ``messages``, a conversation; ``exchange``: the columns of a
-    question, whose answer is in ``answer``; ``tags``: texts or words, whose tags are the label;
-    ``pair``: two texts that are classified together. Conversations may have their last ``answer``
-    in a column too. ``good`` says which answers are learned; ``scores`` would be the label if it
-    had classes."""
+    """The roles of a table's columns.
+
+    Attributes:
+        kind: The meaning of ``text``. It is a text, a conversation (``messages``), the columns of a
+            question (``exchange``), texts or words whose tags are the label (``tags``), or two
+            texts that are classified together (``pair``).
+        answer: The answer of an exchange, or the last answer of a conversation.
+        part: The column that names the split.
+        good: The column that marks the answers to learn.
+        scores: The column that would be the label if it had classes.
+    """
 
     kind: Literal["text", "messages", "exchange", "tags", "pair"]
     text: tuple[str, ...]
@@ -72,7 +78,7 @@ class Columns:
 
     @property
     def described(self) -> str:
-        """What was taken for what, in one line."""
+        """One line that lists the role of each column."""
         text = " and ".join(f"'{name}'" for name in self.text)
         found = {
             "text": f"text in {text}",
@@ -91,13 +97,22 @@ class Columns:
 
 @dataclasses.dataclass(frozen=True)
 class Wanted:
-    """What ``--data.text`` and ``--data.label`` name, and whether labels are wanted: None if they
-    are there. ``answers``: whether these alone are to be learned, so that conversations go before
-    the same as texts. ``by_name``: labels only where the column has a usual name. ``exact``: by the
-    first names that were known, and texts as they are. ``plain``: conversations as texts, too.
-    ``tagged``: words with tags; ``pairs``: two texts, one made of the other. ``rules``: those of
-    ``data.rules``, by which files belong to splits. ``completions``: whether the beginning of an
-    answer is marked, since it alone is learned. ``has_classes``: they are known beforehand."""
+    """The kind of records that a run needs.
+
+    Attributes:
+        text: The value of ``--data.text``.
+        label: The value of ``--data.label``.
+        labelled: Whether labels are needed. With None, they are read if there are any.
+        answers: Whether only answers are learned, so that conversations are preferred to texts.
+        by_name: Whether only a column with a usual name can be the label.
+        exact: Whether only the first release's column names count, and texts stay unchanged.
+        plain: Whether conversations become texts too.
+        tagged: Whether the records are words with tags.
+        pairs: Whether the records are source and target texts.
+        rules: The value of ``data.rules``, by which files belong to splits.
+        completions: Whether the start of an answer is marked, since only the answer is learned.
+        has_classes: Whether the classes are known beforehand.
+    """
 
     text: str | None = None
     label: str | None = None
@@ -114,7 +129,7 @@ class Wanted:
 
 
 def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> Columns:
-    """The columns of a table whose first rows are given; ``where`` it stands. Raises DataError."""
+    """Find the columns of a table from its first rows; ``where`` names it in a DataError."""
     finder = _Finder(names, rows, wanted, where)
     if wanted.exact:
         return finder.exact()
@@ -165,14 +180,17 @@ def of_shape(names: Sequence[str], row: Mapping[str, Any], wanted: Wanted) -> Co
 
 
 def of_classes(names: Sequence[str], rows: Rows, label: str | None, where: str) -> str | None:
-    """The column that has the class of what the others tell of: ``label`` where it is given, one
-    with a usual name, or the only one with few values. None where none has classes."""
+    """Return the column with the class, or None if no column has classes.
+
+    It is ``label`` if that is given, else a column with a usual name, else the only one with few
+    distinct values.
+    """
     finder = _Finder(names, rows, Wanted(label=label, labelled=True), where)
     return finder.label() or finder.classes_by_content(())
 
 
 def of_parts(names: Sequence[str], rows: Rows) -> str | None:
-    """The column that says of each row to which part it belongs, None where there is none."""
+    """Return the column that names the split of each row, or None."""
     return _Finder(names, rows, Wanted(), "").part(())
 
 
@@ -256,7 +274,7 @@ class _Finder:
         return None if None in found else found[0]
 
     def completed(self, found: Columns) -> Columns:
-        """Add the columns that say more about answers, and refuse what can't be learned."""
+        """Add the columns that say more about answers, and refuse data that can't be learned."""
         if found.label is not None and not self.wanted.has_classes:
             if self.wanted.labelled:
                 labels.check_classes(self._values(found.label), f"{self.where}: '{found.label}'")
@@ -323,7 +341,7 @@ class _Finder:
         return None
 
     def label_by_content(self, used: Collection[str | None]) -> str:
-        """The only column with few different values."""
+        """Return the only column with few distinct values; raises DataError if there is none."""
         found = self.classes_by_content(used)
         if found is None:
             others = ", ".join(name for name in self.names if name not in used)
@@ -334,7 +352,7 @@ class _Finder:
         return found
 
     def classes_by_content(self, used: Collection[str | None]) -> str | None:
-        """The same, None where there is none."""
+        """Return the only column with few distinct values, or None."""
         found = [name for name in self.names if name not in used and self._has_classes(name)]
         if len(found) > 1:
             raise self._ambiguous(found, "the class", "label")
@@ -347,12 +365,11 @@ class _Finder:
         return found[0] if len({*values}) < len(values) == len(self.rows) else None
 
     def part(self, used: Collection[str | None]) -> str | None:
-        """A column that says of each row to which part it belongs, by its name or by having
-        nothing but the names of parts."""
+        """Return the column with each row's split: it has a usual name, or only names of splits."""
         usual = self._called(column_names.PARTS)
         for name in [*usual, *(name for name in self.names if name not in usual)]:
             values = {str(row.get(name)) for row in self.rows if row.get(name) not in (None, "")}
-            if name in used or not values or len(values) > _MOST_PARTS:
+            if name in used or not values or len(values) > _MOST_SPLITS:
                 continue
             parts = set(map(splits.part_of, values))
             if self.wanted.rules > 3 and "split" in plain(name) and "train" in parts:
@@ -367,9 +384,8 @@ class _Finder:
         if given is not None:
             return self._given(given, label)
         texts = [name for name in self.names if is_usual(name) and name != label]
-        is_paired = {"prompt", "completion"} <= {
-            *self.names
-        } or "text" not in self.names  # as in TRL
+        # TRL prefers a prompt and a completion to a text too.
+        is_paired = {"prompt", "completion"} <= {*self.names} or "text" not in self.names
         if self.wanted.completions and is_paired and (pairs := self._exchange(label)) is not None:
             return pairs
         if self.wanted.answers and (self._called(column_names.CHATS) or self._exchange(label)):
@@ -393,7 +409,7 @@ class _Finder:
         return self._column(texts[0] if texts else self._text_by_content(label), label)
 
     def _given(self, given: str, label: str | None) -> Columns:
-        """What ``--data.text`` names: a column, or those of a question and its answer."""
+        """Return the column that ``--data.text`` names, or those of a question and its answer."""
         if given not in self.names and "," in given:
             *prompts, answer = (self.named(name.strip(), "text") for name in given.split(","))
             return self._with_system(Columns("exchange", tuple(prompts), answer))
@@ -479,7 +495,7 @@ class _Finder:
         return self._with_system(Columns("exchange", (chat,), chosen[0]))
 
     def _preferred(self) -> Columns | None:
-        """Of whole conversations in pairs, the better ones."""
+        """Return the column with the preferred one of two whole conversations."""
         chosen = self._called({"chosen"})
         is_rated = chosen and self._called(column_names.REJECTED)
         return self._column(chosen[0], None) if is_rated else None
@@ -518,7 +534,7 @@ class _Finder:
         return {name: plain(name) for name in self.names}
 
     def _values(self, name: str) -> list[Any]:
-        """What is in a column, gaps left out."""
+        """Return the non-empty values of a column."""
         return [row[name] for row in self.rows if row.get(name) not in (None, "")]
 
     def _has_texts(self, name: str) -> bool:
@@ -549,7 +565,7 @@ class _Finder:
         return 1 < distinct <= min(_MOST_CLASSES, max(2, len(values) // 2))
 
     def _is_chat(self, name: str) -> bool:
-        """Whether conversations are meant, right or wrong: lists, or texts that are all some."""
+        """Return whether a column is meant to hold conversations, even if they are malformed."""
         values = self._values(name)
         texts = [value for value in values if isinstance(value, str)]
         others = [value for value in values if not isinstance(value, str)]

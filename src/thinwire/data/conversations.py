@@ -1,7 +1,7 @@
-"""Conversations as people keep them, read into messages with ``role`` and ``content``.
+"""Reads conversations in their usual forms into messages with ``role`` and ``content``.
 
-These are the messages that chat templates of the transformers library take. Whatever can't be read
-is a ValueError that says what is wrong with it; who calls knows the file and the line.
+The chat templates of the transformers library take these messages. A malformed conversation raises
+a ValueError that describes the fault; the caller adds the file and the line.
 """
 
 from __future__ import annotations
@@ -22,36 +22,22 @@ from thinwire.data.splits import RULES
 Message = dict[str, Any]
 
 SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
-_ROLES = {
-    **dict.fromkeys((SYSTEM, "system prompt", "system message", "developer"), SYSTEM),
-    **dict.fromkeys(
-        (
-            USER,
-            "human",
-            "prompter",
-            "customer",
-            "question",
-            "you",
-            "prompt",
-            "instruction",
-            "input",
-        ),
-        USER,
+_SPELLINGS = {
+    SYSTEM: ("system prompt", "system message", "developer"),
+    USER: ("human", "prompter", "customer", "question", "you", "prompt", "instruction", "input"),
+    ASSISTANT: (
+        *("gpt", "chatgpt", "bot", "chatbot", "ai", "model", "llm", "answer", "response"),
+        *("output", "completion", "bing", "bard", "claude", "gemini", "function_call", "tool_call"),
     ),
-    **dict.fromkeys(
-        (ASSISTANT, "gpt", "chatgpt", "bot", "chatbot", "ai", "model", "llm", "answer", "response"),
-        ASSISTANT,
-    ),
-    **dict.fromkeys(("output", "completion", "bing", "bard", "claude", "gemini"), ASSISTANT),
-    **dict.fromkeys(("function_call", "tool_call"), ASSISTANT),
-    **dict.fromkeys((TOOL, "function", "observation", "tool_response", "ipython"), TOOL),
+    TOOL: ("function", "observation", "tool_response", "ipython"),
 }
+_ROLES = {name: role for role, names in _SPELLINGS.items() for name in (role, *names)}
 SPEAKERS = ("role", "from", "speaker", "author", "sender")
 SAID = ("content", "value", "text", "message", "utterance", "parts", "msg", "body")
 _ORDER = (SYSTEM, USER, TOOL, ASSISTANT)  # of a turn whose keys are roles
 _INSIDE = ("messages", "conversations", "conversation")
 COMPLETION = "completion"
-#: What a message may have beside its role and its content.
+#: The fields that a message may have beside its role and its content.
 FIELDS = ("name", "tool_calls", "tool_call_id", *message_parts.REASONING, *message_parts.MARKS)
 _ANSWERS = re.compile(r"""\{(["']text["']:.*)?["']answer_start["']:""", re.DOTALL)
 _MESSAGE = re.compile(r"""\{["'](role|from)["']: ["'](assistant|gpt)["']""")
@@ -80,7 +66,7 @@ def read(value: Any, rules: int = RULES) -> list[Message]:
             return equipped(chat, value.get("tools"), rules)
         value = _transposed(value) if inner is None else inner
     if not isinstance(value, Sequence) or isinstance(value, str | bytes) or not value:
-        raise ValueError("is no list of messages with role and content")
+        raise ValueError("is not a list of messages with role and content")
     if all(isinstance(entry, str) for entry in value):  # who speaks takes turns
         return [
             {"role": ASSISTANT if place % 2 else USER, "content": said}
@@ -171,9 +157,10 @@ def is_message(value: Any) -> bool:
 
 
 def exchange(prompt: Any, answer: Any, marked: bool = False, rules: int = RULES) -> list[Message]:
-    """A question and its answer, each a text or a list of messages; the answer's may have both.
+    """Return the messages of a question and its answer, each a text or a list of messages.
 
-    With ``marked``, the answer's first message notes what ``completion`` tells of it.
+    The answer's messages may include the question. With ``marked``, the first message of the answer
+    gets the mark that ``completion`` reads.
     """
     said = _side(answer, ASSISTANT, rules)
     if said[0]["role"] != ASSISTANT:
@@ -193,7 +180,7 @@ def completion(messages: Sequence[Message]) -> tuple[int, bool]:
 
 
 def opened(messages: list[Message], system: Any) -> list[Message]:
-    """A conversation with what a system column says before it, unless it says so itself."""
+    """Prepend the text of a system column, unless the conversation has a system message."""
     if not system or messages[0]["role"] == SYSTEM:
         return messages
     said = _content(system)
@@ -201,13 +188,13 @@ def opened(messages: list[Message], system: Any) -> list[Message]:
 
 
 def equipped(messages: list[Message], tools: Any, rules: int = RULES) -> list[Message]:
-    """A conversation whose first message has the ``tools`` that the assistant may call, each with a
-    name and what it takes."""
+    """Add the ``tools`` that the assistant may call, with names and parameters, to the first
+    message."""
     if not tools:
         return messages
     tools = _parsed(tools) if isinstance(tools, str) else tools
     if not isinstance(tools, list) or not all(isinstance(tool, Mapping) for tool in tools):
-        raise ValueError("has tools that are no list of objects")
+        raise ValueError("has tools that are not a list of objects")
     functions = [tool if "function" in tool else _function(tool, rules) for tool in tools]
     return [{**messages[0], "tools": functions}, *messages[1:]] if functions else messages
 
@@ -219,7 +206,7 @@ def _function(tool: Mapping[str, Any], rules: int) -> dict[str, Any]:
 
 
 def is_learned(message: Message) -> bool:
-    """Whether the assistant says it, and nobody has taken it out, which ``read`` marks."""
+    """Return whether a message is the assistant's, and ``read`` has not marked it as masked."""
     return message["role"] == ASSISTANT and message.get("weight") is not False
 
 
@@ -238,7 +225,7 @@ def _side(value: Any, role: str, rules: int) -> list[Message]:
 
 
 def _parsed(text: str) -> Any:
-    """What JSON stands for, or what Python prints of a list, as pandas saves it in a .csv."""
+    """Parse JSON, or the Python literal that pandas writes into a .csv for a list."""
     for parse in (json.loads, ast.literal_eval, _printed):
         try:
             return parse(text.strip())
@@ -248,7 +235,7 @@ def _parsed(text: str) -> Any:
 
 
 def _printed(text: str) -> Any:
-    """What numpy prints of a list, without commas between its objects."""
+    """Parse a list as numpy prints it, without commas between its objects."""
     tokens = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
     filled = ["[", *filter(str.strip, tokens[1:])]
     parted = [
@@ -314,7 +301,7 @@ def _plain(role: str) -> str:
 
 
 def _content(content: Any) -> str:
-    """What is said as one text: of a list of parts, which other models may get pictures in."""
+    """Return the content of a message as one text; a list of parts may only contain texts."""
     if content is None:
         return ""
     if isinstance(content, str):

@@ -16,7 +16,7 @@ from thinwire.data.splits import RULES
 from thinwire.data.table import PlainCsv, Row, Table
 from thinwire.errors import DataError
 
-_SAMPLE = 1 << 18  # characters at the start by which the form is told
+_SAMPLE = 1 << 18  # characters at the start from which the dialect is detected
 _SEPARATORS = ",;\t|"
 _NONE = "\x1f"  # stands for the separator of a table with one column
 _SIGHT = 3  # lines
@@ -33,11 +33,14 @@ _REPEATED = "the header once more"
 
 @dataclasses.dataclass(frozen=True)
 class Form:
-    """How a table is written: what stands between fields, and whether a blank follows it.
+    """The dialect of a delimited table.
 
-    ``escaped``: whether quotes within texts have a backslash, where others write them twice;
-    ``above``: how many lines stand above the first row with values; ``is_valid``: Python's
-    ``csv`` reads rows of one length, which are then taken as they are.
+    Attributes:
+        separator: The character between fields.
+        spaced: Whether a blank follows the separator.
+        escaped: Whether quotes within texts have a backslash instead of being doubled.
+        above: The number of lines above the first row with values.
+        is_valid: Whether Python's ``csv`` reads rows of one length, which are then taken unchanged.
     """
 
     separator: str
@@ -49,9 +52,9 @@ class Form:
 
 
 def read(file: File, encoding: str, is_named_so: bool, rules: int = RULES) -> Table | None:
-    """The table in a text; None where it has none.
+    """Return the table in a text file, or None if it has none.
 
-    ``is_named_so``: whether its name says that it is a table, which may have one column then.
+    ``is_named_so`` says that the file is named as a table, which may then have a single column.
     """
     with file.open() as stream:
         sample = io.TextIOWrapper(stream, encoding, "replace", "").read(_SAMPLE)

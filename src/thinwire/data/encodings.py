@@ -1,4 +1,4 @@
-"""Tells in which encoding a text file was saved."""
+"""Detects the encoding of a text file."""
 
 from __future__ import annotations
 

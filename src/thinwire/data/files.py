@@ -39,7 +39,7 @@ _HEAD = 1 << 16  # bytes; a smaller file is read once
 _BUFFER = 1 << 16
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 _COMPRESSED = (*_PACKED, ".zip", ".tgz")
-_PROBED = 1 << 18  # bytes of a compressed file by which its ratio is told
+_PROBED = 1 << 18  # bytes of a compressed file from which its ratio is estimated
 _UNPACKED = 4  # times the size of a compressed file
 _CACHE = re.compile(r"cache-[0-9a-f]{16}(_\d+_of_\d+)?\.arrow")
 _DAMAGE = (
@@ -64,7 +64,7 @@ class Entry(NamedTuple):
 
     @property
     def suffix(self) -> str:
-        """What follows the place."""
+        """The text that follows the place."""
         config = "" if self.config is None else f"/{self.config}"
         return config if self.spec is None else f"{config}#{self.spec}"
 
@@ -73,12 +73,15 @@ class Entry(NamedTuple):
 class File:
     """A file on a disk or in an archive.
 
-    ``name``: how people name it, ``reviews.zip/train.csv``, with slashes on every system;
-    ``start``: gives its bytes from the first on, by a stream that may be unable to go back;
-    ``path``: where it lies as it is;
-    ``named``: whether the user named this very file, rather than a folder that it is in;
-    ``entry``: what it was found by; ``split``: its split in a data set that has splits, and
-    ``part``: what that is used for; ``origin``: the same for the same file under any name.
+    Attributes:
+        name: The name in messages, such as ``reviews.zip/train.csv``, with slashes on every system.
+        start: Opens a stream of its bytes, which may be unable to seek.
+        path: Its path, if it is on disk unpacked.
+        named: Whether the user named this file itself, rather than a folder that contains it.
+        entry: The entry of the data path that it was found by.
+        split: The name of its split, in a data set that has splits.
+        part: The use of that split: train, validation or test.
+        origin: A key that is the same for the same file under any name.
     """
 
     name: str
@@ -110,12 +113,12 @@ class File:
             raise DataError(f"can't read {self.name}: {error.strerror or error}") from None
 
     def head(self, size: int = _HEAD) -> bytes:
-        """As many of its first bytes as there are of ``size``."""
+        """Return up to ``size`` bytes from the start of the file."""
         with self.open() as stream:
             return stream.read(size)
 
     def unpacked(self) -> File:
-        """The same file, whose streams can go to any place in it."""
+        """Return the same file with seekable streams."""
         if self.path is not None:
             source: Any = self.path.open("rb")
             size = self.path.stat().st_size
@@ -137,7 +140,7 @@ class File:
 
 
 class LeftOver:
-    """Counts what is left out, by the reason."""
+    """Counts the items that are left out, by reason."""
 
     def __init__(self) -> None:
         self._names: dict[str, list[str]] = {}
@@ -186,7 +189,7 @@ def size(path: str, rules: int = RULES, validating: bool = False) -> int:
 
 
 def _unpacked_size(path: Path) -> int:
-    """Return what an archive says of its files, or extrapolate from a compressed file's start."""
+    """Return the size that an archive lists, or extrapolate it from a compressed file's start."""
     with contextlib.suppress(OSError, *_DAMAGE), path.open("rb") as packed:  # Reading names it.
         head = packed.peek(8)
         if head.startswith(b"PK\x03\x04"):
@@ -337,14 +340,14 @@ def _below(root: Path, left_out: LeftOver) -> Iterator[File]:
 
 
 def data_files(root: Path) -> list[Path]:
-    """The files that are read of a file or folder, without what systems leave beside them."""
+    """Return the data files of a file or folder, without the files that systems leave there."""
     return (
         [file.path for file in _below(root, LeftOver()) if file.path] if root.is_dir() else [root]
     )
 
 
 def _litter(parts: tuple[str, ...]) -> str | None:
-    """Why nobody means a file of this name: systems and programs leave it beside people's own."""
+    """Return why a file is ignored if systems or programs leave such files, and otherwise None."""
     if "__MACOSX" in parts or parts[-1].startswith("._") or parts[-1] == ".DS_Store":
         return "left by a Mac"
     if parts[-1].lower() in ("thumbs.db", "desktop.ini"):
@@ -466,7 +469,7 @@ def _section(source: _Shared, first: int, size: int) -> io.BufferedReader:
 
 
 class _Unpacking(io.RawIOBase):
-    """What a decompressor gives; closed together with the file that it reads."""
+    """The output of a decompressor as a stream, which also closes the compressed file."""
 
     def __init__(self, unpacked: Any, packed: BinaryIO) -> None:
         self._unpacked, self._packed = unpacked, packed

@@ -1,8 +1,8 @@
-"""Finds the header among rows of cells, and makes of each row below it a value for each column.
+"""Finds the header among rows of cells, and maps the cells of later rows to its columns.
 
-People and their programs put titles above the header, leave rows and columns empty, leave out what
-is empty at the end of a row, and end lines with a separator. That is mended. A row is refused where
-it may be a part of a text with a separator or a line break that lacks its quotes.
+Tables may have titles above the header, empty rows and columns, rows without their empty last
+cells, and lines that end with a separator. All of these are accepted. A row is refused if it may be
+a piece of an unquoted text with a separator or a line break.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ _MANY_WORDS = 4  # for the name of a column
 
 @dataclasses.dataclass(frozen=True)
 class Shape:
-    """What the rows of a table have in common, by which one that is too short is judged.
+    """The common shape of a table's rows, by which a row that is too short is judged.
 
-    ``length``: how many cells each has, 0 where that differs; ``filled``: how many the fullest one
-    has, gaps at its end left out; ``start``: how the first cell looks, None where it may be any
-    text; ``texts``: places of texts that may have line breaks.
+    Attributes:
+        length: The number of cells in each row, or 0 if that varies.
+        filled: The number of cells in the fullest row, without empty cells at its end.
+        start: The pattern of the first cell, or None if it may be any text.
+        texts: The indices of the columns whose texts may have line breaks.
     """
 
     length: int = 0
@@ -37,7 +39,7 @@ class Shape:
 
     @classmethod
     def of(cls, rows: Sequence[Sequence[Any]], width: int) -> Shape:
-        """That of ``rows`` below a header of ``width`` cells."""
+        """Return the shape of ``rows`` below a header of ``width`` cells."""
         sizes = [max(p for p, cell in enumerate(row, 1) if has_value(cell)) for row in rows]
         whole = [row for row in rows if len(row) >= width] or rows
         columns = [[str(row[p]) for row in whole if p < len(row)] for p in range(width)]
@@ -58,11 +60,13 @@ class Shape:
 
 @dataclasses.dataclass(frozen=True)
 class Header:
-    """The columns of a table: ``names`` by their ``places`` in a row.
+    """The columns of a table, with their ``names`` and their ``places`` in a row.
 
-    ``first``: how many rows stand above the first one with values; ``ignored``: places of row
-    numbers, which nobody named; ``shape``: what the rows have in common; ``notes``: what was not
-    plain.
+    Attributes:
+        first: The number of rows above the first row with values.
+        ignored: The places of unnamed columns with row numbers.
+        shape: The common shape of the rows.
+        notes: Remarks on anything unusual.
     """
 
     first: int

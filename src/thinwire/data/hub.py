@@ -1,4 +1,4 @@
-"""Fetches data sets from the Hugging Face hub, once: they lie in its cache afterwards."""
+"""Fetches data sets from the Hugging Face hub into its cache."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def fetch(
         raise DataError(f"there is no {path} here, and no data set of that id on {hub}") from None
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         reason = " ".join(f"{type(error).__name__}: {error}".split())
-        raise DataError(f"there is no {path} here, and {hub} can't be asked ({reason})") from None
+        raise DataError(f"there is no {path} here, and {hub} can't be reached ({reason})") from None
 
 
 class _Repository:

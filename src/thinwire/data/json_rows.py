@@ -64,7 +64,7 @@ def read(file: File, encoding: str, rules: int = splits.RULES) -> list[Table]:
             if isinstance(value, str):
                 value = {"text": value}
             if not isinstance(value, dict):
-                raise DataError(f'{file.name} {where} is no JSON object, as {{"text": "…"}}')
+                raise DataError(f'{file.name} {where} is not a JSON object like {{"text": "…"}}')
             yield where, value
 
     has_lines = not with_list and encoding.startswith("utf-8") and rules > 3
@@ -87,7 +87,7 @@ def _of_lists(
     def lists() -> Iterator[tuple[str, list[Any]]]:
         for where, value in itertools.islice(values(), 1, None):
             if not isinstance(value, list):
-                raise DataError(f"{name} {where} is no list, as those above are")
+                raise DataError(f"{name} {where} is not a list like the rows above")
             yield where, value
 
     sample = [value for _, value in itertools.islice(lists(), _SAMPLE)]
@@ -183,7 +183,7 @@ class _Text:
                     reason = "a text does not end before the line does"
                 there = self._buffer[self.at : self.at + _SHOWN].partition("\n")[0]
                 raise DataError(
-                    f"{self._name} line {self.line} is no JSON: {reason}"
+                    f"{self._name} line {self.line} is not valid JSON: {reason}"
                     + (f", not {there!r}" if there and error.msg.startswith("Expecting") else "")
                 ) from None
             if end > len(self._buffer) - _MARGIN and self._read_on():
@@ -207,7 +207,7 @@ class _Text:
 
 
 def _of_object(file: File, value: dict[str, Any], part: str | None = None) -> list[Table]:
-    """The tables in a file that is one object, or in the ``part`` of it that is for one split."""
+    """Return the tables in a file that is one object, or in its member for the split ``part``."""
     if value and all(splits.part_of(key) and isinstance(value[key], list | dict) for key in value):
         inside = {key: {"": v} if isinstance(v, list) else v for key, v in value.items()}
         return [table for key, inner in inside.items() for table in _of_object(file, inner, key)]

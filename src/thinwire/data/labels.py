@@ -1,4 +1,4 @@
-"""Labels as people write them, and the classes that they stand for."""
+"""Normalizes the spellings of labels, and maps them to classes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def spelled(value: Any, names: Sequence[str] | None = None) -> str | None:
     if value is None or value != value or (isinstance(value, str) and value.strip() in _GAPS):
         return None
     if not isinstance(value, str | int | float):
-        raise ValueError(f"is {type(value).__name__}, no class")
+        raise ValueError(f"is {type(value).__name__}, not a class")
     if isinstance(value, float) and value.is_integer():
         value = int(value)  # a column with a gap has floats of them all
     if isinstance(value, int) and abs(value) >= 1 << 63:
@@ -38,7 +38,7 @@ def spelled(value: Any, names: Sequence[str] | None = None) -> str | None:
 
 
 def sameness(label: str) -> str:
-    """What equal labels have in common: case, blanks and how a number is written don't count."""
+    """Return a key that is equal for labels that differ only in case, blanks or number format."""
     label = " ".join(unicodedata.normalize("NFKC", label).split()).casefold()
     if _NUMBER.fullmatch(label) and "." in label:
         label = label.rstrip("0").rstrip(".")
@@ -61,7 +61,7 @@ def classes(counts: Mapping[str, int], known: Collection[str] = ()) -> dict[str,
 
 
 def ordered(names: Iterable[str]) -> list[str]:
-    """Numbers by size, names by their letters."""
+    """Sort numbers by value, and names alphabetically."""
     distinct = set(names)
     if all(map(_WHOLE.fullmatch, distinct)):
         return sorted(distinct, key=int)
@@ -74,7 +74,7 @@ def check_classes(values: Sequence[Any], what: str) -> None:
     """Raise DataError if ``values`` are scores; ``what`` names them."""
     if are_scores(values):
         raise DataError(
-            f"{what} has numbers with fractions, which are no classes; round them, name another "
+            f"{what} has numbers with fractions, which are not classes; round them, name another "
             "column with --data.label, or list them with --data.classes"
         )
 

@@ -1,4 +1,4 @@
-"""Reads files too large for memory: in a process of its own, which leaves the records on disk."""
+"""Reads files that are too large for memory in a subprocess, which stores the records on disk."""
 
 from __future__ import annotations
 
@@ -37,13 +37,15 @@ LARGE = 100_000_000  # bytes
 #: Characters from which pretrained models tokenize as they go: more would delay the first step.
 TOKENIZED = 8_000_000
 _ABOUT = "records.json"
-_TOLD_S = 10  # seconds between two lines of progress
+_PROGRESS_S = 10  # seconds between two lines of progress
 
 
 @dataclasses.dataclass(frozen=True)
 class Request:
-    """What to read: the arguments of ``records.load``, and which ``fraction`` of stored records is
-    to validate on where there is no such part; ``seed`` chooses them."""
+    """The arguments of ``records.load``.
+
+    If stored records have no validation split, ``seed`` chooses a ``fraction`` of them for it.
+    """
 
     path: str
     wanted: Wanted
@@ -81,9 +83,9 @@ def load(request: Request, shared: Path | None = None) -> Records:
 
 
 def stored(request: Request, shared: Path | None = None) -> Records | None:
-    """The records of a request on disk; None where there are at most ``LARGE`` bytes.
+    """Return the records of a request on disk, or None if they have at most ``LARGE`` bytes.
 
-    ``shared``: a folder in which other processes find what this one has read. Raises DataError.
+    Other processes find the result in the folder ``shared``. Raises DataError.
     """
     is_there = shared is not None and _folder(request, shared).exists()
     if request.wanted.exact or not (is_there or request.size > LARGE):
@@ -98,7 +100,7 @@ def _folder(request: Request, shared: Path) -> Path:
 
 def _on_disk(request: Request, shared: Path | None) -> Records:
     with contextlib.ExitStack() as stack:
-        if shared is None:  # what is open is there until it is closed
+        if shared is None:  # open files outlive their folder
             shared = Path(tempfile.mkdtemp(prefix="thinwire-"))
             remove = stack.callback(functools.partial(shutil.rmtree, shared, ignore_errors=True))
             # Windows deletes no open file: once more at the exit, after the records are closed
@@ -109,7 +111,7 @@ def _on_disk(request: Request, shared: Path | None) -> Records:
 
 
 def _store(request: Request, folder: Path) -> None:
-    """Have a process of its own read what is asked, so that this one stays small and single."""
+    """Read the request in a subprocess, so that this process stays small and single-threaded."""
     if request.wanted.rules > 3 and (size := request.size) > limits.MOST_STORED:
         raise DataError(
             f"{request.path} unpacks to about {size / 1e9:,.0f} GB, more than the limit of "
@@ -148,12 +150,12 @@ def _opened(folder: Path) -> Records:
 
 
 def main(folder: Path) -> int:
-    """Do what ``_store`` asks for; returns the exit code, and prints what is wrong."""
+    """Run the request from ``_store``; print any error, and return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     sys.stdout.reconfigure(encoding="utf-8")  # type: ignore[union-attr]
     asked = json.load(sys.stdin)
     request = Request(**{**asked, "wanted": Wanted(**asked["wanted"])})
-    threading.Thread(target=_accompany, args=(request, folder, os.getppid()), daemon=True).start()
+    threading.Thread(target=_monitor, args=(request, folder, os.getppid()), daemon=True).start()
     try:
         _fill(folder, request)
     except DataError as error:
@@ -169,21 +171,21 @@ def main(folder: Path) -> int:
     return 0
 
 
-def _accompany(request: Request, folder: Path, parent: int) -> None:
-    """Say how far reading is, and end it when nobody waits for it any more."""
+def _monitor(request: Request, folder: Path, parent: int) -> None:
+    """Print the progress, and exit when the parent process is gone."""
     whole = f"some {request.size / 1e6:,.0f}"
     for second in itertools.count(1):
         time.sleep(1)
         if os.getppid() != parent or not psutil.pid_exists(parent):  # Windows keeps the number
             os._exit(1)
-        if second % _TOLD_S == 0:
+        if second % _PROGRESS_S == 0:
             done = sum(path.stat().st_size for path in folder.glob("*/content"))
             line = f"thinwire: reading {request.path}: {done / 1e6:,.0f} MB of {whole}"
             print(line, file=sys.stderr, flush=True)
 
 
 def _fill(folder: Path, request: Request) -> None:
-    """Write the records of a request, and what is known of them."""
+    """Write the records of a request and their metadata."""
     found = request.read(folder)
     parts = {*found.parts}
     if "validation" not in parts and (request.fraction or request.validation):

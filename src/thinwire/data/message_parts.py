@@ -18,7 +18,8 @@ _TRUTHS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.
 
 
 def truth(value: Any) -> bool | None:
-    """Return what a flag says, as JSON or a table spells it; None if it is no flag."""
+    """Return the value of a flag in any spelling of JSON or a table, or None if it is not a
+    flag."""
     return _TRUTHS.get(str(value).strip().lower()) if isinstance(value, str | int | float) else None
 
 

@@ -1,5 +1,4 @@
-"""Pairs of texts, one of which is made of the other: translations and summaries, beside questions
-and answers."""
+"""Source and target texts other than questions and answers: translations and summaries."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ def spread(table: Table, text: str | None) -> Table:
 
 
 def usual(names: Sequence[str]) -> str | None:
-    """What ``--data.text`` would say of columns whose names mean a pair, None where none do."""
+    """Return the ``--data.text`` for columns whose names mean a pair, or None."""
     of_plain = {columns.plain(name): name for name in names}
     pairs = (pair for pair in _USUAL if of_plain.keys() >= {*pair})
     return next((",".join(of_plain[name] for name in pair) for pair in pairs), None)

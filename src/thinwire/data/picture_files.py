@@ -1,4 +1,4 @@
-"""What pictures are to what reads them, and which files are some, whatever their names say."""
+"""The types that describe a data set of images, and the detection of image files by content."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from thinwire.errors import DataError
 
 #: Formats that Pillow names but leaves to other programs to read.
 _FOREIGN = ("BUFR", "EPS", "GRIB", "HDF5", "MPEG", "WMF")
-_HEIF = re.compile(rb".{4}ftyp(hei|hev|mif|msf)", re.DOTALL)  # as iPhones save pictures
-#: Endings that not every system knows as those of pictures.
+_HEIF = re.compile(rb".{4}ftyp(hei|hev|mif|msf)", re.DOTALL)  # as iPhones save images
+#: Endings that not every system knows as those of images.
 _ENDINGS = re.compile(r"\.(hei[cf]|avif|webp|jfif|jp2|tga|dds|ico|pcx|p[bgnp]m)")
 
 
@@ -31,7 +31,7 @@ Placed = tuple[tuple[str, ...], File]
 
 @dataclasses.dataclass(frozen=True)
 class Picture:
-    """``where`` it stands, and its file from the first byte on."""
+    """An image: ``where`` names it in messages, and ``open`` returns a stream of its file."""
 
     where: str
     open: Callable[[], BinaryIO]
@@ -39,19 +39,27 @@ class Picture:
 
 @dataclasses.dataclass(frozen=True)
 class PicturePart:
-    """Pictures in their order, read anew at each call, and the class of each."""
+    """A split of images with the class of each. Each call of ``pictures`` reads them again."""
 
     labels: Sequence[str]
     pictures: Callable[[], Iterator[Picture]]
 
+    @classmethod
+    def of_files(cls, files: Sequence[tuple[str, File]]) -> PicturePart:
+        """Return the split with these pairs of a label and an image file."""
+        labels = [label for label, _ in files]
+        return cls(labels, lambda: (Picture(file.name, file.start) for _, file in files))
+
 
 @dataclasses.dataclass(frozen=True)
 class Pictures:
-    """What there is to train on, and perhaps to validate and to test on.
+    """A data set of images: a training split, and perhaps a validation and a test split.
 
-    ``classes``: in the order of their numbers; ``format``: ``images``, or that of the tables;
-    ``columns``: of the tables that name the classes; ``notes``: how these were found, where that is
-    not plain.
+    Attributes:
+        classes: The names of the classes, in the order of their numbers.
+        format: ``images``, or the format of the tables.
+        columns: The columns of the tables that name the classes.
+        notes: Remarks on how the classes were found, where that is not obvious.
     """
 
     classes: tuple[str, ...]
@@ -63,9 +71,9 @@ class Pictures:
 
 
 def check_train(path: str, parts: Container[Part]) -> None:
-    """Refuse data that are only for judging a model."""
+    """Refuse data without a training split."""
     if "train" not in parts:
-        raise DataError(f"{path} has nothing to train on, only parts to validate or test on")
+        raise DataError(f"{path} has nothing to train on, only validation or test splits")
 
 
 def _pillow() -> Any:
@@ -74,7 +82,7 @@ def _pillow() -> Any:
         return importlib.import_module("PIL.Image")
     except ImportError:
         raise DataError(
-            "reading pictures needs Pillow, which is not installed; pip install pillow"
+            "reading images needs Pillow, which is not installed; pip install pillow"
         ) from None
 
 
@@ -97,11 +105,11 @@ def _formats() -> tuple[tuple[str, ...], tuple[str, ...], frozenset[str]]:
 
 
 def opened(stream: BinaryIO, formats: Sequence[str] | None = None) -> Any:
-    """A picture of Pillow, whose format its content tells."""
+    """An image of Pillow, whose format its content tells."""
     file = stream if stream.seekable() else io.BytesIO(stream.read())
     every = formats or _formats()[0]
     if "HEIF" not in every and _HEIF.match(file.read(12)):
-        raise DataError("it is a HEIC picture, which needs pillow-heif: pip install pillow-heif")
+        raise DataError("it is a HEIC image, which needs pillow-heif: pip install pillow-heif")
     file.seek(0)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of its size, which its reader bounds
@@ -109,13 +117,14 @@ def opened(stream: BinaryIO, formats: Sequence[str] | None = None) -> Any:
 
 
 def is_called_one(file: File) -> bool:
-    """Whether a file has the name of a picture, told without Pillow."""
+    """Return whether a file is named like an image, without importing Pillow."""
     kind = mimetypes.guess_type(file.name)[0] or ""
     return kind.startswith("image/") or _ENDINGS.fullmatch(file.ending) is not None
 
 
 def is_picture(file: File) -> bool:
-    """By its ending, so that a damaged one is not passed over, else by its content."""
+    """Return whether a file is an image: by its ending, so that a damaged one is not skipped, or
+    else by its content."""
     _pillow()
     _, sure, endings = _formats()
     if file.ending in endings:

@@ -1,6 +1,8 @@
-"""Finds the classes of pictures that are in no folders for them: in a table beside them, as
-``metadata.csv`` of the datasets library or Kaggle's ``train.csv``, or in names such as
-``cat.7.jpg``."""
+"""Finds the classes of images that are not in class folders.
+
+The classes may be in a table beside the images, such as the ``metadata.csv`` of the datasets
+library or Kaggle's ``train.csv``, or in file names such as ``cat.7.jpg``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ from pathlib import PurePosixPath
 
 from thinwire.data import columns, files, labels, places, tables
 from thinwire.data.files import File, LeftOver
-from thinwire.data.picture_files import Picture, PicturePart, Pictures, Placed, check_train
+from thinwire.data.picture_files import PicturePart, Pictures, Placed, check_train
 from thinwire.data.splits import Part, part_of
 from thinwire.data.table import Table
 from thinwire.errors import DataError
@@ -30,8 +32,8 @@ _CAMERAS = re.compile(
 _SEPARATORS = re.compile(r"[/\\]+")
 
 
-def is_made(beside: Iterable[File]) -> bool:
-    """Whether there is a list that programs write for pictures, which goes before their folders."""
+def has_metadata(beside: Iterable[File]) -> bool:
+    """Return whether a ``metadata.*`` label file exists. It takes precedence over folder names."""
     return any(_stem(file) == "metadata" and file.ending in _ENDINGS for file in beside)
 
 
@@ -43,12 +45,12 @@ def find(
     left: LeftOver,
     rules: int,
 ) -> Pictures | None:
-    """Pictures with the classes that a table ``beside`` them names; None where none does.
+    """Return the images with the classes that a table ``beside`` them names, or None.
 
-    ``label``: the column with the classes, None to find it. A picture belongs to the part that its
-    row names, else the folder that it is in, else the name of the table.
+    ``label`` is the column with the classes, or None to detect it. An image's split comes from its
+    row, else from its folder, else from the name of the table.
     """
-    index, folders = _Index(file for _, file in found), _parts(found, rules)
+    index, folders = _Index(file for _, file in found), _splits(found, rules)
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
     used: dict[str, None] = {}
     lists, root = [*_tables(beside, left)], files.roots(path, rules)
@@ -83,9 +85,9 @@ def find(
 
 
 def in_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | None:
-    """Pictures whose names are that of their class and a number; None where they are not."""
+    """Images whose names are that of their class and a number; None where they are not."""
     kept: dict[Part, dict[str, tuple[str, File]]] = defaultdict(dict)
-    folders = _parts(found, rules)
+    folders = _splits(found, rules)
     for _, file in found:
         part = folders[file.name] or "train"
         if match := _NUMBERED.fullmatch(PurePosixPath(file.name).stem):
@@ -96,7 +98,7 @@ def in_names(found: Sequence[Placed], left: LeftOver, rules: int) -> Pictures | 
     if len(counts) < 2 or min(counts.values()) < 2 or any(map(_CAMERAS.fullmatch, counts)):
         return None
     pictures = _classified(kept, found, (), left)
-    return dataclasses.replace(pictures, notes=("the classes are in the names of the pictures",))
+    return dataclasses.replace(pictures, notes=("the classes are in the names of the images",))
 
 
 def _classified(
@@ -105,7 +107,7 @@ def _classified(
     names: tuple[str, ...],
     left: LeftOver,
 ) -> Pictures:
-    """The parts, equal labels as one class."""
+    """Build the splits; equal labels become one class."""
     listed = {name for part in kept.values() for name in part}
     for _, file in found:
         if file.name not in listed:
@@ -116,16 +118,13 @@ def _classified(
     classes = tuple(labels.ordered(parts["train"].labels))
     for part, pictures in parts.items():
         if others := {*pictures.labels} - {*classes}:
-            raise DataError(f"class '{min(others)}' of the {part} part is not trained on")
+            raise DataError(f"class '{min(others)}' of the {part} split is not trained on")
     return Pictures(classes, parts, "images", tuple(left), names)
 
 
 def _part_of_pictures(found: Iterable[tuple[str, File]], same: dict[str, str]) -> PicturePart:
     ordered = sorted(found, key=lambda pair: pair[1].name)
-    return PicturePart(
-        [same[label] for label, _ in ordered],
-        lambda: (Picture(file.name, file.start) for _, file in ordered),
-    )
+    return PicturePart.of_files([(same[label], file) for label, file in ordered])
 
 
 def _tables(beside: Iterable[File], left: LeftOver) -> Iterator[Table]:
@@ -140,14 +139,14 @@ def _stem(file: File) -> str:
     return PurePosixPath(file.name).name.partition(".")[0]
 
 
-def _parts(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
-    """The part that the folders of each picture name."""
+def _splits(found: Sequence[Placed], rules: int) -> dict[str, Part | None]:
+    """Return the split that the folders of each image name."""
     named = places.parts_of_tables([place[:-1] for place, _ in found], rules)
     return {file.name: file.part or part for (_, file), part in zip(found, named, strict=True)}
 
 
 def _file_column(table: Table, rows: columns.Rows, index: _Index) -> str | None:
-    """The column that names the most pictures, in most of its rows."""
+    """The column that names the most images, in most of its rows."""
     named = {
         name: len({file.name for row in rows if (file := index.file(row.get(name), None))})
         for name in table.columns
@@ -157,8 +156,7 @@ def _file_column(table: Table, rows: columns.Rows, index: _Index) -> str | None:
 
 
 class _Index:
-    """Finds pictures by what tables call them: by their path, or by their name, whose ending may
-    lack."""
+    """Finds an image by its name in a table: a path, or a file name with or without its ending."""
 
     def __init__(self, pictures: Iterable[File]) -> None:
         self._files = defaultdict[str, list[File]](list)
@@ -168,8 +166,11 @@ class _Index:
                 self._files[name].append(file)
 
     def file(self, value: object, part: Part | None) -> File | None:
-        """The picture that a cell names; of several with the name the one whose folders are named
-        too, else that of ``part``."""
+        """Return the image that a cell names.
+
+        If several have that name, the one in the named folder is preferred, and then the one in the
+        split ``part``.
+        """
         if not isinstance(value, str | int):
             return None
         *folders, name = _SEPARATORS.split(str(value).strip().lower())

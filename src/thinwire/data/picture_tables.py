@@ -1,4 +1,4 @@
-"""Finds pictures in tables, as the datasets library writes them: their files in one column, their
+"""Finds images in tables, as the datasets library writes them: their files in one column, their
 classes in another."""
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LABELS = ("label", "labels", "fine label", "class")
 def find(
     path: str, label: str | None = None, rules: int = RULES, validating: bool = False
 ) -> Pictures | None:
-    """The pictures in the tables that ``path`` stands for; None where no column has any.
+    """The images in the tables that ``path`` stands for; None where no column has any.
 
     ``label``: the column with their classes, None to find it.
     """
@@ -43,7 +43,7 @@ def find(
         read = [label for rows in every for label in rows.labels()]
         kept = [label for label in read if label is not None]
         if len(kept) < len(read):
-            left_out.append(LeftOut(f"the {part} part", "no label", len(read) - len(kept)))
+            left_out.append(LeftOut(f"the {part} split", "no label", len(read) - len(kept)))
         unused = {n: None for r in every for n in r.table.columns if n not in (r.image, r.label)}
         left_out += [LeftOut(f"the column '{n}' of {part}", "not used", len(read)) for n in unused]
         if kept:
@@ -53,7 +53,7 @@ def find(
     classes = tuple(names or labels.ordered(parts["train"].labels))
     for part, pictures in parts.items():
         if others := {*pictures.labels} - {*classes}:
-            raise DataError(f"{path}: class '{min(others)}' of the {part} part is not trained on")
+            raise DataError(f"{path}: class '{min(others)}' of the {part} split is not trained on")
     columns = dict.fromkeys(name for table in contents.tables for name in table.columns)
     form = contents.tables[0].format
     return Pictures(classes, parts, form, tuple(left_out), tuple(columns))
@@ -61,7 +61,7 @@ def find(
 
 @dataclasses.dataclass(frozen=True)
 class _Rows:
-    """The pictures of a table; ``names``: those of numbered classes."""
+    """The images of a table; ``names``: those of numbered classes."""
 
     table: Table
     image: str
@@ -84,18 +84,18 @@ def _pictures(found: Iterable[_Rows]) -> Iterator[Picture]:
                 continue
             where, content = f"{rows.table.path} {place}", _bytes(row[rows.image])
             if content is None:
-                raise DataError(f"{where}: '{rows.image}' has no picture in it")
+                raise DataError(f"{where}: '{rows.image}' has no image in it")
             yield Picture(where, functools.partial(io.BytesIO, content))
 
 
 def _bytes(value: Any) -> bytes | None:
-    """The file of a picture, as the datasets library stores it, or as bytes alone."""
+    """The file of an image, as the datasets library stores it, or as bytes alone."""
     value = value.get("bytes") if isinstance(value, dict) else value
     return value if isinstance(value, bytes) else None
 
 
 def image_column(table: Table) -> str | None:
-    """The column with pictures, None where a table has none."""
+    """The column with images, None where a table has none."""
     _, first = next(table.rows(), ("", {}))
     for name, value in first.items():
         if content := _bytes(value):
@@ -110,7 +110,7 @@ def image_column(table: Table) -> str | None:
 
 
 def _rows(table: Table, given: str | None) -> _Rows | None:
-    """The columns of a table that has pictures."""
+    """The columns of a table that has images."""
     image = image_column(table)
     if image is None:
         return None

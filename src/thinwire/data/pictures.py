@@ -1,4 +1,4 @@
-"""Finds pictures with their classes: in a folder for each, on a disk or in an archive, or in the
+"""Finds images with their classes: in a folder for each, on a disk or in an archive, or in the
 tables that the datasets library writes."""
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from pathlib import Path, PurePosixPath
 from thinwire.data import arrays, columnar, files, labels, picture_lists, picture_tables, places
 from thinwire.data.files import File, LeftOver
 from thinwire.data.picture_files import (
-    Picture,
     PicturePart,
     Pictures,
     Placed,
@@ -24,7 +23,7 @@ from thinwire.disk import by_name
 from thinwire.errors import DataError
 
 _FIRST = (".png", ".jpg", ".jpeg")  # endings that the first release read
-_PARTS: tuple[set[Part], ...] = (
+_SPLIT_SETS: tuple[set[Part], ...] = (
     {"train", "test"},
     {"train", "validation"},
     {"train", "validation", "test"},
@@ -33,7 +32,7 @@ _FEW = 20  # files among which a table is looked for
 
 
 class _NoClassesError(DataError):
-    """Pictures that no folders divide into classes."""
+    """Images that no folders divide into classes."""
 
 
 def find(
@@ -43,17 +42,17 @@ def find(
     rules: int = RULES,
     validating: bool = False,
 ) -> Pictures | None:
-    """The pictures that ``path`` stands for, None where there are none.
+    """Return the images of ``path``, or None if there are none.
 
-    ``first``: those that the first release read, with its names of parts; ``label``: the column
-    with their classes, where a table has these; ``rules``, ``validating``: as ``files.find`` has
-    them. Raises DataError, one line, where their classes can't be told.
+    With ``first``, only the files and split names of the first release count. ``label`` is the
+    column with the classes, if a table has them. ``rules`` and ``validating`` are as in
+    ``files.find``. Raises a one-line DataError if the classes can't be determined.
     """
     rules = 1 if first else rules
     root = files.roots(path, rules)
     if Path(path).is_dir() and (images := arrays.find(Path(path))):
         return images
-    for packed in (False, True):  # an archive beside pictures is where they come from
+    for packed in (False, True):  # an archive beside images is where they come from
         left_out = LeftOver()
         pictures: list[Placed] = []
         beside: list[File] = []
@@ -81,27 +80,24 @@ def _classified(
     left_out: LeftOver,
     rules: int,
 ) -> Pictures:
-    """Pictures with their classes: by their folders, else by a table beside them, else by their
+    """Images with their classes: by their folders, else by a table beside them, else by their
     names."""
     in_folders, first = copy.deepcopy(left_out), rules == 1
-    if not first and (label is not None or picture_lists.is_made(beside)):
-        pictures = picture_lists.find(path, found, beside, label, copy.deepcopy(left_out), rules)
-        if pictures is not None:
-            return pictures
+
+    def listed() -> Pictures | None:
+        return picture_lists.find(path, found, beside, label, copy.deepcopy(left_out), rules)
+
+    has_list = not first and (label is not None or picture_lists.has_metadata(beside))
+    if has_list and (pictures := listed()):
+        return pictures
     for file in beside:
         in_folders.add(file.name, "no picture")
     try:
         return _in_folders(path, found, in_folders, rules)
     except _NoClassesError:
-        pictures = None
-        if not first:
-            pictures = picture_lists.find(
-                path, found, beside, label, copy.deepcopy(left_out), rules
-            )
-            pictures = pictures or picture_lists.in_names(found, in_folders, rules)
-        if pictures is None:
-            raise
-        return pictures
+        if not first and (pictures := listed() or picture_lists.in_names(found, in_folders, rules)):
+            return pictures
+        raise
 
 
 def are_meant(path: str, rules: int = RULES) -> bool:
@@ -121,11 +117,13 @@ def are_meant(path: str, rules: int = RULES) -> bool:
 def validated(
     pictures: Pictures, path: str, label: str | None = None, rules: int = RULES
 ) -> Pictures:
-    """The same, to be validated on those that ``path`` stands for: of several splits on the
-    validation split, else on the test split."""
+    """Return ``pictures`` with the images of ``path`` as the validation split.
+
+    If ``path`` has several splits, its validation split is taken, or else its test split.
+    """
     others = find(path, False, label, max(rules, 2), validating=True)
     if others is None:
-        raise DataError(f"{path} has no pictures to validate on")
+        raise DataError(f"{path} has no images to validate on")
     named = _named(pictures.classes)
     part = others.parts["train"]
     if rules >= 3:
@@ -170,20 +168,20 @@ def _named(classes: Sequence[str]) -> Callable[[str], str | None]:
 
 
 def _in_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) -> Pictures:
-    """Pictures in a folder for each class, perhaps below one for each part."""
+    """Return images that have a folder for each class, perhaps below a folder for each split."""
     found, first = _unwrapped(found), rules == 1
-    parted = _parted(path, found if first else _without_others(found, left_out), rules)
+    parted = _by_split(path, found if first else _without_others(found, left_out), rules)
     parts = {part: _unwrapped(inside) for part, inside in parted.items()}
     check_train(path, parts)
     classes = sorted({place[0] for place, _ in parts["train"] if len(place) > 1})
     if len(classes) < 2:
         raise _NoClassesError(
-            f"{path} has pictures in {'one folder' if classes else 'no folders'}; one "
+            f"{path} has images in {'one folder' if classes else 'no folders'}; one "
             "for each of two classes or more is needed, or a table with their names and classes"
         )
-    if not first and {*map(part_of, classes)} in _PARTS:
+    if not first and {*map(part_of, classes)} in _SPLIT_SETS:
         raise _NoClassesError(
-            f"{path} has pictures in {' and '.join(classes)}, but none in folders of classes; a "
+            f"{path} has images in {' and '.join(classes)}, but none in folders of classes; a "
             "folder for each class is needed, or a table with their names and classes"
         )
     _note_empty(parts["train"], classes, left_out)
@@ -193,7 +191,7 @@ def _in_folders(path: str, found: list[Placed], left_out: LeftOver, rules: int) 
 
 
 def _labelled(found: list[Placed], classes: Sequence[str], left_out: LeftOver) -> PicturePart:
-    """The pictures of a part in folders of ``classes``, however these are capitalised there."""
+    """Label the images of a split by their folders, which name ``classes`` in any letter case."""
     named = _named(classes)
     names = {place[0]: named(place[0]) for place, _ in found if len(place) > 1}
     kept: list[tuple[str, File]] = []
@@ -206,22 +204,19 @@ def _labelled(found: list[Placed], classes: Sequence[str], left_out: LeftOver) -
             kept.append((name, file))
         else:
             raise DataError(f"{file.name}: '{place[0]}' is a class that is not trained on")
-    return PicturePart(
-        [name for name, _ in kept],
-        lambda: (Picture(file.name, file.start) for _, file in kept),
-    )
+    return PicturePart.of_files(kept)
 
 
 def _unwrapped(found: list[Placed]) -> list[Placed]:
-    """The same without folders that hold all others."""
+    """Remove the leading folders that all images share."""
     while len({place[0] for place, _ in found}) == 1 and all(len(place) > 2 for place, _ in found):
         found = [(place[1:], file) for place, file in found]
     return found
 
 
 def _without_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]:
-    """The same without folders beside those of parts that have none of their classes, as pictures
-    for which one is to be predicted."""
+    """Leave out folders beside the splits that have none of their classes, such as images for
+    prediction."""
     folders: dict[str, set[str]] = {}
     for place, _ in found:
         folders.setdefault(place[0] if len(place) > 1 else "", set()).update(place[1:-1])
@@ -237,8 +232,8 @@ def _without_others(found: Sequence[Placed], left_out: LeftOver) -> list[Placed]
     return [(place, file) for place, file in found if place[0] not in others]
 
 
-def _parted(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[Placed]]:
-    """Pictures by the part that a folder above or below their class names."""
+def _by_split(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[Placed]]:
+    """Group images by the split that a folder above or below their class names."""
     above = {place[0]: part_of(place[0]) for place, _ in found if len(place) > 1}
     first = rules == 1
     if first:
@@ -254,7 +249,7 @@ def _parted(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[P
     if has_parts and others and (len({*above.values()}) > 2 or "train" in map(str.lower, above)):
         raise DataError(
             f"{path} has {min(others)} beside {min({*above} - {*others})}, which may be a class or "
-            "another part; move it elsewhere"
+            "another split; move it elsewhere"
         )
     below = {part_of(place[1]) if len(place) > 2 else None for place, _ in found}
     parts: dict[Part, list[Placed]] = {}
@@ -269,7 +264,7 @@ def _parted(path: str, found: Sequence[Placed], rules: int) -> dict[Part, list[P
 
 
 def _note_empty(found: list[Placed], classes: Sequence[str], left_out: LeftOver) -> None:
-    """Say which folders beside those of classes have no picture."""
+    """Say which folders beside those of classes have no image."""
     above = {f.path.parents[len(place) - 1] for place, f in found if f.path and len(place) > 1}
     for folder in sorted(above):
         for beside in sorted(folder.iterdir(), key=by_name):

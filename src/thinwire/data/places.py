@@ -1,4 +1,4 @@
-"""What the names of files and of the folders above them say: the part, and the class of a text."""
+"""Derives the split and the class of a text from the names of its file and its folders."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def slashed(path: str) -> str:
 
 
 def below(name: str, path: str) -> tuple[str, ...]:
-    """The folders and the file of ``name`` below what ``--data.path`` names."""
+    """Return the folders and the file of ``name`` below the path in ``--data.path``."""
     path = slashed(path)
     if path == ".":
         return PurePosixPath(name).parts
@@ -47,14 +47,16 @@ def _marks(places: Sequence[tuple[str, ...]], rules: int) -> list[list[Part | No
 
 
 def parts_of_tables(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
-    """The part that each table's own name says, else the nearest folder above it that says one."""
+    """Return the split that each table's name gives, or else the nearest folder that names one."""
     return [next(filter(None, reversed(marks)), None) for marks in _marks(places, rules)]
 
 
 def parts_of_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> list[Part | None]:
-    """The parts of texts: by their folders if one of these is to be trained on, by their own names
-    if each says one or all are ``.txt`` files side by side; else they are a collection with such
-    words in it."""
+    """Return the split of each text.
+
+    Folders decide if one of them is the training split. File names decide if each names a split, or
+    if all are ``.txt`` files in one folder. Otherwise such words in names are a coincidence.
+    """
     marks = _marks(places, rules)
     folders = [next(filter(None, some[:-1]), None) for some in marks]
     if "train" in folders:
@@ -74,8 +76,10 @@ def parts_of_texts(places: Sequence[tuple[str, ...]], rules: int = RULES) -> lis
 def classes_of_texts(
     places: Sequence[tuple[str, ...]], exact: bool = False, rules: int = RULES
 ) -> list[str | None]:
-    """The class of each text: its folder, below those that all have or that name a part;
-    ``exact``: the first one, whatever it is called."""
+    """Return the class of each text: its first folder that is neither common to all nor a split.
+
+    With ``exact``, it is the first folder, whatever its name.
+    """
     if exact:
         return [place[0] if len(place) > 1 else None for place in places]
     parts = parts_of_texts(places, rules)

@@ -1,6 +1,6 @@
-"""Reads large tables as CSV with pyarrow, ten times as fast as row by row.
+"""Reads large CSV tables with pyarrow, ten times as fast as row by row.
 
-Only what is written in the plainest way, of which both ways of reading have the same result.
+It takes only the plainest tables, for which both ways of reading have the same result.
 """
 
 from __future__ import annotations

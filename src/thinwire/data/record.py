@@ -18,9 +18,13 @@ Tag = tuple[int, int, str]
 class Record:
     """A text or a list of messages, and its class if it has one.
 
-    ``path`` and ``place``: where it stands; ``exchange``: a question and its answer, which may
-    stand as one text where no chat template writes them; ``unfinished``: the next record goes on
-    with this text; ``tags``: of its words, where they are to be told.
+    Attributes:
+        path: The file that it comes from.
+        place: Its line or row in that file.
+        exchange: Whether it is a question and its answer, which become one text without a chat
+            template.
+        unfinished: Whether the next record continues this text.
+        tags: The tags of its words, for token classification.
     """
 
     content: Any
@@ -45,7 +49,7 @@ class Record:
 
 
 class RecordList(list[Record]):
-    """Records in memory, with what stored ones can do too."""
+    """Records in memory, with the same methods as stored records."""
 
     @property
     def are_texts(self) -> bool:

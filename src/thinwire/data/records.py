@@ -1,4 +1,4 @@
-"""What is trained on: texts or conversations, their labels, and the part that each belongs to."""
+"""Builds the records of a run: texts or conversations, with their labels and their splits."""
 
 from __future__ import annotations
 
@@ -49,11 +49,15 @@ class TooLargeError(DataError):
 
 @dataclasses.dataclass(frozen=True)
 class Records:
-    """All records that are kept; ``validation`` and ``test`` are None where there is no such part.
+    """All records that are kept. ``validation`` and ``test`` are None if there is no such split.
 
-    ``columns``: of all tables, as in the files; ``formats``: of the files; ``complete``: whether
-    all rows were read; ``left_out``: files and rows; ``unused``: columns; ``fields``: what messages
-    have that a chat template may leave out.
+    Attributes:
+        columns: The columns of all tables, as the files name them.
+        formats: The formats of the files.
+        complete: Whether all rows were read.
+        left_out: The files and rows that are not used.
+        unused: The columns that are not used.
+        fields: The fields of messages that a chat template may leave out.
     """
 
     train: RecordList | StoredRecords
@@ -69,7 +73,7 @@ class Records:
 
     @property
     def parts(self) -> dict[str, RecordList | StoredRecords]:
-        """Those that are there, by their names."""
+        """The splits that exist, by name."""
         found = {"train": self.train, "validation": self.validation, "test": self.test}
         return {name: part for name, part in found.items() if part is not None}
 
@@ -105,12 +109,17 @@ def load(
     folder: Path | None = None,
     most: int = limits.MOST_IN_MEMORY,
 ) -> Records:
-    """The records of ``--data.path``. Raises DataError, one line.
+    """Read the records of ``--data.path``. Raises a one-line DataError.
 
-    ``form``: the format that the files are in, None to find out; ``validation``: another path, to
-    validate on; ``known``: classes whose names stay as they are; ``seconds``: after which reading
-    ends with what there is; ``folder``: where the records are to be, None: in memory, where
-    more than ``most`` characters are a TooLargeError.
+    Args:
+        path: The value of ``--data.path``.
+        wanted: The kind of records to read.
+        form: The format of the files. By default, it is detected.
+        validation: Another path to validate on.
+        known: The classes whose names stay unchanged.
+        seconds: The time after which reading stops with the records so far.
+        folder: The folder in which the records are stored. By default, they stay in memory.
+        most: The number of characters in memory above which TooLargeError is raised.
     """
     contents = tables.read(path, form, wanted.tagged, wanted.rules)
     try:
@@ -128,14 +137,14 @@ def load(
 
 
 def made_of(contents: Contents, path: str, wanted: Wanted) -> Records:
-    """The records of what was found under ``path`` already, as ``load`` gives them."""
+    """Return the records of ``contents`` that were already found under ``path``."""
     reader = _Reader(wanted)
     reader.read(path, contents)
     return reader.records(path, ())
 
 
 class _Reader:
-    """Collects the records of all files by their parts."""
+    """Collects the records of all files by split."""
 
     def __init__(
         self,
@@ -162,9 +171,9 @@ class _Reader:
         self._trained: dict[str, list[Span]] = {}  # by their files
 
     def held_out(self, path: str, contents: Contents) -> Contents:
-        """Return what is validated on of ``--data.validation``: of a folder with splits one split.
+        """Return the validation data of ``--data.validation``: one split, if it has several.
 
-        Raises DataError if rows of it are trained on, unless it is a plain path.
+        Raises DataError if some of its rows are trained on, unless it is a plain path.
         """
         if self._wanted.rules < 3:
             return contents
@@ -207,10 +216,10 @@ class _Reader:
         return [one.split or part or "train" for one, part in zip(every, named, strict=True)]
 
     def read(self, path: str, contents: Contents, into: Part | None = None) -> None:
-        """Add what was found under ``path``; ``into``: the part that all of it belongs to."""
+        """Add the contents of ``path``; with ``into``, all of them belong to that split."""
         if into is not None and (before := self._parts[into]):
             why = f"{path} takes its place"
-            self._left_out.append(LeftOut(f"the {into} part", why, len(before)))
+            self._left_out.append(LeftOut(f"the {into} split", why, len(before)))
             before.clear()
         wanted = self._wanted
         if wanted.rules > 3 and not (wanted.labelled or wanted.text or wanted.tagged):
@@ -227,7 +236,7 @@ class _Reader:
                 self._trained.setdefault(one.span.file, []).append(one.span)
         ordered = sorted(zip(parts, contents.tables, strict=False), key=lambda p: p[0] != "train")
         without_text: list[tuple[Table, NoColumnError]] = []
-        for part, table in ordered:  # what is trained on says which columns there are
+        for part, table in ordered:  # the training split determines the columns
             self._note(table)
             name = table.path.rpartition("/")[2]
             if (
@@ -373,7 +382,7 @@ class _Reader:
         return columns.recognised(names, rows, wanted, where)
 
     def _chosen(self, contents: Contents) -> Contents:
-        """Of a folder with both, return the texts if they are more than the tables' texts."""
+        """For a folder with texts and tables, return only the texts if they are the larger."""
         wanted, texts = self._wanted, contents.documents
         needs_tables = wanted.labelled or wanted.text or wanted.tagged or wanted.pairs
         if wanted.rules < 4 or needs_tables or not (contents.tables and texts):
@@ -427,7 +436,7 @@ class _Reader:
                 self._append(part, Record(next(text, ""), label, document.path), text)
 
     def records(self, path: str, known: Sequence[str]) -> Records:
-        """All that was read, equal labels as one class."""
+        """Return all records that were read; equal labels become one class."""
         if not self._parts["train"]:
             raise DataError(self._nothing(path))
         parts = {name: part.close() for name, part in self._parts.items() if part}
@@ -435,7 +444,7 @@ class _Reader:
             _name_classes(parts.values(), known)
             for name in _unlabelled(parts):
                 unlabelled = len(parts.pop(name))
-                self._left_out.append(LeftOut(f"the {name} part", "no labels", unlabelled))
+                self._left_out.append(LeftOut(f"the {name} split", "no labels", unlabelled))
         if self._wanted.rules > 3:
             held = [part for name, part in parts.items() if name != "train"]
             if (leaked := leaks.removed(parts["train"], held)) is None:
@@ -462,7 +471,7 @@ class _Reader:
 
     def _nothing(self, path: str) -> str:
         if any(self._parts.values()):
-            return f"{path} has nothing to train on, only parts to validate or test on"
+            return f"{path} has nothing to train on, only validation or test splits"
         lacking = [f"{count:,} with {why}" for (_, why), count in self._lacking.items()]
         return f"{path} has no records" + (f" but {', '.join(lacking)}" if lacking else "")
 
@@ -487,7 +496,7 @@ def _name_classes(parts: Collection[RecordList | StoredRecords], known: Sequence
 
 
 def _unlabelled(parts: Mapping[Part, RecordList | StoredRecords]) -> list[Part]:
-    """Parts without labels, or with -1 for all, where what is trained on has some."""
+    """Return the splits without labels, or with -1 for all, if the training split has labels."""
     trained = parts["train"].label_counts().keys()
     none = {None} if "-1" in trained else {None, "-1"}
     if trained == {None}:

@@ -1,4 +1,4 @@
-"""Makes a record of each row of a table, and counts what is in a row but not in its record."""
+"""Turns each row of a table into a record, and counts the cells that the record leaves out."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from thinwire.errors import DataError
 
 _VALUES, _MOST_ROWS = 64, 2000  # of a column, and of a sample
 _TYPED = ("json", "jsonl", "parquet", "arrow")  # Other formats have lists as texts.
-BETWEEN = "\n\n"  # an instruction and what it is about
+BETWEEN = "\n\n"  # an instruction and its context
 
 
 class Sample:
@@ -64,8 +64,11 @@ class Sample:
 
 @dataclasses.dataclass
 class Field:
-    """Something in ``count`` messages that a chat template may leave out: the ``key`` of the
-    message at ``place`` of the conversation ``example``, which is ``where``."""
+    """A field of ``count`` messages that a chat template may leave out.
+
+    It is the ``key`` of the message at ``place`` in the conversation ``example``, which is found at
+    ``where``.
+    """
 
     key: str
     example: list[Message]
@@ -85,8 +88,13 @@ class Field:
 
 @dataclasses.dataclass
 class Account:
-    """What became of a table's rows: how many are ``lacking`` something, by the reason; in how many
-    of the others a column is ``unused``, by its name and the reason; their messages' ``fields``."""
+    """Counts the data of a table that are not used.
+
+    Attributes:
+        lacking: The number of rows that are left out, by reason.
+        unused: The number of other rows in which a column is not used, by column and reason.
+        fields: The fields of their messages.
+    """
 
     lacking: Counter[str] = dataclasses.field(default_factory=Counter)
     unused: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
@@ -277,7 +285,7 @@ def _not_among(messages: list[Message], cells: Mapping[str, Any]) -> dict[str, s
 
 
 def _prompt(parts: list[Any], rules: int) -> Any:
-    """Return a question with what it is about."""
+    """Return a question together with its context."""
     if rules < 4:
         texts = [part for part in parts if isinstance(part, str) and part.strip()]
         return BETWEEN.join(texts) if len(texts) > 1 and not _is_empty(parts[0]) else parts[0]

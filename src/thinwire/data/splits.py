@@ -1,4 +1,4 @@
-"""Which part of the data a name stands for: what is trained, validated or tested on."""
+"""Maps names to the splits of a data set: train, validation and test."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ _FILLERS = ("", "of", "set", "split", "data", "daten", "dataset")
 
 
 def part_of(name: str) -> Part | None:
-    """The part that the name of a folder or file, or a value of a split column, names.
+    """Return the split that a folder name, a file name or a value of a split column names.
 
-    It has to be a word of its own, in any case: ``reviews_test.csv``, ``Valid``, ``val2017`` and
-    ``traindata`` name one, ``latest`` and ``trainer.txt`` none. The first one counts.
+    The split has to be a word of its own, in any case. ``reviews_test.csv``, ``Valid``, ``val2017``
+    and ``traindata`` name one, but ``latest`` and ``trainer.txt`` do not. The first such word
+    counts.
     """
     words = (_MORE.sub("", word.lower()) for word in _BETWEEN.split(name))
     return next((_WORDS[word] for word in words if word in _WORDS), None)

@@ -1,7 +1,7 @@
 """Records on disk, for files that are too large for memory.
 
-A folder has the texts one after the other in ``content``, and in ``rows`` what is known of each;
-only the latter is held in memory, some 40 bytes a record.
+A folder has the concatenated texts in ``content``, and the metadata of each record in ``rows``.
+Only the metadata are held in memory, about 40 bytes for each record.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class StoredRecords(Sequence[Record]):
 
     @property
     def sha256(self) -> str:
-        """Over contents, labels and their order, in hexadecimal."""
+        """The hexadecimal digest of the contents, the labels and their order."""
         digest = hashlib.sha256(np.ascontiguousarray(self.rows["key"]).tobytes())
         digest.update(np.ascontiguousarray(self.rows["label"]).tobytes())
         digest.update(json.dumps(self._labels).encode())
@@ -94,7 +94,7 @@ class StoredRecords(Sequence[Record]):
 
     @property
     def are_unfinished(self) -> np.ndarray:
-        """Of which records the text goes on in the next one."""
+        """Whether each record's text continues in the next record."""
         unfinished: np.ndarray = self.rows["kind"] == _UNFINISHED
         return unfinished
 
@@ -120,10 +120,9 @@ class StoredRecords(Sequence[Record]):
         return found
 
     def hold_out(self, folder: Path, fraction: float, seed: int) -> StoredRecords:
-        """Take ``fraction`` of the records out, or as many as a loss needs to be exact if these are
-        fewer, and make ``folder`` of them.
+        """Move ``fraction`` of the records into ``folder``, but no more than an exact loss needs.
 
-        They are chosen by their content, among those that are there once.
+        They are chosen by their content, among the records that occur only once.
         """
         order = (self.rows["key"] ^ np.uint64(seed)) * np.uint64(_SPREAD)
         count = min(max(1, round(fraction * len(order))), len(order) - 1, _MOST_HELD)
@@ -252,7 +251,7 @@ class Writer:
         return self._at
 
     def go_back(self, position: Position) -> None:
-        """Forget what was written since."""
+        """Discard the records after ``position``."""
         self._flush()
         self._wait()
         for file, size in (
@@ -286,7 +285,7 @@ class Writer:
             self._written = None
 
     def _flush(self) -> None:
-        """Write what is pending, one file after the other."""
+        """Write the pending records."""
         records, self._pending, self._waiting = self._pending, [], 0
         if not records:
             return

@@ -23,7 +23,7 @@ class TextStream:
         return int(self._starts[-1])
 
     def parts(self, first: int, last: int) -> Iterator[tuple[bytes, bool]]:
-        """What is between two places: of each text that is there, and whether it ends there."""
+        """Yield the bytes of each text between two offsets, and whether the text ends there."""
         last = min(last, len(self))
         number = int(np.searchsorted(self._starts, first, "right")) - 1
         while (start := int(self._starts[number])) < last:
@@ -34,5 +34,5 @@ class TextStream:
             number += 1
 
     def read(self, first: int, last: int) -> bytes:
-        """What is between two places."""
+        """Return the bytes between two offsets."""
         return b"".join(content for content, _ in self.parts(first, last))

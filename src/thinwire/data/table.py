@@ -1,4 +1,4 @@
-"""What a file turned out to be: a table of rows, or one text."""
+"""The contents of a data file: a table of rows, or one text."""
 
 from __future__ import annotations
 
@@ -45,16 +45,19 @@ class PlainCsv:
 
 @dataclasses.dataclass(frozen=True)
 class Table:
-    """Rows with named columns, read anew at each call of ``rows``.
+    """Rows with named columns, which each call of ``rows`` reads again.
 
-    ``path``: how people name it, ``reviews.zip/train.csv``; ``format``: csv, tsv, json, jsonl,
-    parquet, arrow or xlsx; ``part``: the split that the file itself names for these rows;
-    ``classes``: the names of numbered labels, by column; ``notes``: how it was read where that was
-    not plain, as ``encoding cp1252``; ``plain``: set where large tables can be read faster;
-    ``item_classes``: the names of numbered labels in lists, by column; ``split``: the split that a
-    card or ``#SPLIT`` puts all its rows in, whatever names and columns say; ``omitted``: why
-    parts of the file are in no row, by their places, which ``rows`` adds to; ``blocks``: yields a
-    file of JSON lines in blocks of whole lines.
+    Attributes:
+        path: The name in messages, such as ``reviews.zip/train.csv``.
+        format: csv, tsv, json, jsonl, parquet, arrow or xlsx.
+        part: The split that the file itself names for these rows.
+        classes: The names of numbered labels, by column.
+        notes: Remarks on how it was read, such as ``encoding cp1252``.
+        plain: Set if a large table can be read faster.
+        item_classes: The names of numbered labels in lists, by column.
+        split: The split that a card or ``#SPLIT`` puts all rows in, whatever names and columns say.
+        omitted: Why pieces of the file are in no row, by their places. ``rows`` adds to it.
+        blocks: Yields a file of JSON lines in blocks of whole lines.
     """
 
     path: str
@@ -113,7 +116,7 @@ def by_reason(left_out: Iterable[LeftOut]) -> dict[str, int]:
 
 @dataclasses.dataclass(frozen=True)
 class Contents:
-    """All that was found under one ``--data.path``, in the order of the names."""
+    """The tables and texts under one ``--data.path``, in the order of their names."""
 
     tables: tuple[Table, ...]
     documents: tuple[Document, ...]

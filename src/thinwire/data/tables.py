@@ -1,4 +1,4 @@
-"""Reads whatever files people have: each is a table, a text, or left out with the reason."""
+"""Reads data files of any format. Each is a table or a text, or is left out with a reason."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ _PROSE = re.compile(
     r"|ya?ml|ini|cfg|css|srt|vtt)"
 )
 _POINTER = b"version https://git-lfs.github.com/spec/"
-#: What stands beside tables and says something of them.
+#: The names of files that accompany tables and describe them.
 _COMPANION = re.compile(
     r"(readme|licen[cs]e|copying|notice|citation|changelog|authors|contributing|contents?"
     r"|(data_?set_?)?card|datasheet|croissant|requirements)\b.*",
     re.IGNORECASE,
 )
 _DESCRIPTION = re.compile(r"(dataset_(infos?|dict)|state|croissant|package|config)\.json")
-#: What is neither a table nor a text, by its first bytes, and what to do about it.
+#: Formats that are neither tables nor texts, by their first bytes, each with a remedy.
 _OTHERS = {
     rb"%PDF": "a PDF; save its text as .txt",
     rb"\x89PNG|\xff\xd8\xff|GIF8|BM.{4}\0{4}|RIFF....WEBP|II\*\0|MM\0\*": "a picture",
@@ -67,7 +67,7 @@ _Found = tuple[File, Table | Document]
 
 
 class _Unreadable(Exception):
-    """Neither a table nor a text; says what it is."""
+    """A file is neither a table nor a text. The message says what it is."""
 
 
 def read(
@@ -77,14 +77,14 @@ def read(
     rules: int = RULES,
     validating: bool = False,
 ) -> Contents:
-    """All that ``path`` stands for, as ``files.find`` says.
+    """Read the files that ``files.find`` finds for ``path``.
 
-    ``format``: one of ``FORMATS``, for files that would be taken for something else; ``tagged``:
-    whether words with their tags are looked for, as in CoNLL files. Raises
-    DataError, one line, where there is nothing to read or a file has a fault that is seen at once.
+    ``format`` is one of ``FORMATS``, for files that would be detected as something else. With
+    ``tagged``, words with tags are looked for, as in CoNLL files. Raises a one-line DataError if
+    there is nothing to read, or if a file has an obvious fault.
     """
     if format not in (None, *FORMATS):
-        raise DataError(f"'{format}' is no format of files; there are {', '.join(FORMATS)}")
+        raise DataError(f"'{format}' is not a file format; there are {', '.join(FORMATS)}")
     left_out = LeftOver()
     found: list[tuple[File, Table | Document]] = []
     faults: dict[str, DataError] = {}
@@ -214,8 +214,8 @@ def _is_companion(file: File) -> bool:
 
 
 def _without_copies(found: Sequence[_Found], has_tables: bool, left_out: LeftOver) -> list[_Found]:
-    """The contents but for texts that describe tables, and tables that are there twice: unpacked,
-    or in another format."""
+    """Return the contents without texts that describe tables, and without second copies of tables,
+    which are unpacked or in another format."""
     kept: list[_Found] = []
     seen: dict[tuple[str | None, ...], Table] = {}
     for file, content in found:

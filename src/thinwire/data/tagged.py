@@ -1,5 +1,5 @@
-"""Texts with a tag for each word, as names are marked in: lists of words and tags, or texts with
-the places of entities."""
+"""Reads texts with a tag for each word, for named entity recognition: lists of words and tags, or
+texts with the spans of entities."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def recognised(names: Sequence[str], rows: Rows, wanted: Wanted, where: str) -> 
 
 
 def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> Record | str:
-    """The text of a row with its tags, or what it lacks. Raises ValueError for what is no tag."""
+    """Return the tagged text of a row, or why it is left out. Raises ValueError for a bad tag."""
     assert found.label is not None
     text, tags = row.get(found.text[0]), row.get(found.label)
     if isinstance(text, Mapping):  # as label-studio has it
@@ -72,7 +72,7 @@ def record(table: Table, place: str, row: Mapping[str, Any], found: Columns) -> 
     if tags is None:
         return "no label"
     if not isinstance(tags, list):
-        raise ValueError(f"is {type(tags).__name__}, no list")
+        raise ValueError(f"is {type(tags).__name__}, not a list")
     if isinstance(text, str):
         return Record(text, None, table.path, place, tags=tuple(_marked(text, tags)))
     names = table.item_classes.get(found.label)

@@ -16,7 +16,7 @@ from thinwire.data.files import File, LeftOver
 from thinwire.data.table import Row, Table
 from thinwire.errors import DataError
 
-#: By title whether people see the sheet, and what gives its rows.
+#: For each sheet's title, whether the sheet is visible, and a function that yields its rows.
 Sheets = dict[str, tuple[bool, Callable[[], Iterator[list[str | None]]]]]
 
 _SAMPLE = 1000  # rows
@@ -71,7 +71,7 @@ def _sheets(name: str, packed: File) -> Sheets:
         with warnings.catch_warnings(action="ignore"):  # of styles and forms that it drops
             book = openpyxl.load_workbook(packed.start(), read_only=True, data_only=True)
     except (KeyError, ValueError, zipfile.BadZipFile) as error:
-        raise DataError(f"{name} is no intact workbook: {error}") from None
+        raise DataError(f"{name} is not a valid workbook: {error}") from None
     return {
         sheet.title: (sheet.sheet_state == "visible", functools.partial(_cells, sheet))
         for sheet in book.worksheets
@@ -79,12 +79,12 @@ def _sheets(name: str, packed: File) -> Sheets:
 
 
 def _other_sheets(name: str, packed: File) -> Sheets:
-    """Those of LibreOffice and of Excel before 2007."""
+    """Return the sheets of a workbook of LibreOffice, or of Excel before 2007."""
     calamine: Any = importlib.import_module(_CALAMINE)
     try:
         book = calamine.CalamineWorkbook.from_filelike(packed.start())
     except Exception as error:  # noqa: BLE001  each format has errors of its own
-        raise DataError(f"{name} is no intact workbook: {error}") from None
+        raise DataError(f"{name} is not a valid workbook: {error}") from None
 
     def cells(title: str) -> Iterator[list[str | None]]:
         for row in book.get_sheet_by_name(title).to_python(skip_empty_area=False):
@@ -117,7 +117,7 @@ def _table(
 
 def _cells(sheet: Any) -> Iterator[list[str | None]]:
     """The cells of each row as texts, as they are in a .csv: nobody means 2024 to be no text."""
-    sheet.reset_dimensions()  # what some programs store of them is wrong
+    sheet.reset_dimensions()  # some programs store wrong dimensions
     for row in sheet.iter_rows(values_only=True):
         yield [None if cell is None else _text(cell) for cell in row]
 

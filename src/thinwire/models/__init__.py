@@ -1,13 +1,7 @@
-"""Models that were written to run as a whole, as pipeline stages."""
+"""Splits ordinary PyTorch models into pipeline stages."""
 
 from thinwire.models import architectures as _known  # registers them
-from thinwire.models.adapter import (
-    Adapter,
-    Chain,
-    Part,
-    Step,
-    Transformer,
-)
+from thinwire.models.adapter import Adapter, Chain, Part, Step, Transformer
 from thinwire.models.cutting import split
 from thinwire.models.generate import TextGenerator, Token
 from thinwire.models.loading import load

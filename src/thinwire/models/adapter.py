@@ -1,7 +1,7 @@
-"""How a model is cut: the adapters, and the register of those for known architectures.
+"""Adapters, which describe how a model is split into pipeline stages.
 
-An adapter knows the pieces between which a model can be cut, and runs some of them that follow each
-other. One tensor crosses each cut; masks and positions are computed anew in every stage.
+An adapter knows the pieces between which a model can be cut, and runs a range of consecutive
+pieces. One tensor crosses each cut; every stage recomputes masks and positions.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.packing import masks_by_positions, position_ids
+from thinwire.models.packing import as_tuple, masks_by_positions, position_ids
 from thinwire.models.shells import HandOn, edited, kept
 
 if TYPE_CHECKING:
@@ -24,13 +24,16 @@ if TYPE_CHECKING:
 
 
 class Part(NamedTuple):
-    """A part of a model, and how it is run.
+    """A part of a model, and the function that runs it.
 
-    ``run(stage, inputs, lengths, cache)``: with what the part before it has returned, the valid
-    positions of each row, None for all, and what ``new_cache`` gave if the inputs go on from
-    earlier ones. ``new_cache(stage)``: for that; None where a part has no such thing.
-    ``packs``: whether ``run`` takes the lengths [rows, texts] of packed rows; otherwise it is
-    called for each text.
+    Attributes:
+        module: The modules of the part.
+        run: Called as ``run(stage, inputs, lengths, cache)``. ``inputs`` are the outputs of the
+            previous part, ``lengths`` are the valid positions of each row or None for all, and
+            ``cache`` is the result of ``new_cache`` if the inputs continue earlier ones.
+        new_cache: Called as ``new_cache(stage)``. It is None if the part has no cache.
+        packs: Whether ``run`` takes the lengths [rows, texts] of packed rows. Otherwise it is
+            called once for each text.
     """
 
     module: nn.Module
@@ -143,8 +146,8 @@ class Chain(Adapter):
     def part(self, model: nn.Module, first: int, stop: int) -> Part:
         steps = self.steps(model)[first:stop]
 
-        # what follows may work in place, on a tensor that is the other stage's too
-        alone = any(map(_works_in_place, (_module(model, name) for name in steps[0].uses)))
+        # The first step may work in place, on a tensor that the previous stage holds too.
+        alone = any(_works_in_place(model, name) for name in steps[0].uses)
 
         def run(
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
@@ -154,7 +157,7 @@ class Chain(Adapter):
             output: Any = inputs
             for step in steps:
                 output = step.run(stage, *inputs)
-                inputs = output if isinstance(output, tuple) else (output,)
+                inputs = as_tuple(output)
             return output
 
         return Part(kept(model, {name for step in steps for name in step.uses}), run)
@@ -173,21 +176,16 @@ def _names(model: nn.Module, piece: str) -> list[str]:
     if not star:
         return [path]
     if rest:
-        raise ValueError(f"'{piece}': .* stands at the end, for the modules in a list")
+        raise ValueError(f"'{piece}': .* must be at the end, and selects the modules in a list")
     return [f"{path}.{name}" for name in module._modules]
 
 
-def _module(model: nn.Module, name: str) -> nn.Module | None:
-    """The module of that name; None for a parameter's."""
+def _works_in_place(model: nn.Module, name: str) -> bool:
     try:
-        return model.get_submodule(name)
-    except AttributeError:
-        return None
-
-
-def _works_in_place(module: nn.Module | None) -> bool:
-    inner = () if module is None else module.modules()
-    return any(getattr(submodule, "inplace", False) for submodule in inner)
+        module = model.get_submodule(name)
+    except AttributeError:  # It is the name of a parameter.
+        return False
+    return any(getattr(submodule, "inplace", False) for submodule in module.modules())
 
 
 def _call(name: str) -> Step:
@@ -267,7 +265,9 @@ class Transformer(Adapter):
                 lengths = None
             arguments["attention_mask"] = self._mask(x, lengths)
             if cache is not None:
-                arguments["cache" if _calls_it_cache(stage) else "past_key_values"] = cache
+                # Newer releases of transformers have renamed this argument.
+                takes = inspect.signature(stage.whole_class.forward).parameters
+                arguments["cache" if "cache" in takes else "past_key_values"] = cache
             return _own(
                 stage.whole(**arguments, use_cache=cache is not None, return_dict=True).logits
             )
@@ -284,14 +284,16 @@ class Transformer(Adapter):
 
 
 def valid_positions(x: Tensor, lengths: Tensor) -> Tensor:
-    """The attention mask of ``x`` [rows, positions, …], whose rows have so many valid positions."""
+    """Return the attention mask of ``x`` [rows, positions, …] for rows of these ``lengths``."""
     least = lengths.clamp(min=1)  # attention to nothing is no number
     return (torch.arange(x.shape[1], device=x.device) < least[:, None]).long()
 
 
 def _own(x: Tensor) -> Tensor:
-    """What ``x`` is a view of, if that has the same values: schedules that split the backward pass
-    detach what a stage returns, and torch detaches no view."""
+    """Return a tensor with the values of ``x`` that is not a view, if possible without a copy.
+
+    Schedules that split the backward pass detach a stage's output, and torch can't detach a view.
+    """
     base = x._base
     if base is None:
         return x
@@ -299,13 +301,8 @@ def _own(x: Tensor) -> Tensor:
     return base if same else x.clone()
 
 
-def _calls_it_cache(stage: ModelStage) -> bool:
-    """Whether this release of transformers has the newer name for what attention remembers."""
-    return "cache" in inspect.signature(stage.whole_class.forward).parameters
-
-
 def _cache(stage: Any, first: int) -> Any:
-    """What the attention of a part remembers, whose blocks count from ``first`` on."""
+    """Return the key-value cache of a part whose blocks are numbered from ``first``."""
     from transformers import DynamicCache
 
     class Cache(DynamicCache):
@@ -318,15 +315,17 @@ def _cache(stage: Any, first: int) -> Any:
 
 
 class Nothing(nn.Module):
-    """Stands for a module whose output another stage has added already: returns what changes no
-    number, not even the sign of a zero."""
+    """Replaces a module whose output another stage has already added.
+
+    It returns -0.0, which changes no number in a sum, not even the sign of a zero.
+    """
 
     def forward(self, *inputs: Any, **named: Any) -> Tensor:
         return torch.tensor(-0.0)
 
 
 def _way(module: nn.Module, name: str) -> list[nn.Module]:
-    """``module`` and all modules on the way to the one of that name, itself left out."""
+    """Return ``module`` and all ancestors of its submodule ``name``."""
     modules = [module]
     for part in name.split(".")[:-1]:
         modules.append(modules[-1].get_submodule(part))
@@ -334,13 +333,10 @@ def _way(module: nn.Module, name: str) -> list[nn.Module]:
 
 
 def _shortened(config: Any, layers: int, first: int, stop: int) -> Any:
-    """A copy of the configuration of so many blocks, for some of them."""
+    """Return a copy of a configuration with ``layers`` blocks for ``range(first, stop)``."""
     short = copy.copy(config)
     for name, value in vars(config).items():
         if isinstance(value, list) and len(value) == layers:  # as layer_types
             setattr(short, name, value[first:stop])
     short.num_hidden_layers = stop - first
     return short
-
-
-# The register.

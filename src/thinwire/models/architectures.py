@@ -1,4 +1,4 @@
-"""The architectures that can be split without further ado."""
+"""Registers the adapters of the architectures that can be split out of the box."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from thinwire.models.adapter import Adapter, Chain, Step, Transformer
 from thinwire.models.registry import register_adapter
 
-# Causal language models, by what their body is called.
+# Causal language models, by the name of their base model.
 
 _DECODER = Transformer(
     "model.layers", first=("model.embed_tokens",), last=("model.norm", "lm_head")
@@ -68,12 +68,8 @@ register_adapter(
 
 # Images.
 
-
-def _sequential(model: nn.Module) -> Adapter:
-    return Chain(*model._modules)  # a module that stands there twice is called twice
-
-
-register_adapter(nn.Sequential, _sequential)
+# A module that occurs twice is called twice.
+register_adapter(nn.Sequential, lambda model: Chain(*model._modules))
 
 _STAGES = "layer1.*", "layer2.*", "layer3.*", "layer4.*"
 register_adapter(
@@ -94,7 +90,7 @@ register_adapter(
 
 
 def _patches(model: Any, x: Tensor) -> Tensor:
-    """What torchvision's vision transformer does before its first block."""
+    """Run the layers of torchvision's vision transformer that precede its first block."""
     x = model._process_input(x)
     x = torch.cat([model.class_token.expand(len(x), -1, -1), x], dim=1)
     embedded: Tensor = model.encoder.dropout(x + model.encoder.pos_embedding)
@@ -113,7 +109,7 @@ register_adapter(
 
 
 def _embedded(model: Any, x: Tensor) -> Tensor:
-    """What timm's vision transformer does before its first block."""
+    """Run the layers of timm's vision transformer that precede its first block."""
     embedded: Tensor = model.norm_pre(model.patch_drop(model._pos_embed(model.patch_embed(x))))
     return embedded
 

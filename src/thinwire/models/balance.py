@@ -1,4 +1,4 @@
-"""What the pieces of a model cost, from shapes alone, and how to share them out evenly."""
+"""Computes the cost of a model's pieces from shapes alone, and balances them across stages."""
 
 from __future__ import annotations
 
@@ -8,16 +8,15 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import saved_tensors_hooks
-from torch.utils.flop_counter import FlopCounterMode
 
 from thinwire.models.adapter import Adapter
-from thinwire.models.metering import Cost, Kept
+from thinwire.models.metering import Cost, measure
+from thinwire.models.packing import as_tuple
 from thinwire.models.stage import ModelStage, stages_of
 from thinwire.models.watched import Watched
 
 _LENGTH = 128  # tokens of an example where none was given
-_UNEVEN = 1.1  # how much dearer the dearest stage may be where less crosses the cuts
+_UNEVEN = 1.1  # the factor by which the highest cost may grow if less data crosses the cuts
 _LEARNING = 16  # bytes of a parameter in fp32, its gradient and AdamW's two moments
 
 
@@ -54,52 +53,47 @@ def costs(
 def balanced(
     cost: Sequence[float], n: int, slowness: Sequence[float] | None = None
 ) -> list[tuple[int, int]]:
-    """Cut pieces into ``n`` runs, of which the dearest is as cheap as possible, and then each that
-    follows: ``(first, stop)`` of each. ``slowness``: of each run, by what its pieces' costs are
-    multiplied; default: 1."""
+    """Cut pieces into ``n`` ranges ``(first, stop)`` that minimize the highest cost.
+
+    Ties are broken by the second highest cost, and so on. ``slowness`` has a factor for the cost of
+    each range; the default is 1.
+    """
     total = [0.0, *itertools.accumulate(cost)]
     count, slowness = len(cost), slowness or [1.0] * n
-    # least[stop]: the cheapest way to cut the pieces before stop into so many runs, as the costs
-    # of its runs from the dearest on, and where they end
-    least: list[tuple[list[float], list[int]] | None] = [([], [])] + [None] * count
-    for stages in range(1, n + 1):
-        following: list[tuple[list[float], list[int]] | None] = [None] * (count + 1)
-        for stop in range(stages, count + 1):
-            ways = [
-                (
-                    sorted(
-                        [*before[0], (total[stop] - total[first]) * slowness[stages - 1]],
-                        reverse=True,
-                    ),
-                    [*before[1], stop],
-                )
-                for first in range(stages - 1, stop)
-                if (before := least[first]) is not None
-            ]
-            following[stop] = min(ways)
-        least = following
-    best = least[count]
-    assert best is not None
-    return list(zip([0, *best[1][:-1]], best[1], strict=True))
+    # least[stop] is the cheapest way to cut the pieces before stop into the stages so far: the
+    # costs of these stages in descending order, and their ends.
+    least: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
+    for stage in range(n):
+        ways = [
+            (
+                sorted([*before, (total[stop] - total[first]) * slowness[stage]], reverse=True),
+                [*stops, stop],
+            )
+            for first, (before, stops) in least.items()
+            for stop in range(first + 1, count + 1)
+        ]
+        least = {way[1][-1]: way for way in sorted(ways, reverse=True)}
+    return list(itertools.pairwise([0, *least[count][1]]))
 
 
 def thrifty(cost: Sequence[float], crossing: Sequence[int], n: int) -> list[tuple[int, int]]:
-    """Cut pieces like ``balanced``, or where less crosses the cuts if no run becomes much dearer.
+    """Cut pieces like ``balanced``, but prefer cuts that send less if no cost grows by much.
 
-    ``crossing``: how many values cross the cut after each piece but the last; empty: as many.
+    ``crossing`` is the number of values that cross the cut after each piece but the last. It is
+    empty if that is the same for all cuts.
     """
     ranges = balanced(cost, n)
     if len(set(crossing)) < 2:
         return ranges
     total, sent = [0.0, *itertools.accumulate(cost)], [*crossing, 0]
     limit = _UNEVEN * max(total[stop] - total[first] for first, stop in ranges)
-    # least[stop]: the fewest values with which the pieces before stop are cut into so many runs,
-    # the cost of the dearest one, and where they end
+    # least[stop] has the fewest values with which the pieces before stop are cut into the stages so
+    # far, the highest cost of these stages, and their ends.
     least: dict[int, tuple[int, float, list[int]]] = {0: (0, 0.0, [])}
     for _ in range(n):
         ways = [
-            (values + sent[stop - 1], max(dearest, total[stop] - total[first]), [*stops, stop])
-            for first, (values, dearest, stops) in least.items()
+            (values + sent[stop - 1], max(highest, total[stop] - total[first]), [*stops, stop])
+            for first, (values, highest, stops) in least.items()
             for stop in range(first + 1, len(total))
             if total[stop] - total[first] <= limit
         ]
@@ -107,7 +101,7 @@ def thrifty(cost: Sequence[float], crossing: Sequence[int], n: int) -> list[tupl
     values, _, stops = least[len(cost)]
     if values == sum(sent[stop - 1] for _, stop in ranges):
         return ranges
-    return list(zip([0, *stops[:-1]], stops, strict=True))
+    return list(itertools.pairwise([0, *stops]))
 
 
 def _entering(model: Any) -> tuple[Tensor, ...]:
@@ -125,18 +119,14 @@ def _measured(twins: Sequence[ModelStage], example: tuple[Tensor, ...]) -> list[
     costs = []
     entering: tuple[Any, ...] = tuple(x.to("meta") for x in example)
     for twin in twins:
-        kept, counter = Kept(twin.parameters()), FlopCounterMode(display=False)
-        with counter, saved_tensors_hooks(kept.keep, lambda x: x):
-            output = twin(*entering)
-        entering = output if isinstance(output, tuple) else (output,)
-        costs.append(Cost(counter.get_total_flops(), kept.nbytes))
+        output, cost = measure(twin, twin.parameters(), *entering)
+        entering = as_tuple(output)
+        costs.append(cost)
     return costs
 
 
 def _held(stage: nn.Module) -> float:
-    return float(
-        sum(
-            p.numel() * (_LEARNING if p.requires_grad else p.element_size())
-            for p in stage.parameters()
-        )
+    sizes = (
+        p.numel() * (_LEARNING if p.requires_grad else p.element_size()) for p in stage.parameters()
     )
+    return float(sum(sizes))

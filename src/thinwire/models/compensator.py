@@ -101,7 +101,7 @@ class Compensator(nn.Module):
         if len(self.degrees) < 2 or any(self.degrees.count(d) > 1 for d in self.degrees):
             raise ValueError(f"degrees={degrees!r}: give two or more, each once")
         if not isinstance(rank, int) or rank < 0:
-            raise ValueError(f"rank={rank!r} is no whole number from 0 on")
+            raise ValueError(f"rank={rank!r} is not a non-negative integer")
         # in plain containers, so that the model is no part of this module's state
         self._of_model, self.layers = list(model.modules()), correctable(model, layers)
         generator, rungs = torch.Generator().manual_seed(seed), len(self.degrees) - 1
@@ -130,7 +130,7 @@ class Compensator(nn.Module):
         """
         for degree in (trained, used):
             if degree not in self.degrees:
-                raise ValueError(f"{degree!r} is none of the degrees {self.degrees}")
+                raise ValueError(f"{degree!r} is not one of the degrees {self.degrees}")
         rungs, place = torch.arange(len(self._gate)), self.degrees.index
         return (rungs < place(used)).float() - (rungs < place(trained)).float()
 
@@ -225,7 +225,7 @@ class Compensator(nn.Module):
         if loss.requires_grad:
             loss.backward(inputs=list(self.parameters()))
         if all(parameter.grad is None for parameter in self.parameters()):
-            raise ValueError("no gradient reaches the layers; name some behind the compression")
+            raise ValueError("no gradient reaches the layers; name some after the compression")
         return loss.item()
 
     def _open(self, gate: Tensor) -> None:

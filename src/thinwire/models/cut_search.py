@@ -1,4 +1,4 @@
-"""Finds where a model can be cut, and what crosses each cut, by running it without weights."""
+"""Finds where a model can be cut, and which tensors cross each cut, without its weights."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ _READS = frozenset(("__bool__", "__float__", "__int__", "allclose", "equal", "it
 
 
 class Blueprint:
-    """A model that runs without weights, and where it can be cut: between its inner blocks, or the
-    outer ones where there are lists of blocks within blocks."""
+    """A model that runs without weights, and the places where it can be cut.
+
+    If blocks contain lists of blocks, ``is_inner`` chooses between the inner and the outer ones.
+    """
 
     def __init__(self, model: nn.Module, inputs: ModelInputs, is_inner: bool) -> None:
         self._hollow, self.blocks = hollow_copy(model, is_inner)
@@ -40,9 +42,10 @@ class Blueprint:
             self.run(recorder, inputs.examples)
         #: The names of modules with weights, in the order in which they are called.
         self.calls = recorder.calls
-        #: What is the same in every batch, and the names of the weights that it is made of.
-        self.anew = recorder.anew
-        #: The module before the place where the model decides by values that a stage would lack.
+        #: The tensors that are the same in every batch, with the names of the weights they depend
+        #: on.
+        self.recomputed = recorder.recomputed
+        #: The module after which the model branches on values that a stage would lack.
         self.decides_after: str | None = None
         self.cuts = self._proven([*recorder.cuts()])
 
@@ -55,16 +58,18 @@ class Blueprint:
             return run(lambda: self._inputs.call(self._hollow, kind, inputs), received)
 
     def _proven(self, cuts: Sequence[Cut]) -> list[Cut]:
-        """Those cuts after which nothing depends on what came before, but by what crosses; with the
-        inputs that later calls need."""
+        """Return the cuts after which the model depends only on the tensors that cross them.
+
+        Each cut also gets the inputs that later calls need.
+        """
         usual, other = self._inputs.stand_ins(), self._inputs.random()
         drawn: dict[Any, Tensor] = {}
-        probe = Probe(self.calls, self.anew, drawn)
+        probe = Probe(self.calls, self.recomputed, drawn)
         output = self.run(probe, usual)
 
         def is_same(cut: Cut, changed: Collection[int], is_opposite: bool) -> bool:
             inputs = [other[i] if i in changed else x for i, x in enumerate(usual)]
-            altered = Probe(self.calls, self.anew, drawn, cut)
+            altered = Probe(self.calls, self.recomputed, drawn, cut)
             with altered.opposite if is_opposite else contextlib.nullcontext():
                 result = self.run(altered, inputs)
             is_alike = torch.equal(result, output) and altered.agrees(probe, cut.call)
@@ -95,7 +100,7 @@ class Blueprint:
 
 @contextlib.contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
-    """No dropout meanwhile, which would look like something that is not known."""
+    """Turn off dropout temporarily, since it would look like an unknown dependency."""
     modes = [(module, module.training) for module in model.modules()]
     for module, _ in modes:  # one by one: those without weights are the whole model's own
         module.training = False
@@ -107,7 +112,7 @@ def evaluating(model: nn.Module) -> Iterator[None]:
 
 
 class _Returned(torch.autograd.Function):
-    """Notes in the graph which call has returned a tensor, and of which others."""
+    """Records in the autograd graph which call has returned a tensor, and from which inputs."""
 
     @staticmethod
     def forward(ctx: Any, crossing: Crossing, output: Tensor, *inputs: Tensor) -> Tensor:
@@ -116,25 +121,25 @@ class _Returned(torch.autograd.Function):
 
 
 class Probe(Run):
-    """A forward in which modules return random numbers, the same each time; those that are called
-    before ``cut`` others, but for what crosses it.
+    """A forward pass in which modules return reproducible random numbers.
 
-    Where later calls are given the same all the same, nothing else has to cross the cut. What is
-    computed ``anew`` is another number for other arguments that it is made of. ``drawn``: random
-    numbers that the probes of all cuts share.
+    Modules that are called before ``cut`` return different numbers, except for the tensors that
+    cross it. If later calls still receive the same inputs, nothing else has to cross the cut. The
+    values of a ``recomputed`` tensor depend on the arguments that it is computed from. ``drawn``
+    caches the random numbers that the probes of all cuts share.
     """
 
     def __init__(
         self,
         calls: Sequence[str],
-        anew: Mapping[Crossing, Any],
+        recomputed: Mapping[Crossing, Any],
         drawn: dict[Any, Tensor],
         cut: Cut | None = None,
     ) -> None:
         super().__init__(calls, Section(), is_hollow=True)
         self._drawn = drawn
-        self._made_anew, self._cut = anew, cut
-        self.read_after: list[str] = []  # modules after which Python read what it lacks
+        self._recomputed, self._cut = recomputed, cut
+        self.read_after: list[str] = []  # modules after which Python read unknown values
         self.opposite = Opposite(lambda: self.read_after.append(calls[max(self._at - 1, 0)]))
         self.given: list[list[Tensor]] = []  # to each call
 
@@ -155,16 +160,16 @@ class Probe(Run):
         return tree_unflatten(leaves, tree)
 
     def _seed(self, gate: Gate, crossing: Crossing, args: Any, named: Any) -> tuple[int, bool]:
-        """By what a number is drawn, and whether it is another one than usually."""
+        """Return the seed of a tensor's values, and whether it differs from the usual seed."""
         cut = self._cut
-        if crossing in self._made_anew:
+        if crossing in self._recomputed:
             _, values = gate.behind(crossing.leaf, args, named)
             return hash((crossing, *(str(x.tolist()) for x in values))) % 2**63, False
         is_other = cut is not None and crossing.call < cut.call and crossing not in cut.crossings
         return 2 * crossing.call + is_other, is_other
 
     def agrees(self, other: Probe, call: int) -> bool:
-        """Whether all from ``call`` on were given the same."""
+        """Return whether all calls from ``call`` on received the same inputs in both probes."""
         pairs = zip(self.given[call:], other.given[call:], strict=True)
         return all(
             torch.equal(x, y) for mine, theirs in pairs for x, y in zip(mine, theirs, strict=True)
@@ -172,8 +177,10 @@ class Probe(Run):
 
 
 class Opposite(TorchFunctionMode):
-    """Lets what Python reads from some tensors come out the other way: a stage that has zeros in
-    their place would decide by these, and nobody would notice."""
+    """Inverts the values that Python reads from some tensors.
+
+    This reveals branches that a stage would silently take on the zeros that replace these tensors.
+    """
 
     def __init__(self, note: Callable[[], None]) -> None:
         super().__init__()
@@ -181,7 +188,7 @@ class Opposite(TorchFunctionMode):
         self._unknown: dict[int, Tensor] = {}  # and all that is computed from them
 
     def add(self, tensors: Iterable[Tensor]) -> None:
-        """Let decisions depend on ``tensors`` no more."""
+        """Mark ``tensors`` as unknown, so that values that are read from them are inverted."""
         self._unknown |= {id(x): x for x in tensors}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -198,22 +205,22 @@ class Opposite(TorchFunctionMode):
 
 
 class Recorder:
-    """Writes down the calls of a hollow model, and what is computed from what.
+    """Records the calls of a model without weights, and the dependencies of their outputs.
 
-    ``sizes``: of each input its rows and, of texts, positions.
+    ``sizes`` has the rows of each input, and for a text also its positions.
     """
 
     def __init__(self, names: Mapping[str, bool], sizes: Sequence[list[int]]) -> None:
         self.calls: list[str] = []
-        #: What has no rows, and the names of the weights that it is made of.
-        self.anew: dict[Crossing, list[str]] = {}
-        self._made_of: dict[Crossing, set[Crossing]] = {}  # the same, and what its module was given
+        #: The tensors without a batch dimension, with the names of the weights they depend on.
+        self.recomputed: dict[Crossing, list[str]] = {}
+        self._made_of: dict[Crossing, set[Crossing]] = {}  # the inputs that these depend on
         self.device = torch.device("cpu")
         self._zeros = Zeros()
         self._are_blocks, self._sizes = names, sizes
         self._learned = torch.zeros((), requires_grad=True)  # stands for the weights
         self._shapes: dict[Crossing, torch.Size] = {}
-        self._unproven = set[int]()  # calls that hand on what no gradient shows
+        self._unproven = set[int]()  # calls with outputs that autograd does not track
         self._output: Tensor | None = None
 
     def __call__(self, forward: Callable[[], Tensor], received: Sequence[Tensor]) -> Tensor:
@@ -221,7 +228,7 @@ class Recorder:
         return self._output
 
     def called(self, gate: Gate, args: Any, named: Any) -> Any:
-        """What a module returns, marked."""
+        """Return the output of a module, marked in the autograd graph."""
         call = len(self.calls)
         self.calls.append(gate.name)
         given = [x for x in tree_leaves((args, named)) if isinstance(x, Tensor) and x.requires_grad]
@@ -237,7 +244,7 @@ class Recorder:
                 if self._sizes[0][0] not in x.shape:
                     with contextlib.suppress(RuntimeError, NotImplementedError):  # looks at values
                         names, values = gate.behind(place, args, named)
-                        self.anew[crossing] = [f"{gate.name}.{name}" for name in names]
+                        self.recomputed[crossing] = [f"{gate.name}.{name}" for name in names]
                         self._made_of[crossing] = _sources(values, call)
                 leaves[place] = _Returned.apply(  # type: ignore[no-untyped-call]
                     crossing, x, self._learned, *given
@@ -247,8 +254,7 @@ class Recorder:
         return tree_unflatten(leaves, tree)
 
     def cuts(self) -> Iterator[Cut]:
-        """Where a stage may begin, with what the output is computed from that came before; not yet
-        proven."""
+        """Yield the candidate cuts, each with the earlier tensors that the output depends on."""
         first = next((c for c, name in enumerate(self.calls) if self._are_blocks[name]), 0)
         for call, name in enumerate(self.calls):
             if call <= first or not self._are_blocks[name]:
@@ -257,18 +263,25 @@ class Recorder:
                 continue
             assert self._output is not None
             needed = _sources([self._output], call)
-            anew = self._all_anew(needed & self.anew.keys())
-            crossings = sorted(needed - anew, reverse=True)  # the latest first: hidden states
-            if crossings and not anew - self.anew.keys() and all(map(self._has_rows, crossings)):
+            recomputed = self._all_recomputed(needed & self.recomputed.keys())
+            crossings = sorted(needed - recomputed, reverse=True)  # the latest first: hidden states
+            if (
+                crossings
+                and not recomputed - self.recomputed.keys()
+                and all(map(self._has_rows, crossings))
+            ):
                 forms = {c: self._form(self._shapes[c]) for c in crossings}
                 values = sum(self._shapes[c].numel() for c in crossings)
-                yield Cut(call, forms, values, anew=frozenset(anew))
+                yield Cut(call, forms, values, recomputed=frozenset(recomputed))
 
-    def _all_anew(self, anew: set[Crossing]) -> set[Crossing]:
-        """With what these are made of."""
-        while more := {c for crossing in anew for c in self._made_of.get(crossing, ())} - anew:
-            anew |= more
-        return anew
+    def _all_recomputed(self, recomputed: set[Crossing]) -> set[Crossing]:
+        """Add the tensors that these depend on."""
+        while (
+            more := {c for crossing in recomputed for c in self._made_of.get(crossing, ())}
+            - recomputed
+        ):
+            recomputed |= more
+        return recomputed
 
     def _has_rows(self, crossing: Crossing) -> bool:
         return self._sizes[0][0] in self._shapes[crossing]
@@ -284,7 +297,7 @@ class Recorder:
 
 
 def _sources(tensors: Sequence[Tensor], call: int) -> set[Crossing]:
-    """What calls before ``call`` have returned that ``tensors`` are computed from."""
+    """Return the outputs of calls before ``call`` that ``tensors`` are computed from."""
     found: set[Crossing] = set()
     nodes: list[Any] = [x.grad_fn for x in tensors if x.grad_fn is not None]
     seen = set(nodes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
@@ -85,8 +86,7 @@ def _as_asked(sizes: Sequence[int], n: int, pieces: int) -> list[tuple[int, int]
             f"balance {list(sizes)} doesn't cut {pieces} pieces into {n} stages: give {n} numbers "
             f"above 0 that add up to {pieces}"
         )
-    stops = [sum(sizes[: i + 1]) for i in range(n)]
-    return list(zip([0, *stops[:-1]], stops, strict=True))
+    return list(itertools.pairwise([0, *itertools.accumulate(sizes)]))
 
 
 def base_of(model: Any) -> nn.Module:

@@ -66,9 +66,9 @@ class Files:
             raise ValueError(f"{path} is damaged; join the run again") from None
 
     def find(self, name: str) -> Path | None:
-        """Where a file lies on this machine; None if the model has none of that name.
+        """Return the local path of a file, or None if the model has no such file.
 
-        Raises HubError, an OSError of one line, where it can't be fetched.
+        Raises HubError, a one-line OSError, if the file can't be fetched.
         """
         if not self._is_folder:
             return fetch(self.source, name, self.revision)
@@ -76,7 +76,7 @@ class Files:
         return path if path.is_file() else None
 
     def need(self, name: str) -> Path:
-        """As ``find``, of a file that every model has: without it there is none."""
+        """Like ``find``, but raise an error if the file is missing, since every model has it."""
         path = self.find(name)
         if path is None and self.partial:
             raise ValueError(
@@ -89,7 +89,7 @@ class Files:
                 "merge_and_unload, and name the folder where you save that"
             )
         if path is None and self._is_folder:
-            raise ValueError(f"{self.source} has no {name}, so that it is no model's folder")
+            raise ValueError(f"{self.source} has no {name}, so it is not a model folder")
         if path is None:
             raise HubError(nowhere(self.source, name))
         return path
@@ -139,15 +139,15 @@ class Files:
             raise ValueError(f"{self.source}: {INDEX} is damaged") from None
         for file in weights.values():
             if Path(file).name != file:
-                raise ValueError(f"{self.source}: {INDEX} names {file}, which is no file of it")
+                raise ValueError(f"{self.source}: {INDEX} names {file}, which is outside the model")
         return weights
 
     def _why_none(self) -> str:
         other = next((name for name in _OTHERS if self._has(name)), None)
         if other is not None:
             return (
-                f"{self.source} has its weights in {other}, which only code of another kind can "
-                "read safely; save it anew with transformers: from_pretrained, then save_pretrained"
+                f"{self.source} has its weights in {other}, which can't be read safely here; save "
+                "it again with transformers: from_pretrained, then save_pretrained"
             )
         return f"{self.source} {NO_WEIGHTS}: there is neither {WHOLE} nor {INDEX}"
 
@@ -163,7 +163,7 @@ def opened(path: Path) -> Any:
     try:
         return safe_open(path, framework="pt")
     except (SafetensorError, OSError) as error:
-        raise ValueError(f"{path} is no intact safetensors file: {error}") from None
+        raise ValueError(f"{path} is not a valid safetensors file: {error}") from None
 
 
 def read(
@@ -172,10 +172,15 @@ def read(
     weights: Mapping[str, str],
     take: Callable[[str, Any], Any] = lambda name, tensor: tensor.clone(),
 ) -> dict[str, Any]:
-    """What ``take`` makes of tensors, which lie in the files until it copies them, by the names
-    that they are to have; ``names``: the one that each has in the files.
+    """Read tensors from the files of a model.
 
-    Only the files that hold one of them are opened, or fetched. ``weights`` is ``files.weights()``.
+    Only the files that hold one of the tensors are opened or fetched.
+
+    Args:
+        files: The files of the model.
+        names: The stored name of each tensor, by the name that it gets in the result.
+        weights: The result of ``files.weights()``.
+        take: Converts each tensor, which stays mapped from its file until it is copied.
     """
     of_file: dict[str, list[str]] = {}
     for name, stored in names.items():
@@ -186,7 +191,7 @@ def read(
         if path is None:
             raise ValueError(f"{files.source}: {file} is missing, which its index names")
         for name in wanted:
-            with opened(path) as content:  # anew, since what was read stays in memory until the end
+            with opened(path) as content:  # an open file keeps every tensor read from it in memory
                 try:
                     tensors[name] = take(name, content.get_tensor(names[name]))
                 except SafetensorError as error:

@@ -1,8 +1,8 @@
-"""Continues texts token by token, with the stages of a model on several ranks.
+"""Generates text token by token, with the stages of a model on several ranks.
 
-A token travels through all stages and back: its hidden state from each to the next, coded without
-state, and what it leads to from the last to the first. A message has a header of 16 bytes, which is
-all that a token needs (docs/wire-format.md); each stage keeps what its attention remembers.
+Each token takes a round trip. Its hidden state goes from stage to stage through a stateless codec,
+and the sampled token goes from the last stage to the first. A message has a header of 16 bytes,
+which is enough for a token (docs/wire-format.md). Each stage keeps its own key-value cache.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ LogitsProcessor = Callable[[Tensor, Tensor], Tensor]
 
 
 class TextStage(Protocol):
-    """What ``split`` and ``load`` make; any module of this form will do."""
+    """The interface of the stages from ``split`` and ``load``, which any module may implement."""
 
     stage_index: int
     num_stages: int
 
     def new_cache(self) -> Any:
-        """What the stage remembers of a text."""
+        """Return an empty key-value cache for one text."""
 
     def __call__(self, x: Tensor, *, cache: Any) -> Tensor:
-        """What the stage makes of the next positions [1, positions, …]; the last stage: logits."""
+        """Run the next positions [1, positions, …]. The last stage returns logits."""
 
 
 class Token(NamedTuple):
@@ -123,7 +123,8 @@ class TextGenerator:
     ) -> None:
         if temperature < 0 or not 0 < top_p <= 1:
             raise ValueError(
-                f"temperature {temperature} and top_p {top_p}: at least 0, and from above 0 to 1"
+                f"temperature {temperature} and top_p {top_p}: temperature must be at least 0, "
+                "and top_p must be in (0, 1]"
             )
         self._stage, self._codec, self._deadline = stage, codec(code), deadline
         self._temperature, self._top_p = temperature, top_p
@@ -182,12 +183,12 @@ class TextGenerator:
                 if token in ends:
                     return
                 at = now
-        finally:  # also where nobody wants to hear more
+        finally:  # also if the caller stops early
             self._end_text()
 
     def _end_text(self) -> None:
-        if self._last and self._position:
-            self._tell(_Kind.END)
+        if self._position:
+            self._send_on(_Kind.END)
         self._position = 0
 
     def _next(self, inputs: Tensor) -> tuple[int, int]:
@@ -207,10 +208,10 @@ class TextGenerator:
 
     def _open(self, hidden: Tensor) -> None:
         self._dtype, self._width = _DTYPES.index(hidden.dtype), hidden.shape[-1]
-        self._tell(_Kind.OPENING, _OPENING.pack(hidden.shape[1], self._width))
+        self._send_on(_Kind.OPENING, _OPENING.pack(hidden.shape[1], self._width))
         if self._processor_for is not None:
             numbers = [*self._lengths, *self._text]
-            self._tell(_Kind.TEXT, struct.pack(f"<{len(numbers)}I", *numbers))
+            self._send_on(_Kind.TEXT, struct.pack(f"<{len(numbers)}I", *numbers))
 
     # The others.
 
@@ -229,7 +230,7 @@ class TextGenerator:
             handle = self._transport.post_receive(before, _CHANNEL, size)
             message = self._received(handle, before, patient=True)
             if message.kind is _Kind.CLOSE:
-                self._hand_on(_Kind.CLOSE)
+                self._send_on(_Kind.CLOSE)
                 return
             if message.kind is _Kind.OPENING:
                 self._follow(message, before)
@@ -242,14 +243,14 @@ class TextGenerator:
         self._dtype, self._width, self._position = opening.dtype, width, 0
         text = None if self._processor_for is None else self._receive_text(before, positions)
         handle = self._expect(before, positions)
-        self._hand_on(_Kind.OPENING, bytes(opening.payload))
+        self._send_on(_Kind.OPENING, bytes(opening.payload))
         if text is not None:
-            self._hand_on(_Kind.TEXT, text)
+            self._send_on(_Kind.TEXT, text)
         self._begin()
         while True:
             message = self._received(handle, before, patient=self._position > 0)
             if message.kind is _Kind.END:
-                self._hand_on(_Kind.END)
+                self._send_on(_Kind.END)
                 return
             payload = torch.frombuffer(bytearray(message.payload), dtype=torch.uint8)
             handle = self._expect(before, 1)
@@ -319,15 +320,12 @@ class TextGenerator:
         start = time.perf_counter()
         payload = self._codec.encode(hidden).numpy().tobytes()
         self._busy_us += round(1e6 * (time.perf_counter() - start))
-        self._tell(_Kind.VALUES, payload)
+        self._send_on(_Kind.VALUES, payload)
 
-    def _tell(self, kind: _Kind, payload: bytes = b"") -> None:
-        """Send to the next stage."""
-        self._send(self._stage.stage_index + 1, kind, payload, self._position)
-
-    def _hand_on(self, kind: _Kind, payload: bytes = b"") -> None:
+    def _send_on(self, kind: _Kind, payload: bytes = b"") -> None:
+        """Send a message to the next stage, if there is one."""
         if self._stage.stage_index < self._last:
-            self._tell(kind, payload)
+            self._send(self._stage.stage_index + 1, kind, payload, self._position)
 
     def _send(self, target: int, kind: _Kind, payload: bytes = b"", position: int = 0) -> None:
         busy = min(self._busy_us, 0xFFFFFFFF)
@@ -341,7 +339,7 @@ class TextGenerator:
         self.sent_bytes += len(head) + len(payload) + self._transport.overhead_bytes
 
     def _received(self, handle: Handle, source: int, patient: bool = False) -> _Message:
-        """A message; ``patient``: nobody knows when somebody wants the next token."""
+        """Wait for a message; with ``patient`` there is no timeout, since the caller may pause."""
         seconds = 1e6 if patient else self._deadline
         try:
             data = bytes(self._transport.wait(handle, seconds))
@@ -356,8 +354,8 @@ class TextGenerator:
 
         On the first rank, this also makes ``serve`` return on all other ranks.
         """
-        if self._stage.stage_index == 0 and self._last:
-            self._tell(_Kind.CLOSE)
+        if self._stage.stage_index == 0:
+            self._send_on(_Kind.CLOSE)
         self._transport.flush(self._deadline)
         if self._own:
             self._transport.close()
@@ -384,5 +382,5 @@ def _parsed(data: bytes, source: int) -> _Message:
     if version != _VERSION or kind >= len(_Kind) or dtype >= len(_DTYPES):
         raise FrameError(f"stage {source} speaks another version: {version}, kind {kind}")
     if check != xxhash.xxh32_intdigest(head + payload):
-        raise FrameError(f"what stage {source} has sent is damaged")
+        raise FrameError(f"the message from stage {source} is damaged")
     return _Message(_Kind(kind), dtype, position, busy, payload)

@@ -1,7 +1,7 @@
-"""Models that run without weights: each module with weights returns zeros of the right shape.
+"""Runs models without weights: each module with weights returns zeros of the right shape.
 
-So a stage can run the whole forward of a model although it has only some of the modules, and what
-crosses a cut is found without memory.
+A stage can therefore run a model's whole forward pass although it has only some of the modules, and
+the tensors that cross a cut are found without allocating memory.
 """
 
 from __future__ import annotations
@@ -25,22 +25,25 @@ from thinwire.models.shells import edited, shell
 _META = torch.device("meta")
 #: How modules run without values: some make tensors on the CPU, some kernels take bfloat16 only.
 WAYS = tuple(itertools.product((None, torch.bfloat16), (torch.device("cpu"), _META)))
-_SHAPES = 16  # of which zeros and traces are kept
-_CHANGING = "a model whose way depends on values can't be cut; let it run as a whole"
+_SHAPES = 16  # the number of shapes for which zeros and traces are cached
+_CHANGING = "a model whose control flow depends on values can't be cut; let it run as a whole"
 
 
 class Crossing(NamedTuple):
-    """A tensor that a module has returned: in which of all calls, and its place among the tensors
-    that this call returned."""
+    """Identifies an output of a module by the index of the call and its index among the outputs."""
 
     call: int
     leaf: int
 
 
 class Form(NamedTuple):
-    """How a tensor is sent: its dimensions in another order, rows first, then positions; and the
-    number of the model's input that has as many positions. ``features``: the sizes of the
-    dimensions after the positions."""
+    """The layout in which a tensor is sent.
+
+    Attributes:
+        order: The permutation of its dimensions, with rows first and positions second.
+        input: The index of the model's input that has the same number of positions.
+        features: The sizes of the dimensions after the positions.
+    """
 
     order: tuple[int, ...]
     input: int | None
@@ -49,18 +52,20 @@ class Form(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Cut:
-    """Where a stage begins, and all that it needs of what came before.
+    """The call at which a stage begins, and the earlier tensors that it needs.
 
-    ``crossings``: what is sent, ``values``: how much that is for the model's examples. ``inputs``:
-    numbers of the model's inputs that are sent as they are. ``anew``: what is the same in every
-    batch, and computed on both sides.
+    Attributes:
+        crossings: The tensors that are sent.
+        values: Their number of values for the model's examples.
+        inputs: The indices of the model's inputs that are sent unchanged.
+        recomputed: The tensors that are the same in every batch, and are computed on both sides.
     """
 
     call: int
     crossings: dict[Crossing, Form]
     values: int
     inputs: tuple[int, ...] = ()
-    anew: frozenset[Crossing] = frozenset()
+    recomputed: frozenset[Crossing] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,7 +81,7 @@ class Section:
 
 
 class _Trace(NamedTuple):
-    """A run of a module without weights: what it was given and has returned, and its operations."""
+    """The inputs, operations and outputs of one run of a module without weights."""
 
     taken: list[Any]
     recording: Recording
@@ -85,7 +90,7 @@ class _Trace(NamedTuple):
 
 
 class Gate:
-    """The forward of a module with weights: computes what it returns, or only the shapes."""
+    """Replaces the forward of a module with weights, and computes its output or only the shapes."""
 
     def __init__(self, run: Run, name: str, module: nn.Module, ghost: nn.Module) -> None:
         self.run, self.name, self._module, self.ghost = run, name, module, ghost
@@ -96,7 +101,7 @@ class Gate:
         self._general: dict[Any, tuple[list[Any], Replay]] = {}  # for all sizes
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Gate:
-        """A gate of the copied module; what has no weights is shared."""
+        """Return a gate for the copied module; the ghost without weights is shared."""
         memo |= {id(module): module for module in self.ghost.modules()}
         new = memo[id(self)] = Gate.__new__(Gate)
         run, module = copy.deepcopy((self.run, self._module), memo)
@@ -107,11 +112,11 @@ class Gate:
         return self.run.called(self, args, named)
 
     def computed(self, args: Any, named: Any) -> Any:
-        """What the module returns."""
+        """Return the real output of the module."""
         return type(self._module).forward(self._module, *args, **named)
 
     def shapes(self, args: Any, named: Any) -> Any:
-        """What the module returns, without values."""
+        """Return the output of the module without values."""
         kind, sizes = kind_of(args, named), sizes_of(args, named)
         rule = self._rules.get(kind)
         if rule is None:
@@ -126,7 +131,7 @@ class Gate:
         return output
 
     def _shaped(self, args: Any, named: Any) -> Any:
-        """The same, without memory if that goes: experts look at values."""
+        """Run the ghost on the meta device if possible; experts need real values."""
         with torch.no_grad():
             for kind, place in WAYS:
                 with contextlib.suppress(RuntimeError, NotImplementedError), place:
@@ -142,8 +147,8 @@ class Gate:
         output = altered(self.ghost, lambda x: _cast(x, kind))(*args, **named)
         return tree_map_only(Tensor, lambda x: _cast(x, before), output)
 
-    def anew(self, leaf: int, args: Any, named: Any) -> Tensor:
-        """One of the tensors that the module returns, from the few weights that it is made of."""
+    def recomputed(self, leaf: int, args: Any, named: Any) -> Tensor:
+        """Recompute one output of the module from the few weights that it depends on."""
         taken, replay = self._replay(leaf, args, named)
         real = dict(zip(map(id, taken), tree_leaves((args, named)), strict=True))
         for key, name in self._weights(replay).items():
@@ -152,14 +157,13 @@ class Gate:
         return replay({k: x for k, x in real.items() if k in replay.needs}, self.run.device)
 
     def behind(self, leaf: int, args: Any, named: Any) -> tuple[list[str], list[Tensor]]:
-        """What a tensor is computed from that the module returns: the names of weights, and
-        arguments."""
+        """Return the names of the weights and the arguments that one output depends on."""
         taken, replay = self._replay(leaf, args, named)
         pairs = zip(taken, tree_leaves((args, named)), strict=True)
         return [*self._weights(replay).values()], [x for t, x in pairs if id(t) in replay.needs]
 
     def _replay(self, leaf: int, args: Any, named: Any) -> tuple[list[Any], Replay]:
-        """How a tensor is computed that the module returns, and the arguments of that run."""
+        """Return the arguments of a traced run, and the operations that compute one output."""
         kind = kind_of(args, named)
         if (leaf, kind) in self._general:
             return self._general[leaf, kind]
@@ -203,9 +207,9 @@ class Run:
         self._calls, self._section, self._is_hollow = calls, section, is_hollow
         begin, end = section.begin, section.end
         self._taken = {} if begin is None else begin.crossings
-        self._anew = frozenset[Crossing]() if begin is None else begin.anew
+        self._recomputed = frozenset[Crossing]() if begin is None else begin.recomputed
         self._given = {} if end is None else end.crossings
-        self._busy = {crossing.call for crossing in (*self._taken, *self._given, *self._anew)}
+        self._busy = {crossing.call for crossing in (*self._taken, *self._given, *self._recomputed)}
         self._at, self._is_running = 0, False
         self.device = torch.device("cpu")
         self._zeros = Zeros()
@@ -213,7 +217,7 @@ class Run:
         self._noted: dict[Crossing, Tensor] = {}
 
     def __call__(self, forward: Callable[[], Any], received: Sequence[Tensor]) -> Any:
-        """What ``forward`` returns, or the tensors for the next stage."""
+        """Return the output of ``forward``, or the tensors for the next stage."""
         self._received = {
             crossing: _as_returned(x, form.order)
             for (crossing, form), x in zip(self._taken.items(), received, strict=True)
@@ -232,7 +236,7 @@ class Run:
             self._received, self._noted, self._is_running = {}, {}, False
 
     def called(self, gate: Gate, args: Any, named: Any) -> Any:
-        """What a module returns in this stage."""
+        """Return the output of a module in this stage."""
         if not self._is_running:  # computed again in the backward pass
             return gate.computed(args, named)
         call, self._at = self._at, self._at + 1
@@ -245,14 +249,14 @@ class Run:
         return self._exchanged(gate, call, args, named, output) if call in self._busy else output
 
     def _exchanged(self, gate: Gate, call: int, args: Any, named: Any, output: Any) -> Any:
-        """What a module returns, with what was received of it; the next stage's part is noted."""
+        """Insert received tensors into a module's output, and record those for the next stage."""
         leaves, tree = tree_flatten(output)
         for leaf in range(len(leaves)):
             crossing = Crossing(call, leaf)
             if crossing in self._received:
                 leaves[leaf] = self._received[crossing]
-            elif crossing in self._anew and not self._is_hollow:
-                leaves[leaf] = gate.anew(leaf, args, named)
+            elif crossing in self._recomputed and not self._is_hollow:
+                leaves[leaf] = gate.recomputed(leaf, args, named)
             if crossing in self._given:
                 self._noted[crossing] = leaves[leaf].permute(self._given[crossing].order).clone()
         return tree_unflatten(leaves, tree)
@@ -264,8 +268,11 @@ class Run:
 
 
 class Zeros:
-    """What hollow modules return. Nothing depends on it, so it is made once for each shape of what
-    a stage receives, and as long as nobody changes it."""
+    """Caches the zeros that modules without weights return.
+
+    Nothing depends on them, so they are created once for each shape of a stage's inputs, and reused
+    as long as they are not modified.
+    """
 
     def __init__(self) -> None:
         self._outputs: dict[Any, dict[int, tuple[Any, list[Tensor]]]] = {}
@@ -273,14 +280,14 @@ class Zeros:
         self._tensors: dict[Any, Tensor] = {}
 
     def begin(self, received: Any) -> None:
-        """Start a forward; ``received``: all that shapes depend on."""
+        """Start a forward pass; ``received`` has everything that the shapes depend on."""
         if len(self._outputs) > _SHAPES:  # a text that grows token by token
             self._outputs.clear()
             self._tensors.clear()
         self._current = self._outputs.setdefault(received, {})
 
     def returned(self, call: int, shapes: Callable[[], Any], device: torch.device) -> Any:
-        """What a call returns whose output has these ``shapes``."""
+        """Return zeros for a call whose output has these ``shapes``."""
         if torch.is_inference_mode_enabled():  # whose tensors don't tell whether they were changed
             return tree_map_only(Tensor, lambda x: torch.zeros_like(x, device=device), shapes())
         if call in self._current:
@@ -306,13 +313,15 @@ def _is_unchanged(x: Tensor) -> bool:
 
 
 class _Left(Exception):
-    """The forward has come to where the next stage begins."""
+    """Raised when the forward pass reaches the beginning of the next stage."""
 
 
 def hollow_copy(model: nn.Module, is_inner: bool) -> tuple[nn.Module, dict[str, bool]]:
-    """A copy of ``model`` that computes only shapes, and the names of its modules with weights:
-    whether they are blocks, of the inner or of the outer lists of modules; in a model without such
-    lists all are."""
+    """Return a copy of ``model`` that computes only shapes, and its modules with weights.
+
+    For the name of each such module, the result says whether it is a block of the inner or of the
+    outer lists of modules. In a model without such lists, all of them are blocks.
+    """
     blocks = dict(_blocks(model, is_inner)) or dict(_steps(model))
     modules = blocks | dict(_others(model, blocks))
     run = Run((), Section())
@@ -328,7 +337,7 @@ def hollow_copy(model: nn.Module, is_inner: bool) -> tuple[nn.Module, dict[str, 
 def gated(
     run: Run, name: str, module: nn.Module, is_own: bool, held: Collection[str] = ()
 ) -> nn.Module:
-    """``module`` as it stands in a stage; where its weights are another's only with those named in
+    """Return ``module`` with a gate. Unless it ``is_own``, it keeps only the weights in
     ``held``."""
     ghost = _ghost(module)
     new: Any = shell(module) if is_own else _holding(ghost, module, held)
@@ -337,7 +346,7 @@ def gated(
 
 
 def gates(module: nn.Module) -> Iterator[Gate]:
-    """Those of the modules in ``module``."""
+    """Yield the gates of the modules in ``module``."""
     forwards = (inner.__dict__.get("forward") for inner in module.modules())
     return (forward for forward in forwards if isinstance(forward, Gate))
 

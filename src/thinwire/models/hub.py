@@ -1,4 +1,4 @@
-"""Files of a model on the Hugging Face hub, and what to do where one can't be fetched."""
+"""Fetches the files of a model from the Hugging Face hub, and explains failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LOGIN = "log in with 'hf auth login', or set HF_TOKEN"
 
 
 class HubError(OSError):
-    """A file of a model can't be had; the text is one line that says why, and what to do."""
+    """A file of a model can't be fetched. The message is one line with the cause and a remedy."""
 
 
 def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
@@ -31,7 +31,7 @@ def fetch(model: str, name: str, revision: str | None = None) -> Path | None:
         return Path(hf_hub_download(model, name, revision=revision, **_with_bar(name)))
     except LocalEntryNotFoundError as error:  # an EntryNotFoundError too, but of the cache alone
         cause = error.__cause__ or error
-        if _status(cause) == 404:  # a mirror's, which doesn't say what is not there
+        if _status(cause) == 404:  # from a mirror, which does not say which item is missing
             return None
         raise HubError(_why(model, name, revision, cause)) from None
     except EntryNotFoundError:
@@ -72,7 +72,7 @@ def has(model: str, name: str, revision: str | None = None) -> bool:
 
 
 def _status(error: BaseException) -> int | None:
-    """What the hub has answered, if it has."""
+    """Return the HTTP status of the hub's response, if there was one."""
     return getattr(getattr(error, "response", None), "status_code", None)
 
 
@@ -100,7 +100,7 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
     if isinstance(error, errors.OfflineModeIsEnabled | errors.LocalEntryNotFoundError):
         return f"{lacking}, and HF_HUB_OFFLINE is set; unset it, or {copied}"
     text = " ".join(f"{type(error).__name__}: {error}".split())
-    return f"{lacking}, and {hub} can't be asked ({text}); try again with a network, or {copied}"
+    return f"{lacking}, and {hub} can't be reached ({text}); try again with a network, or {copied}"
 
 
 def nowhere(model: str, name: str) -> str:

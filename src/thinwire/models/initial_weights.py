@@ -1,4 +1,4 @@
-"""How first values of weights are drawn: alike on every machine, however a model is cut."""
+"""Draws initial weights that are the same on every machine, however a model is cut."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ import torch
 from torch import Tensor
 
 
+def seeded_generator(key: str) -> torch.Generator:
+    """Return a CPU generator whose seed depends only on ``key``."""
+    digest = hashlib.sha256(key.encode()).digest()
+    return torch.Generator().manual_seed(int.from_bytes(digest[:7], "little"))
+
+
 def draw(tensor: Tensor, bound: float, seed: int, name: str) -> None:
     """Fill with values within ``-bound … bound`` that depend on the seed and the name alone.
 
     Uniform: torch.randn differs between CPUs.
     """
-    digest = hashlib.sha256(f"{seed}:{name}".encode()).digest()
-    generator = torch.Generator().manual_seed(int.from_bytes(digest[:7], "little"))
-    tensor.uniform_(-bound, bound, generator=generator)
+    tensor.uniform_(-bound, bound, generator=seeded_generator(f"{seed}:{name}"))

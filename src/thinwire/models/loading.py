@@ -108,7 +108,7 @@ def load(
 
 
 def configuration(source: str | Path, revision: str | None = None, **changes: Any) -> Any:
-    """That of a model of the transformers library; raises as ``load`` does."""
+    """Return the configuration of a model of the transformers library; raises as ``load`` does."""
     if (old := outdated()) is not None:
         raise ValueError(old)
     import transformers
@@ -124,13 +124,13 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
         if "does not recognize" in str(error):
             raise ValueError(
                 f"{source} has an architecture that transformers {transformers.__version__} does "
-                "not know; pip install -U transformers, or take another model"
+                "not know; pip install -U transformers, or use another model"
             ) from None
         if "trust_remote_code" not in str(error):
             raise
         raise ValueError(
-            f"{source} brings code of its own, which is not run; take a model whose class the "
-            "transformers library has"
+            f"{source} needs custom code, which is not run; use a model whose class is in the "
+            "transformers library"
         ) from None
 
 
@@ -177,14 +177,14 @@ def parameters_on_meta() -> Iterator[None]:
 
 
 def check_adapters(model: Any) -> None:
-    """Refuse PEFT's adapters that begin from the weights beside them, which are not there yet."""
+    """Refuse PEFT adapters that are initialized from the base weights, which are not loaded yet."""
     for name, config in getattr(model, "peft_config", {}).items():
         kind, begins = str(config.peft_type).rpartition(".")[2], "init_lora_weights"
         plain = kind == "LORA" and not getattr(config, "use_dora", False)
         if not plain or getattr(config, begins, True) is not True:
             raise ValueError(
-                f"the PEFT adapter '{name}' is none of plain LoRA, and may begin from the weights; "
-                "load the model with from_pretrained, add it, and split that"
+                f"the PEFT adapter '{name}' is not plain LoRA, and may be initialized from the "
+                "weights; load the model with from_pretrained, add the adapter, and split that"
             )
 
 
@@ -204,12 +204,13 @@ def materialise(
     with_experts: bool = True,
     narrows: bool = False,
 ) -> None:
-    """Give stages of ``model``, which have no memory, their weights; ``form``: what the linear
-    layers of blocks are quantized to, each as it is read, and ``with_experts`` fused experts too.
-    With ``narrows`` a frozen embedding and head are held in bfloat16.
+    """Load the weights of stages of ``model`` that are on the meta device.
 
-    What the files lack begins anew where it is a head or an adapter; raises ValueError where it is
-    anything else.
+    With ``form``, the linear layers of blocks are quantized as they are read, and ``with_experts``
+    includes fused experts. With ``narrows``, a frozen embedding and head are held in bfloat16.
+
+    A head or an adapter that the files lack is initialized from scratch. Any other missing tensor
+    raises ValueError.
     """
     stored = StoredWeights(model, files)
     holding = Holding(stages, model, form, with_experts, narrows)
@@ -233,11 +234,11 @@ def materialise(
     spread = getattr(model.config, "initializer_range", _SPREAD)
     for name, tensor in tensors.items():
         if name in new:
-            read_tensors[name] = _begun(name, tensor, seed, spread)
+            read_tensors[name] = _initial_value(name, tensor, seed, spread)
         elif read_tensors[name].shape != tensor.shape:
             raise ValueError(
                 f"{files.source}: {name} has shape {tuple(read_tensors[name].shape)}, not "
-                f"{tuple(tensor.shape)} as by its configuration"
+                f"{tuple(tensor.shape)} as its configuration says"
             )
         read_tensors[name] = read_tensors[name].to(device, tensor.dtype)
     _fill(stages, read_tensors)
@@ -280,7 +281,7 @@ def classifies(model: Any) -> bool:
 def _other_classes(
     model: Any, tensors: Mapping[str, Tensor], found: Mapping[str, Tensor]
 ) -> list[str]:
-    """What a head for pictures or for words has for other classes than these: it begins anew."""
+    """Return the tensors of an image or token head for other classes, which start from scratch."""
     if not type(model).__name__.endswith(("ForImageClassification", "ForTokenClassification")):
         return []
     body = f"{model.base_model_prefix}."
@@ -292,7 +293,7 @@ def _other_classes(
 
 
 def _check_new(model: Any, new: Iterable[str], files: Files) -> None:
-    """A head that tells classes may be new, with the pooler before it, and what PEFT adds."""
+    """Refuse missing tensors, except for a classification head, its pooler and PEFT's layers."""
     names, body = dict(model.named_modules()), f"{model.base_model_prefix}."
     is_classifier = classifies(model)
     lacking = [
@@ -303,8 +304,8 @@ def _check_new(model: Any, new: Iterable[str], files: Files) -> None:
     ]
     if lacking:
         raise ValueError(
-            f"{files.source} lacks {len(lacking)} of the model's weights, as {lacking[0]}; load it "
-            "with transformers' from_pretrained, and split the model"
+            f"{files.source} lacks {len(lacking)} of the model's weights, such as {lacking[0]}; "
+            "load it with transformers' from_pretrained, and split the model"
         )
 
 
@@ -314,8 +315,8 @@ def _is_added(name: str, names: Collection[str]) -> bool:
     return any(f"{'.'.join(parts[:end])}.base_layer" in names for end in range(1, len(parts)))
 
 
-def _begun(name: str, tensor: Tensor, seed: int, spread: float) -> Tensor:
-    """The first value of what is new, by name and seed alone."""
+def _initial_value(name: str, tensor: Tensor, seed: int, spread: float) -> Tensor:
+    """Return the initial value of a new tensor, which depends only on its name and the seed."""
     value = torch.zeros(tensor.shape, dtype=tensor.dtype)
     if "lora_A" in name:
         bound = 1 / math.sqrt(tensor[0].numel())

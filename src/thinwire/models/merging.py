@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-#: How many tokens before the patches stand for the whole picture, by transformers' ``model_type``.
+#: How many tokens before the patches stand for the whole image, by transformers' ``model_type``.
 #: In these models no block depends on where a token lies, or on how many there are.
 _PREFIXES = {"vit": 1, "vit_msn": 1, "dinov2": 1, "dinov2_with_registers": 1, "deit": 2}
 _PREFIXES |= {"clip": 1, "siglip": 0, "ijepa": 0}
@@ -80,6 +80,6 @@ def prefix_tokens(model: nn.Module) -> int:
     if any(kind.__name__ == "VisionTransformer" for kind in type(model).__mro__):
         return getattr(model, "num_prefix_tokens", 1)
     raise ValueError(
-        "tokens are merged in plain vision transformers, as ViT, DeiT and DINOv2, not in "
+        "tokens are merged in plain vision transformers, such as ViT, DeiT and DINOv2, not in "
         + type(model).__name__.removesuffix("Stage")
     )

@@ -1,4 +1,4 @@
-"""What the modules of a model cost, found without weights."""
+"""Measures the cost of a model's modules without their weights."""
 
 from __future__ import annotations
 
@@ -24,23 +24,20 @@ class Cost(NamedTuple):
     kept: int
 
 
-class Kept:
-    """Counts the bytes that a forward keeps for the backward, except those of ``own`` tensors."""
+def measure(module: Any, own: Iterable[Tensor], /, *args: Any, **named: Any) -> tuple[Any, Cost]:
+    """Call a module, and return its output and its cost; the ``own`` tensors are not counted."""
+    weights, sizes = {id(x) for x in own}, {}
 
-    def __init__(self, own: Iterable[Tensor]) -> None:
-        self._own = {id(x) for x in own}
-        self._sizes: dict[int, int] = {}
-
-    @property
-    def nbytes(self) -> int:
-        return sum(self._sizes.values())
-
-    def keep(self, x: Tensor) -> Tensor:
-        """Count a tensor once, however many operations need it."""
-        base = x if x._base is None else x._base
-        if id(base) not in self._own:
-            self._sizes[id(base)] = base.numel() * base.element_size()
+    def keep(x: Tensor) -> Tensor:
+        base = x if x._base is None else x._base  # Each tensor counts once, with all its views.
+        if id(base) not in weights:
+            sizes[id(base)] = base.numel() * base.element_size()
         return x
+
+    counter = FlopCounterMode(display=False)
+    with counter, saved_tensors_hooks(keep, lambda x: x):
+        output = module(*args, **named)
+    return output, Cost(counter.get_total_flops(), sum(sizes.values()))
 
 
 class Meter(Run):
@@ -75,7 +72,4 @@ def _measured(gate: Gate, args: Any, named: Any, kind: torch.dtype | None) -> Co
     module = altered(gate.ghost, learning)
     # copies, since a module may change what it is given
     args, named = tree_map_only(Tensor, lambda x: learning(x).clone(), (args, named))
-    kept, counter = Kept(weights), FlopCounterMode(display=False)
-    with counter, saved_tensors_hooks(kept.keep, lambda x: x):
-        module(*args, **named)
-    return Cost(counter.get_total_flops(), kept.nbytes)
+    return measure(module, weights, *args, **named)[1]

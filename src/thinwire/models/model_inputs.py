@@ -1,4 +1,4 @@
-"""What a model takes and returns: examples of it, and what stands for it in later stages."""
+"""The inputs and outputs of a model: examples, and placeholders for later stages."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _IMPLIED = ("attention_mask", "decoder_attention_mask", "position_ids", "labels"
 
 
 class ModelInputs:
-    """The inputs of a model; ``examples``: one of each, ``names``: where they are given by name."""
+    """The inputs of a model, with one example of each; ``names`` are set if they are keywords."""
 
     def __init__(self, model: Any, examples: Sequence[Tensor], names: Sequence[str] = ()) -> None:
         self._names = names
@@ -73,8 +73,11 @@ class ModelInputs:
     def stand_ins(
         self, cut: Cut | None = None, sent: Sequence[Tensor] = (), lengths: Tensor | None = None
     ) -> list[Tensor]:
-        """What a stage runs the model with that begins with ``cut``, and has been ``sent`` tensors:
-        of texts that are not among them only where they end is right. None: examples."""
+        """Return the model's inputs for a stage that begins at ``cut`` and was ``sent`` tensors.
+
+        Texts that were not sent are placeholders of the right lengths. Without a cut, examples are
+        returned.
+        """
         inputs = []
         for number, example in enumerate(self.examples):
             shape, device = [*example.shape], example.device
@@ -96,14 +99,14 @@ class ModelInputs:
 
 
 def logits(output: Any) -> Tensor:
-    """What a model returns for the loss: its logits, else the first tensor."""
+    """Return the logits in a model's output, or else its first tensor."""
     tensors = (x for x in tree_leaves(output) if isinstance(x, Tensor))
     found: Tensor | None = getattr(output, "logits", None)
     return next(tensors) if found is None else found
 
 
 def _settings(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:
-    """What the forward of a class is given beside its input; ``lengths``: valid positions."""
+    """Return the keyword arguments of a class's forward; ``lengths`` are the valid positions."""
     names = inspect.signature(kind.forward).parameters
     given: dict[str, Any] = {"use_cache": False} if "use_cache" in names else {}
     if lengths is not None and lengths.dim() == 2:
@@ -172,4 +175,4 @@ def example_input(name: str, config: Any) -> Tensor:
         return torch.zeros(_ROWS, _SAMPLES)
     if name == "input_features" and hasattr(config, "max_source_positions"):
         return torch.zeros(_ROWS, config.num_mel_bins, 2 * config.max_source_positions)
-    raise ValueError(f"it takes {name}, of which no example is known")
+    raise ValueError(f"it takes {name}, for which no example is known")

@@ -51,12 +51,13 @@ def text_by_text(
         sizes = [size for size in sizes if size] or [1]
         padding = width - sum(sizes)
         texts = zip(*(x.split([*sizes, padding], dim=1) for x in row), strict=True)
-        outputs = [_as_tuple(run(text)) for text in itertools.islice(texts, len(sizes))]
+        outputs = [as_tuple(run(text)) for text in itertools.islice(texts, len(sizes))]
         outputs.append(tuple(x.new_zeros(1, padding, *x.shape[2:]) for x in outputs[0]))
         rows.append([torch.cat(parts, dim=1) for parts in zip(*outputs, strict=True)])
     packed = rows[0] if len(rows) == 1 else [torch.cat(parts) for parts in zip(*rows, strict=True)]
     return packed[0] if len(packed) == 1 else tuple(packed)
 
 
-def _as_tuple(output: Any) -> tuple[Tensor, ...]:
+def as_tuple(output: Any) -> tuple[Tensor, ...]:
+    """Return the output of a module as a tuple, even if it is a single tensor."""
     return output if isinstance(output, tuple) else (output,)

@@ -55,8 +55,11 @@ def _scratch(device: torch.device, thread: int) -> Tensor:
 
 
 class QuantizedLinear(nn.Module):
-    """What ``quantize`` makes of a layer: ``codes`` [outputs, groups, …] and their ``scales``, and
-    in bfloat16 the ``outliers``, all values of a few ``columns``."""
+    """A layer after ``quantize``.
+
+    It has ``codes`` [outputs, groups, …] with their ``scales``. The ``outliers`` are all values of
+    a few ``columns``, in bfloat16.
+    """
 
     codes: Tensor
     scales: Tensor

@@ -1,4 +1,4 @@
-"""Finds the adapter of a model: one that is registered, or one that watching it has made."""
+"""Finds the adapter of a model: a registered one, or one that is found by tracing the model."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ def register_adapter(model: type[nn.Module] | str, adapter: Adapter | Maker) -> 
 
 
 def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = None) -> Adapter:
-    """The adapter of a model; where none is registered, one that is found by watching it run.
+    """Return the registered adapter of a model, or else one that is found by tracing it.
 
-    ``example``: a micro-batch as it enters the model, which watching needs of models that are not
-    of the transformers library. Raises ValueError, which shows how to write an adapter, without.
+    ``example`` is one micro-batch of inputs. Models outside the transformers library can only be
+    traced with it; otherwise a ValueError shows how to write an adapter.
     """
     for kind in type(model).__mro__:
         registered = _ADAPTERS.get(_key(kind))
@@ -60,8 +60,8 @@ def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = N
         for child, module in model.named_children()
     )
     raise ValueError(
-        f"{name} is no architecture that is known here; give example=, a micro-batch as it enters "
-        "the model, or, if its modules run one after the other, "
+        f"{name} is not a known architecture; give example=, one micro-batch of model inputs, "
+        "or, if its modules run one after the other, "
         f"write tw.register_adapter({name}, tw.Chain({children})), else see docs/models.md"
     )
 

@@ -1,4 +1,4 @@
-"""The oldest releases of the transformers library, and of what it works with, that do here."""
+"""The oldest supported releases of the transformers library and its companions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ OLDEST = {"transformers": (5, 4), "peft": (0, 18), "accelerate": (1, 2)}
 
 
 def outdated() -> str | None:
-    """Which installed release is too old, and what to install instead, in one line."""
+    """Return one line that names an installed release that is too old, or None."""
     for name, oldest in OLDEST.items():
         try:
             version = metadata.version(name)

@@ -1,8 +1,8 @@
-"""Computes some of what a module returns, without the rest of it.
+"""Recomputes one output of a module without computing the others.
 
-The position biases of T5 are the same in every batch, and larger than hidden states. Stages compute
-them anew, from the few weights that they are made of: the module runs once for its shapes, and the
-operations that lead to the tensor are repeated with real values.
+The position biases of T5 are the same in every batch, and larger than the hidden states. Stages
+therefore recompute them from the few weights that they depend on. The module runs once for its
+shapes, and the operations that lead to the tensor are repeated with real values.
 """
 
 from __future__ import annotations
@@ -51,8 +51,10 @@ class Recording(TorchFunctionMode):
 
 
 class Replay:
-    """Some operations of a run without memory, for real tensors; ``needs``: ids of what the run
-    has taken."""
+    """Replays operations that were traced on the meta device with real tensors.
+
+    ``needs`` has the ids of the traced tensors that the operations read.
+    """
 
     def __init__(self, result: Tensor, operations: Sequence[_Operation], needs: set[int]) -> None:
         self._result, self._operations, self.needs = result, operations, needs

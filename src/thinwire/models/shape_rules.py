@@ -18,7 +18,7 @@ _CONSTANT = -1
 
 
 def kind_of(args: Any, named: Any) -> Any:
-    """All that calls of one kind have in common: everything but sizes and whole numbers."""
+    """Return the signature of a call, which leaves out sizes and integers."""
     return tuple(
         (x.dim(), x.dtype) if isinstance(x, Tensor) else int if _is_size(x) else repr(x)
         for x in tree_leaves((args, named))
@@ -38,10 +38,10 @@ def _is_size(x: Any) -> bool:
 
 
 class ShapeRule:
-    """What calls of one kind return, where each size is always the same or one of those given.
+    """Predicts the output shapes of calls whose output sizes are constants or input sizes.
 
-    All rules that fit the calls so far are kept; while they differ for new sizes, nothing is known.
-    Where none fits, as for a convolution, what calls have returned is known for their own sizes.
+    All rules that fit the calls so far are kept. While they disagree for new sizes, the shapes are
+    unknown. If no rule fits, as for a convolution, only the outputs for earlier sizes are known.
     """
 
     def __init__(self, given: Sequence[int], output: Any) -> None:
@@ -50,7 +50,7 @@ class ShapeRule:
         self._known = {tuple(given): output}
 
     def _fitting(self, given: Sequence[int], leaves: Sequence[Any]) -> list[list[set[int]]]:
-        """Of each size that is returned where it may come from."""
+        """Return the possible sources of each size of the output."""
         return [
             [{_CONSTANT, *(i for i, size in enumerate(given) if size == n)} for n in x.shape]
             for x in leaves
@@ -74,7 +74,7 @@ class ShapeRule:
                     sources.discard(_CONSTANT)
 
     def output(self, given: Sequence[int]) -> Any:
-        """What a call returns that is given these sizes, on the meta device; None if unknown."""
+        """Return the output for these input sizes on the meta device, or None if it is unknown."""
         leaves, sources = [], iter(self._sources)
         for x in self._leaves:
             if isinstance(x, Tensor):

@@ -1,7 +1,7 @@
-"""Copies of a model that share its modules, and lack some of them.
+"""Shallow copies of a model that share its modules and lack some of them.
 
-Only the modules on the way to a change are copied, and none of their tensors. All that is left
-keeps its name, so that the state dicts of a model's parts make up its own.
+Only the ancestors of a changed module are copied, and none of their tensors. Every remaining module
+keeps its name, so that the state dicts of a model's parts add up to its own.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class HandOn(nn.Module):
 
 
 def shell(module: nn.Module) -> nn.Module:
-    """A copy of ``module`` alone: with the same children, which it can lose by itself."""
+    """Return a shallow copy of ``module``, whose children can be removed independently."""
     new = module.__class__.__new__(module.__class__)
     new.__dict__.update(module.__dict__)
     for name in _OWN:

@@ -1,7 +1,8 @@
-"""A stage of a model that was written to run as a whole: some of its pieces, and their place."""
+"""A pipeline stage of an ordinary model: some of its pieces, and their place in the pipeline."""
 
 from __future__ import annotations
 
+import collections
 import copy
 import functools
 import json
@@ -18,7 +19,7 @@ from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.heads import head_of
 from thinwire.models.merging import merge_tokens, prefix_tokens
-from thinwire.models.packing import text_by_text
+from thinwire.models.packing import as_tuple, text_by_text
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
 from thinwire.models.routers import routers_of
@@ -52,7 +53,7 @@ class ModelStage(nn.Module):
     num_stages: int
     #: Whether ``forward`` wants the valid positions of each row; a ``Pipeline`` gives them.
     takes_lengths: bool
-    #: What a ``PipelineStage`` has to know of what enters and leaves, where several tensors do.
+    #: The layouts of the inputs and outputs for a ``PipelineStage``, if there are several tensors.
     layouts: tuple[Any, Any] | None = None
     #: Set by ``balance_routers``, for a ``Pipeline``.
     routers: Routers | None = None
@@ -60,8 +61,8 @@ class ModelStage(nn.Module):
     chunked_head: ChunkedHead | None = None
     _merged_tokens = 0
     _part: Part
-    _names: Mapping[str, str]  # of what has another name elsewhere in the model too
-    _shared: frozenset[str]  # what other stages have as well
+    _names: Mapping[str, str]  # the first name of each parameter that has several
+    _shared: frozenset[str]  # the parameters that other stages have too
     _twins: Sequence[ModelStage]  # all stages, on the meta device
     _whole_config: Any  # of the transformers library, if the model has one
 
@@ -205,8 +206,7 @@ class ModelStage(nn.Module):
                 if (old := outdated()) is not None:
                     raise ValueError(old) from error
                 raise
-            outputs = output if isinstance(output, tuple) else (output,)
-            leaving = tuple(x.detach().requires_grad_(x.requires_grad) for x in outputs)
+            leaving = tuple(x.detach().requires_grad_(x.requires_grad) for x in as_tuple(output))
         return entering, leaving
 
     def save(self, folder: str | Path) -> None:
@@ -224,12 +224,12 @@ class ModelStage(nn.Module):
         """
         folder = Path(folder)
         files: dict[str, str] = {}
-        for twin in reversed(self._twins):  # what several have is the first one's
+        for twin in reversed(self._twins):  # the first stage saves a shared tensor
             files |= dict.fromkeys(twin.named_tensors(), _file_of(twin))
         if any(".base_layer." in name for name in files):
             raise ValueError("a model with adapters can't be saved stage by stage")
         if any(isinstance(module, QuantizedLinear) for module in self.modules()):
-            raise ValueError("quantized weights are not saved; load their source anew")
+            raise ValueError("quantized weights are not saved; load their source again")
         folder.mkdir(parents=True, exist_ok=True)
         tensors = {n: t.detach().cpu() for n, t in self.named_tensors().items()}
         part = {n: t.contiguous() for n, t in tensors.items() if files[n] == _file_of(self)}
@@ -267,20 +267,16 @@ def _file_of(stage: ModelStage) -> str:
     return f"model-{stage.stage_index + 1:05}-of-{stage.num_stages:05}.safetensors"
 
 
-_CLASSES: dict[type, type[ModelStage]] = {}
-
-
-def _class_of(kind: type[nn.Module]) -> type[ModelStage]:
-    """The class of the stages of a class of models."""
-    if kind not in _CLASSES:
-        _CLASSES[kind] = type(f"{kind.__name__}Stage", (ModelStage, kind), {"__module__": __name__})
-    return _CLASSES[kind]
+@functools.cache
+def _class_of(kind: type) -> type[ModelStage]:
+    """Return the stage class for a model class."""
+    return type(f"{kind.__name__}Stage", (ModelStage, kind), {"__module__": __name__})
 
 
 def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> list[ModelStage]:
     """The stages of ``model`` that ``parts`` make, in order; they share its modules."""
-    names = _first_names(model)
-    owners: dict[str, int] = {}
+    names = {id(p): name for name, p in model.named_parameters()}  # the first of several names
+    owners = collections.Counter[str]()
     stages = []
     for index, part in enumerate(parts):
         stage = part.module
@@ -292,8 +288,7 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
             name: names[id(p)] for name, p in stage.named_parameters(remove_duplicate=False)
         }
         stage._names = {name: first for name, first in parameters.items() if name != first}
-        for name in set(parameters.values()):
-            owners[name] = owners.get(name, 0) + 1
+        owners.update(set(parameters.values()))
         stages.append(stage)
     if left := set(names.values()) - owners.keys():
         raise ValueError(
@@ -306,11 +301,6 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
         stage._shared, stage._twins = shared, twins
         stage._whole_config = getattr(model, "config", None)
     return stages
-
-
-def _first_names(model: nn.Module) -> dict[int, str]:
-    """The name of each parameter; the first, where it has several."""
-    return {id(p): name for name, p in model.named_parameters()}
 
 
 def _on_meta(stages: list[ModelStage]) -> list[ModelStage]:

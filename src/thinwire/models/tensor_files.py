@@ -23,7 +23,7 @@ from thinwire.console.words import one_line
 from thinwire.models.files import INDEX, opened
 from thinwire.units import bytes_text
 
-_LENGTH = 8  # A file begins with the length of its header, in so many bytes.
+_LENGTH = 8  # A file begins with the length of its header, in this many bytes.
 
 
 class TensorFiles(Mapping[str, Tensor]):

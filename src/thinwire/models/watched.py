@@ -1,9 +1,8 @@
-"""The adapter of models that nobody has described, found by watching them run once.
+"""The adapter of unregistered models, which is found by tracing one forward pass.
 
-Each stage runs the model's own forward. Of the modules with weights, those that an earlier stage
-has run return zeros of the right shape, but for what was received; where a later stage begins, the
-forward is left. Masks, positions and all else that needs no more than a few weights is computed
-anew.
+Each stage runs the model's own forward. Modules with weights that belong to an earlier stage return
+zeros of the right shape, except for the tensors that were received. The forward pass ends where the
+next stage begins. Masks, positions and other tensors that need only a few weights are recomputed.
 """
 
 from __future__ import annotations
@@ -54,13 +53,13 @@ class Watched(Adapter):
         self.crossing = [cut.values for cut in self._cuts]
         if not self._cuts and self._blueprint.decides_after:
             place = self._blueprint.decides_after
-            self.limit = f", since it decides by values after '{place}'; let it run as a whole"
+            self.limit = f", since it branches on values after '{place}'; let it run as a whole"
 
     def _is_plain(self, cut: Cut) -> bool:
         """Whether hidden states alone cross, of texts one for each position."""
         (order, number, _), *others = cut.crossings.values()
         is_whole = [*order] == sorted(order) and (not self._is_text or number == 0)
-        return is_whole and not (others or cut.inputs or cut.anew)
+        return is_whole and not (others or cut.inputs or cut.recomputed)
 
     def pieces(self, model: nn.Module) -> int:
         return len(self._cuts) + 1
@@ -80,7 +79,7 @@ class Watched(Adapter):
         return sizes
 
     def _own_calls(self) -> list[slice]:
-        """Those of each piece."""
+        """Return the range of calls of each piece."""
         ends = [*(cut.call for cut in self._cuts), None]
         return [slice(*ends) for ends in itertools.pairwise([0, *ends])]
 
@@ -95,7 +94,7 @@ class Watched(Adapter):
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
         ) -> Any:
             new = inputs[0].shape[1:2]
-            if cache is not None:  # all that came before, since not every attention has a memory
+            if cache is not None:  # rerun all earlier positions: not every attention has a cache
                 cache.append(inputs[0])
                 inputs = _separated(torch.cat(cache, dim=1), begin)
             if inputs[0].is_meta:
@@ -132,7 +131,9 @@ class Watched(Adapter):
         calls, begin, end = self._blueprint.calls, section.begin, section.end
         run = Run(calls, section)
         own = {*calls[section.first : None if end is None else end.call]}
-        held = [w for c in (begin.anew if begin else ()) for w in self._blueprint.anew[c]]
+        held = [
+            w for c in (begin.recomputed if begin else ()) for w in self._blueprint.recomputed[c]
+        ]
         modules: dict[str, nn.Module | None] = {}
         for name in dict.fromkeys(calls):
             weights = {w.removeprefix(f"{name}.") for w in held if w.startswith(f"{name}.")}
@@ -172,14 +173,14 @@ class Watched(Adapter):
         ]
 
     def _layouts(self, cut: Cut | None) -> list[Layout]:
-        """What a link has to know of the tensors that cross a cut, or enter the model."""
+        """Return the layouts of the tensors that cross a cut or enter the model."""
         texts = [i if is_text else None for i, is_text in enumerate(self._inputs.are_texts)]
         inputs = texts if cut is None else [texts[i] for i in cut.inputs]
         hidden = [] if cut is None else [form.input for form in cut.crossings.values()]
         return [Layout(i, True) for i in hidden] + [Layout(i, False) for i in inputs]
 
     def _shaped(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
-        """What leaves a stage, without memory."""
+        """Return the outputs of a stage on the meta device."""
         begin, end = section.begin, section.end
         zeros = [torch.zeros_like(x, device="cpu") for x in inputs]
         given = zeros if begin is None else self._inputs.stand_ins(begin, zeros)
@@ -197,7 +198,7 @@ class Watched(Adapter):
 
 
 def _received(begin: Cut | None, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
-    """What the modules before a stage have returned."""
+    """Return the inputs that are outputs of earlier modules."""
     return inputs[: len(begin.crossings)] if begin else ()
 
 
@@ -211,21 +212,18 @@ def _separated(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
 
 
 def _alone(outputs: Sequence[Tensor], cache: Any = None, new: Sequence[int] = ()) -> Any:
-    """What a stage returns: one tensor, or several; with a ``cache`` only the ``new`` positions,
-    joined in one tensor."""
+    """Return a stage's output: one tensor or a tuple.
+
+    With a ``cache``, it has only the ``new`` positions, joined in one tensor.
+    """
     if cache is not None:
         return torch.cat([x[:, -new[0] :].flatten(2) for x in outputs], dim=2)
     tensors = tuple(map(_own, outputs))
     return tensors if len(tensors) > 1 else tensors[0]
 
 
-def example_of(model: Any) -> Tensor:
-    """An example of the first input of a model of the transformers library."""
-    return example_input(model.main_input_name, model.config)
-
-
 _FOUND: weakref.WeakKeyDictionary[nn.Module, Watched] = weakref.WeakKeyDictionary()
-#: The last ones, for models that are built anew in the same way, as a run does.
+#: The last ones, for models that are built again in the same way, as a run does.
 _LAST: dict[Any, Watched] = {}
 _KEPT = 4
 
@@ -253,7 +251,7 @@ def watched(model: Any, example: Tensor | tuple[Tensor, ...] | None = None) -> W
 
 
 def _built(model: Any) -> Any:
-    """What models of the transformers library have in common that are built in the same way."""
+    """Return a key that is equal for identically built models of the transformers library."""
     modules = tuple((name, type(module)) for name, module in model.named_modules())
     parameters = tuple((name, p.shape, p.dtype) for name, p in model.named_parameters())
     return model.config.to_json_string(use_diff=False), modules, parameters

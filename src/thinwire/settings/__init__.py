@@ -1,1 +1,1 @@
-"""The settings of a run: what they are, and how they are spelled."""
+"""The settings of a run, and their spelling on the command line and in files."""

@@ -1,4 +1,4 @@
-"""Where the machines of a run meet: ``--address``, a name or an IP address, and a port."""
+"""Parses ``--address``, the rendezvous of a run's machines: a name or an IP address, and a port."""
 
 from __future__ import annotations
 
@@ -46,9 +46,11 @@ def parse(address: str, option: str = "--address", may_be_here: bool = False) ->
     elif text.count(":") == 1:
         host, _, port = text.partition(":")
     if not host or any(c.isspace() or c in "/@" for c in host) or len(host) > 253:
-        raise ConfigError(f"{option} '{address}' is no machine; write office or 192.168.1.5:29600")
+        raise ConfigError(
+            f"{option} '{address}' is not an address; write office or 192.168.1.5:29600"
+        )
     if not port.isascii() or not port.isdecimal() or not 0 < int(port[:6]) < 2**16:
-        raise ConfigError(f"{option} {address}: '{port}' is no port; write {host}:{PORT}")
+        raise ConfigError(f"{option} {address}: '{port}' is not a port; write {host}:{PORT}")
     if not may_be_here and (_is_loopback(host) or host == "localhost"):
         raise ConfigError(
             f"--address {host} is each machine itself; write the name or the IP address by which "

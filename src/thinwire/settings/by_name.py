@@ -1,4 +1,4 @@
-"""All settings by their dotted names, and the configuration that some of them make."""
+"""Lists all settings by their dotted names, and builds a configuration from such names."""
 
 from __future__ import annotations
 
@@ -124,9 +124,9 @@ def build(values: Mapping[str, Any]) -> Config:
             )
         else:
             top[name] = value
-    config = _left_open(Config(**top))
+    config = _with_auto_defaults(Config(**top))
     if "pipeline.microbatches" not in given:
-        config = _with_fitting_parts(config)
+        config = _with_fitting_microbatches(config)
     if config.train.accumulate > 1:
         config = _accumulated(config)
     if config.data.mix and config.data.path is None:
@@ -136,8 +136,8 @@ def build(values: Mapping[str, Any]) -> Config:
     return dataclasses.replace(config, checkpoint=checkpoint)
 
 
-def _with_fitting_parts(config: Config) -> Config:
-    """``config`` with half as many micro-batches, or a quarter …, where its batch is small."""
+def _with_fitting_microbatches(config: Config) -> Config:
+    """Halve the number of micro-batches until a small batch has enough samples for each."""
     least_rows = 2 if KINDS[config.model.kind] == VISION else 1  # for BatchNorm
     rows, parts = config.train.batch // max(1, config.parallel.data), config.pipeline.microbatches
     while parts > 1 and rows < least_rows * parts:
@@ -148,8 +148,10 @@ def _with_fitting_parts(config: Config) -> Config:
 
 
 def _accumulated(config: Config) -> Config:
-    """``config`` with the batches of a step as one, in as many more micro-batches: these take the
-    same memory, and leave the pipeline no gap between two batches."""
+    """Apply gradient accumulation: join the batches of a step, and multiply the micro-batches.
+
+    The micro-batches take the same memory, and the pipeline has no bubble between two batches.
+    """
     times = config.train.accumulate
     train = dataclasses.replace(config.train, batch=times * config.train.batch, accumulate=1)
     rows = max(1, train.batch // max(1, config.parallel.data))
@@ -168,8 +170,8 @@ def _with_policy(plan: PlanConfig) -> PlanConfig:
     return dataclasses.replace(plan, gradients=f"{policy}({_ADAPTED})")
 
 
-def _left_open(config: Config) -> Config:
-    """``config`` with the defaults in place of what is ``auto``, and a note of which that was."""
+def _with_auto_defaults(config: Config) -> Config:
+    """Replace each ``auto`` in the plan with its default, and record it in ``plan.auto``."""
     plan, usual = _with_policy(config.plan), PlanConfig()
     config = dataclasses.replace(config, plan=plan)
     given = [name for name in _AUTOMATIC if getattr(plan, name) == AUTO]
@@ -186,7 +188,7 @@ def _left_open(config: Config) -> Config:
 
 
 def _suited(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The defaults that are others under the task and the optimizer of what is given."""
+    """Return the defaults that depend on the task and the optimizer in ``given``."""
     known = {entry.name: entry for entry in settings()}
     task, optimizer = KINDS[given.get("model.kind", ModelConfig.kind)], known["train.optimizer"]
     chosen = given.get(optimizer.name, optimizer.otherwise.get(task, optimizer.default))

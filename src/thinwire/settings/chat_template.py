@@ -68,7 +68,7 @@ def _text(path: Path, option: str) -> str:
     except OSError as error:
         raise ConfigError(f"{option}: can't read {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{option}: {path} is no text in UTF-8") from None
+        raise ConfigError(f"{option}: {path} is not UTF-8 text") from None
 
 
 def _is_jinja(text: str) -> bool:

@@ -32,9 +32,9 @@ from thinwire.settings.traffic import TrafficConfig
 from thinwire.settings.training import TrainConfig as TrainConfig
 
 BY_EPOCHS = "default"  # the forward scheme that suits the number of epochs
-BY_REPLICAS = "default"  # what suits what replicas average
-AUTO = "auto"  # what suits links and stages, as they are measured
-LAYERS = "layers"  # noted of gradients that are left open and may differ from layer to layer
+BY_REPLICAS = "default"  # the exchange that suits gradients or local steps
+AUTO = "auto"  # chosen by measuring the links and the stages
+LAYERS = "layers"  # in plan.auto: the codec of the gradients may differ from layer to layer
 QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
@@ -59,7 +59,7 @@ class Typed(str):
 
 
 def shortened(value: float) -> str:
-    """A number as it is shown; of thousands of digits only how many there are."""
+    """Format a number for a message; a huge one is described by its number of digits."""
     if isinstance(value, int) and abs(value) >= 10**30:
         return f"a number of {len(str(abs(value)))} digits" if abs(value) < 10**4000 else "huge"
     return str(value)
@@ -660,7 +660,7 @@ class Config:
 
     @property
     def pipelines(self) -> int:
-        """The pipelines side by side: one for each replica and each slice of the matrices."""
+        """The number of parallel pipelines: one for each replica and tensor-parallel shard."""
         return self.parallel.data * self.parallel.tensor
 
     @property

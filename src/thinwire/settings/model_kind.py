@@ -1,4 +1,4 @@
-"""The kind of a pretrained model, as far as its configuration tells."""
+"""Detects the kind of a pretrained model from its configuration."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _HEADS = {
     "ForTokenClassification": "token-classifier",
     "ForImageClassification": "image-classifier",
 }
-_OF_PICTURES = {"image_size", "num_channels"}
+_IMAGE_KEYS = {"image_size", "num_channels"}
 
 
 def kind_of(source: str, has_label: bool) -> str:
@@ -29,7 +29,7 @@ def kind_of(source: str, has_label: bool) -> str:
     for head, kind in _HEADS.items():
         if str(names[0]).endswith(head):
             return kind
-    if config.keys() & _OF_PICTURES and str(names[0]).endswith("Model"):  # without a head
+    if config.keys() & _IMAGE_KEYS and str(names[0]).endswith("Model"):  # without a head
         return "image-classifier"
     if has_label:
         return "classifier"
@@ -37,7 +37,8 @@ def kind_of(source: str, has_label: bool) -> str:
 
 
 def configuration_of(source: str) -> dict[str, Any]:
-    """Empty where it can't be had: what is wrong with it is told once it is needed."""
+    """Return a model's ``config.json``, or {} if it can't be read. Loading the model reports
+    why."""
     path = Path(source) / _CONFIG
     try:
         if not Path(source).exists():

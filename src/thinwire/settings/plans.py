@@ -28,13 +28,15 @@ def read_edges(text: str) -> dict[int, tuple[str, str]]:
         number, colon, pair = part.partition(":")
         forward, slash, backward = (word.strip() for word in pair.partition(" / "))
         if not number.strip().isdecimal() or not colon or not (slash or forward == OFF):
-            raise ConfigError(f"--plan.edges: '{part}' is no edge; write 0: off; 1: int8 / int4")
+            raise ConfigError(
+                f"--plan.edges: '{part}' is not an edge; write 0: off; 1: int8 / int4"
+            )
         plans[int(number)] = (forward, backward or OFF)
     return plans
 
 
 def write_edges(edges: Mapping[int, tuple[str, str]]) -> str | None:
-    """What ``read_edges`` reads; None for none."""
+    """Format edges for ``read_edges``; return None if there are none."""
     texts = [
         f"{edge}: {OFF if forward == OFF else f'{forward} / {backward}'}"
         for edge, (forward, backward) in sorted(edges.items())
@@ -43,5 +45,5 @@ def write_edges(edges: Mapping[int, tuple[str, str]]) -> str | None:
 
 
 def forward_text(plan: PlanConfig) -> str:
-    """What ``--forward`` would be given for a plan."""
+    """Return the value of ``--forward`` that stands for a plan."""
     return f"merge:{plan.merge}+{plan.forward}" if plan.merge else plan.forward

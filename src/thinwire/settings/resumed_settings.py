@@ -1,4 +1,4 @@
-"""Which settings a resumed run may change: those that do not change what is trained."""
+"""Decides which settings a resumed run may change: those that do not affect the training."""
 
 from __future__ import annotations
 
@@ -102,8 +102,11 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
 
 
 def continued(folder: Path, given: dict[str, Any]) -> Config:
-    """The settings with which the run in ``folder`` continues texts: one replica, a stage a
-    process, as many as it was trained on unless told otherwise. Raises ConfigError."""
+    """Return the settings for generating text with the run in ``folder``. Raises ConfigError.
+
+    There is one replica with one stage in each process. By default, it has as many stages as in
+    training.
+    """
     values = _values(folder, "")
     values |= _chosen(folder, values)
     before = by_name.build(values)
@@ -119,15 +122,13 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
         "plan.auto": "",
         "parallel.data": 1,
     }
-    for name in ("pipeline.stages_per_rank", "threads", "pipeline.cuts", *_OF_TRAINING):
-        values.pop(name, None)
-    for name in _MEETING:
+    for name in (*_MEETING, "pipeline.stages_per_rank", "threads", "pipeline.cuts", *_OF_TRAINING):
         values.pop(name, None)
     return by_name.build(values | given)
 
 
 def _chosen(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
-    """What a run that was left to choose its plan has come to."""
+    """Return the plan that a run with ``auto`` has chosen."""
     if not values.get("plan.auto"):
         return {}
     try:
@@ -142,13 +143,13 @@ KEPT = "model"  # in the folder of a pretrained model's run: its configuration a
 
 
 def is_kept(source: str) -> bool:
-    """Whether ``source`` is what a run has kept of its model, which has no weights."""
+    """Return whether ``source`` is the copy of a model's files in a run folder, without weights."""
     folder = Path(source)
     return folder.name == KEPT and (folder.parent / spelling.CONFIG_FILE).is_file()
 
 
 def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
-    """The classes that a run has learned to tell, which other data may call in another order."""
+    """Return the classes of a trained classifier, since other data may order them differently."""
     kept = folder / KEPT / "config.json"
     if values.get("model.kind") not in ("classifier", "token-classifier") or not kept.is_file():
         return {}
@@ -156,11 +157,11 @@ def _classes_of(folder: Path, values: Mapping[str, Any]) -> dict[str, Any]:
         names = json.loads(kept.read_text(encoding="utf-8"))["id2label"]
         return {"data.classes": tuple(str(names[str(place)]) for place in range(len(names)))}
     except (OSError, ValueError, KeyError, TypeError):
-        raise ConfigError(f"{kept} does not tell the classes of the run") from None
+        raise ConfigError(f"{kept} does not list the classes of the run") from None
 
 
 def _find_model(folder: Path, values: dict[str, Any]) -> None:
-    """Where a pretrained model is gone whose weights are all in the run, take what it has kept."""
+    """If the base model is gone and the run has all weights, use the files in the run folder."""
     source = values.get("model.path")
     if source is None or values.get("lora.rank") is not None or Path(source).exists():
         return
@@ -180,7 +181,7 @@ def _check_plugins(where: str, files: Iterable[str]) -> None:
 def _values(folder: Path, option: str) -> dict[str, Any]:
     """The settings of the run in ``folder``, which ``option`` names."""
     if not (folder / spelling.CONFIG_FILE).is_file():
-        raise ConfigError(f"{option}{folder} is no run folder: it has no {spelling.CONFIG_FILE}")
+        raise ConfigError(f"{option}{folder} is not a run folder: it has no {spelling.CONFIG_FILE}")
     values = spelling.read_toml(folder / spelling.CONFIG_FILE)
     if values.get("compare"):
         what = "resume" if option else "evaluate"
@@ -192,12 +193,12 @@ def _values(folder: Path, option: str) -> dict[str, Any]:
 
 
 def begun(values: dict[str, Any]) -> dict[str, Any]:
-    """The settings of a run that has begun; those of earlier versions do not tell their rules."""
+    """Complete the settings of a stored run; earlier versions did not store ``data.rules``."""
     return {"data.rules": 1} | values
 
 
 def changed(before: Config, now: Config) -> Iterator[Setting]:
-    """The settings that differ though they say what is trained."""
+    """Yield the settings that differ although they affect the training."""
     for entry in by_name.settings():
         free = entry.resumable or entry.name.partition(".")[0] in _SECTIONS
         free &= entry.name != "plan.merge"  # which is a part of the model
@@ -205,7 +206,7 @@ def changed(before: Config, now: Config) -> Iterator[Setting]:
             free = bool(before.data.validation_path and now.data.validation_path)
         if free or entry.name == "out" or entry.of(before) == entry.of(now):
             continue
-        if entry.name not in _REFERENCES or not _may(before, entry, now.plugin):
+        if entry.name not in _REFERENCES or not _may_change(before, entry, now.plugin):
             yield entry
 
 
@@ -214,40 +215,37 @@ def _machines(values: Mapping[str, Any]) -> int:
     return (values.get("machines") or 2) if values.get("address") else 1
 
 
-def _ranks(values: Mapping[str, Any]) -> int:
-    """The processes of a replica."""
-    return by_name.build(values).ranks
-
-
 _REFERENCES = ("ref.budget", "ref.disk")
 
 
-def _may(before: Config, entry: Setting, files: Sequence[str]) -> bool:
-    """Whether a bound of references may change: that of the disk says how many samples are
-    remembered, that of RAM only where there is no disk."""
+def _may_change(before: Config, entry: Setting, files: Sequence[str]) -> bool:
+    """Return whether a limit on references may change.
+
+    The disk limit decides how many samples are cached. The RAM limit does so only without a disk.
+    """
     disk = before.ref.disk
-    if not _remembers(before.plan, files):
+    if not _caches_samples(before.plan, files):
         return True
     ram_alone = disk is not None and quantities.parse_size(disk, "--ref.disk") == 0
     return entry.name == "ref.budget" and not ram_alone
 
 
-def _remembers(plan: PlanConfig, files: Sequence[str]) -> bool:
-    """Whether links remember samples; imports torch."""
+def _caches_samples(plan: PlanConfig, files: Sequence[str]) -> bool:
+    """Return whether links cache samples. This imports torch."""
     plugins.load([file for file in files if Path(file).is_file()], quiet=True)
     import thinwire as tw
 
     named = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
     try:
         return any(tw.scheme(spec).keyed is not None for spec in named)
-    except tw.SpecError:  # of a plugin that is not there, which is told next
+    except tw.SpecError:  # a missing plugin, which the caller reports next
         return False
 
 
 def _outdated(
     values: Mapping[str, Any], given: Mapping[str, Any], world_size: int | None
 ) -> list[str]:
-    """The settings that followed from others that are given anew, and were not given themselves."""
+    """Return the stored settings that were derived from settings that are now given again."""
     nproc, stages, per_rank = "nproc", "pipeline.stages", "pipeline.stages_per_rank"
     cuts, schedule = "pipeline.cuts", "pipeline.schedule"
     outdated: set[str] = set()
@@ -259,11 +257,11 @@ def _outdated(
         outdated |= set(_OF_REPLICAS)
     if given.get("link.transport", values.get("link.transport")) != values.get("link.transport"):
         outdated |= {nproc, per_rank}
-    if given.get("parallel.pipeline", before := _ranks(values)) != before:
+    before = by_name.build(values)
+    if given.get("parallel.pipeline", before.ranks) != before.ranks:
         outdated |= {nproc, stages, per_rank, cuts}
-    before = by_name.build(values).processes
     now = _machines({**values, **given}) * ({**values, **given}.get(nproc) or 1)
-    if (world_size or now) != before:
+    if (world_size or now) != before.processes:
         outdated |= {nproc, stages, per_rank, cuts}
         if values.get(schedule) == "V1F1B":  # which other processes may have no stages for
             outdated |= {schedule}

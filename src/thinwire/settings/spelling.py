@@ -59,7 +59,7 @@ def read_toml(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"can't read the config file {path}: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise ConfigError(f"{path} is no TOML file: it is not UTF-8 text") from None
+        raise ConfigError(f"{path} is not a TOML file: it is not UTF-8 text") from None
 
 
 def _unseen(text: str, error: ValueError) -> str:
@@ -78,10 +78,10 @@ def from_toml(text: str, path: Path) -> dict[str, Any]:
     try:
         tables = tomllib.loads(text)
     except RecursionError:
-        raise ConfigError(f"{path} is no valid TOML: it is nested too deep") from None
+        raise ConfigError(f"{path} is not valid TOML: it is nested too deep") from None
     except ValueError as error:  # TOMLDecodeError, and a number of thousands of digits
         raise ConfigError(
-            f"{path} is no valid TOML: {one_line(error)}{_unseen(text, error)}"
+            f"{path} is not valid TOML: {one_line(error)}{_unseen(text, error)}"
         ) from None
     setting_of = {s.name: s for s in settings()}
     sections = {name.split(".")[0] for name in setting_of if "." in name}

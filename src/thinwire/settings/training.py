@@ -1,4 +1,4 @@
-"""``[train]``: steps, optimizer and validation; the later ones are named as Trainer has them."""
+"""``[train]``: steps, optimizer and validation. The later settings have Trainer's names."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What can be trained: a folder for each task, and what all tasks offer."""
+"""The tasks that can be trained, one package each, and the interface that they share."""

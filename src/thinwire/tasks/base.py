@@ -1,8 +1,8 @@
-"""What is trained, as everything else here sees it: a task, with its data and its models.
+"""The interface of a task, with its data and its models.
 
-A task brings together what depends on each other: which data are read, which models take them, how
-they are cut into stages, and the loss. ``tasks`` knows which there are; a further one is a class of
-this kind. Nothing here needs torch before data are read.
+A task defines which data are read, which models take them, how these are split into pipeline
+stages, and the loss. ``registry`` lists the tasks; a new task is a subclass of ``Task``. Nothing
+here imports torch before data are read.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def limits(config: Config) -> tuple[int | None, int | None]:
-    """At most how many samples to train on, and to validate and test on."""
+    """Return the maximum numbers of training samples and of validation or test samples."""
     trained, held = _QUICK if config.train.quick else (None, None)
     return config.train.samples or trained, held
 
@@ -39,11 +39,13 @@ class Undivided(ConfigError):
 
 
 class Data(ABC):
-    """All data of a run, the same on every rank.
+    """All data of a run, which are the same on every rank.
 
-    ``sha256``: over all that is trained and evaluated on, in hexadecimal. ``skipped``: why files
-    were left out, and how many. ``notes``: how files were read, where that is not plain.
-    ``left_out``: each file, row, column and field of messages that is not used.
+    Attributes:
+        sha256: The hexadecimal digest of all training and evaluation data.
+        skipped: The number of files that were left out, by reason.
+        notes: Remarks on how files were read, where that is not obvious.
+        left_out: Each file, row, column and message field that is not used.
     """
 
     sha256: str
@@ -53,28 +55,35 @@ class Data(ABC):
     left_out: Sequence[LeftOut] = ()
     #: The date that a chat template has written into the samples, if it writes one.
     date: str | None = None
+    #: The names of the classes, in the order of the model's outputs.
+    names: Sequence[str] = ()
 
     @property
     def described(self) -> str:
-        """What they are, as a run's first lines say it."""
+        """The description of the data in the first lines of a run."""
         return self.source
 
     @property
     @abstractmethod
     def facts(self) -> dict[str, Any]:
-        """What a summary says of them beside source and digest, as JSON values."""
+        """The JSON values that a summary lists beside the source and the digest."""
 
 
 class Tie(NamedTuple):
-    """A parameter of several stages: its shape, and the stages' numbers."""
+    """A parameter that several stages share, with its shape and the indices of these stages."""
 
     shape: tuple[int, ...]
     stages: tuple[int, ...]
 
 
 class Activations(NamedTuple):
-    """The bytes of a micro-batch in a stage: ``held`` by its blocks and at its ``boundary`` between
-    its forward and its backward pass, and needed only while it is ``passing``."""
+    """The activation memory of one micro-batch in a stage, in bytes.
+
+    Attributes:
+        held: The memory that the blocks keep from the forward to the backward pass.
+        boundary: The memory that is kept at the stage's boundary for the same time.
+        passing: The memory that is needed only during a pass.
+    """
 
     held: float = 0
     boundary: float = 0
@@ -82,8 +91,10 @@ class Activations(NamedTuple):
 
 
 class SlicedLayer(NamedTuple):
-    """A linear layer that is sliced by its outputs (``dim`` 0) or inputs (1), each of its ``fused``
-    parts by itself, as queries, keys and values are."""
+    """A linear layer that tensor parallelism shards by its outputs (``dim`` 0) or inputs (1).
+
+    Each of its ``fused`` matrices, such as queries, keys and values, is sharded separately.
+    """
 
     layer: nn.Linear
     dim: int
@@ -91,7 +102,7 @@ class SlicedLayer(NamedTuple):
 
 
 def ties_across_ranks(config: Config, ties: Sequence[Tie]) -> list[Tie]:
-    """Those of ``ties`` whose stages are in several processes."""
+    """Return the ``ties`` whose stages are in several processes."""
     import thinwire as tw  # torch takes seconds
 
     ranks, schedule = config.ranks, config.pipeline.schedule
@@ -104,8 +115,10 @@ def ties_across_ranks(config: Config, ties: Sequence[Tie]) -> list[Tie]:
 
 
 def averages_parameters(config: Config) -> bool:
-    """Whether replicas average their parameters, and not the gradients of each step: copies of a
-    matrix on two ranks of a pipeline would then become different."""
+    """Return whether replicas average their parameters instead of the gradients of each step.
+
+    Copies of a tied matrix on two ranks of a pipeline would then diverge.
+    """
     from thinwire.data_parallel.exchanges import exchange
 
     if config.parallel.data == 1 or config.parallel.sync_every is not None:
@@ -120,37 +133,37 @@ class Model(ABC):
     An edge has the number of the stage before it.
     """
 
-    #: Whether its forward draws random numbers in training.
+    #: Whether the forward pass draws random numbers in training.
     draws: bool
 
     @property
     @abstractmethod
     def parameters(self) -> int:
-        """How many the whole model has, each once."""
+        """The number of parameters of the whole model; tied ones count once."""
 
     @property
     @abstractmethod
     def frozen(self) -> str:
-        """What of it is frozen, in words."""
+        """A description of the frozen layers."""
 
     @property
     def trained(self) -> int:
-        """How many parameters learn, at most."""
+        """An upper bound on the number of trainable parameters."""
         return self.parameters
 
     @property
     def learning(self) -> str:
-        """What to say of its parameters where adapters learn alone."""
+        """A phrase about the trainable parameters if only adapters are trained."""
         return ""
 
     @property
     def notes(self) -> Sequence[str]:
-        """What a run tells the user about the model before it begins."""
+        """The notes about the model that a run prints before it begins."""
         return ()
 
     @abstractmethod
     def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
-        """Some of its stages on the CPU, with the weights that any other split starts from."""
+        """Return some stages on the CPU. Their initial weights do not depend on the cuts."""
 
     def stages_on(self, indices: Sequence[int], device: torch.device) -> list[BuiltInStage]:
         """Return the same as ``stages``, on ``device``."""
@@ -175,35 +188,36 @@ class Model(ABC):
 
     @abstractmethod
     def inputs(self, rows: int) -> Tensor:
-        """What enters the first stage of a micro-batch of ``rows`` samples, on the meta device."""
+        """Return the input of the first stage for ``rows`` samples, on the meta device."""
 
     @abstractmethod
     def boundary(self, edge: int, rows: int) -> Tensor:
-        """What crosses an edge; it requires a gradient unless all before it is frozen."""
+        """Return the tensor that crosses an edge; it requires a gradient unless all earlier layers
+        are frozen."""
 
     @abstractmethod
     def outputs(self, rows: int) -> Tensor:
-        """What leaves the last stage, for the loss."""
+        """Return the output of the last stage, which the loss receives."""
 
     @abstractmethod
     def named_tensors(self, stages: Sequence[BuiltInStage]) -> dict[str, Tensor]:
-        """The parameters and buffers of some stages by global name, whatever the cuts."""
+        """Return the parameters and buffers of some stages by names that do not depend on cuts."""
 
     @property
     def ties(self) -> Sequence[Tie]:
-        """The parameters that learn and that several stages have."""
+        """The trainable parameters that several stages share."""
         return ()
 
     def tied(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
-        """Those parameters of this process that stages of others share, by name."""
+        """Return the parameters that this process shares with other processes, by name."""
         return {}
 
     def sliced(self, stages: Sequence[BuiltInStage]) -> list[SlicedLayer]:
-        """The layers of some stages that tensor parallelism slices."""
+        """Return the layers of some stages that tensor parallelism shards."""
         return []
 
     def arguments(self, stage_index: int, num_stages: int, rows: int) -> tuple[Tensor, Tensor]:
-        """Input and output of a stage for one micro-batch of ``rows`` samples."""
+        """Return the input and the output of a stage for a micro-batch of ``rows`` samples."""
         last = num_stages - 1
         return (
             self.inputs(rows) if stage_index == 0 else self.boundary(stage_index - 1, rows),
@@ -213,32 +227,32 @@ class Model(ABC):
     def tensors(
         self, stage_index: int, num_stages: int, rows: int
     ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
-        """All that enters a stage and all that leaves it, where that may be several tensors."""
+        """Return all inputs and all outputs of a stage, which may have several of each."""
         entering, leaving = self.arguments(stage_index, num_stages, rows)
         return (entering,), (leaving,)
 
     def values(self, edge: int) -> int:
-        """Values of a sample that cross an edge."""
+        """Return the number of values of one sample that cross an edge."""
         return self.boundary(edge, 1).numel()
 
     def has_gradients(self, edge: int) -> bool:
-        """Whether gradients cross an edge: not where nothing before it is to learn."""
+        """Return whether gradients cross an edge; they do not if all earlier layers are frozen."""
         return self.boundary(edge, 1).requires_grad
 
 
 class Generation(ABC):
-    """A model that continues texts, with its way from texts to tokens and back."""
+    """A model that generates text, with its tokenizer."""
 
     model: Model
-    #: The token after which nothing follows; None where there is none.
+    #: The token that ends a text, or None if there is none.
     end: int | None
-    #: The tokens of prompt and answer together, at most.
+    #: The maximum number of tokens of the prompt and the answer together.
     limit: int
-    #: Whether what it says goes on with the prompt, rather than answering it.
+    #: Whether the output continues the prompt instead of answering it.
     continues: bool = True
-    #: As ``TextGenerator`` takes it; None where the logits are taken as they are.
+    #: The argument of ``TextGenerator``; None leaves the logits unchanged.
     processor_for: Callable[[Tensor, int], Callable[[Tensor, Tensor], Tensor]] | None = None
-    #: What the user is to be told before the text is generated.
+    #: The notes that are printed before the text is generated.
     notes: Sequence[str] = ()
 
     def ends(self, as_message: bool) -> Collection[int]:
@@ -246,43 +260,45 @@ class Generation(ABC):
         return () if self.end is None else (self.end,)
 
     def generator(self, temperature: float, top_p: float, seed: int) -> Any:
-        """What gives its tokens as a ``TextGenerator`` does; None where stages do so together."""
+        """Return a replacement for ``TextGenerator``, or None if the stages generate together."""
         return None
 
     @abstractmethod
     def encode(self, text: str, as_message: bool) -> Tensor:
-        """The tokens of a prompt, int64 [positions]; ``as_message``: of what a user says to an
-        assistant."""
+        """Return the tokens of a prompt, int64 [positions].
+
+        With ``as_message``, the text is a user's message to an assistant.
+        """
 
     @abstractmethod
     def decode(self, tokens: Sequence[int]) -> str:
-        """The text of some tokens."""
+        """Return the text of some tokens."""
 
 
 class Task(ABC):
     """One kind of training. Errors that a user can correct are ``ConfigError``s of one line."""
 
-    #: What throughput is counted in, and what the data are called.
+    #: The unit of throughput, and the noun for the data in messages.
     unit: ClassVar[str]
     noun: ClassVar[str]
-    #: How a run says that it finds other data than those that it was trained on.
+    #: The message for a run that finds other data than it was trained on.
     other_data: ClassVar[str]
-    #: What ``data.path`` names.
+    #: A description of the files that ``data.path`` names.
     path: ClassVar[str]
-    #: The samples that a micro-batch needs at least.
+    #: The minimum number of samples in a micro-batch.
     least_rows: ClassVar[int] = 1
-    #: What both ends of a link know of a batch, and may predict by.
+    #: The tensors of a batch that both ends of a link have, and may use for prediction.
     context: ClassVar[frozenset[str]]
-    #: Whether they do so unless told otherwise: not where tables of tokens would be huge.
+    #: Whether links predict by default. They do not if the per-token tables would be huge.
     predicts: ClassVar[bool] = True
-    #: Whether a loss is of tokens that have a meaning of their own.
+    #: Whether the loss is over meaningful tokens, so that a perplexity is reported.
     perplexity: ClassVar[bool] = False
-    #: Whether ranks between the first stage and the last do without the data.
+    #: Whether the ranks between the first and the last stage run without the data.
     outlines: ClassVar[bool] = False
-    #: The settings to lower where memory is short.
+    #: The settings to lower if memory is short.
     to_lower: ClassVar[str]
 
-    # What follows from the settings alone.
+    # These methods need only the settings.
 
     @abstractmethod
     def check(self, config: Config) -> None:
@@ -290,19 +306,20 @@ class Task(ABC):
 
     @abstractmethod
     def blocks(self, config: Config) -> int:
-        """Between so many blocks the model can be cut."""
+        """Return the number of blocks between which the model can be cut."""
 
     @abstractmethod
     def check_stages(self, config: Config) -> None:
-        """Refuse a number of stages that the model has not, once it is known."""
+        """Refuse a number of stages that the model cannot be split into, once it is known."""
 
     def cuts(self, config: Config) -> tuple[int, ...]:
-        """After how many blocks the model is cut, as far as settings tell. Raises ConfigError."""
+        """Return the number of blocks before each cut that the settings name. Raises
+        ConfigError."""
         named = config.pipeline.cuts
         return () if named is None else cuts.read(named)
 
     def cut_at(self, config: Config) -> tuple[int, ...]:
-        """What tells two cuts into as many stages apart."""
+        """Return a value that distinguishes two partitions with the same number of stages."""
         return self.cuts(config)
 
     def early_model(self, config: Config) -> Model | None:
@@ -310,51 +327,53 @@ class Task(ABC):
         return None
 
     def check_size(self, config: Config, local_processes: int) -> None:  # noqa: B027  optional
-        """Refuse what cannot fit into this machine's memory, ``local_processes`` being on it."""
+        """Refuse a model that cannot fit into this machine's memory with ``local_processes``."""
 
     @abstractmethod
     def more_compute(self, config: Config) -> str:
-        """The option to type for more compute behind the same link."""
+        """Return the option that gives more compute for the same link traffic."""
 
-    # With torch.
+    # These methods need torch.
 
     @abstractmethod
     def load(self, config: Config, shared: Path | None = None) -> Data:
         """Read and check the data.
 
-        ``shared``: a folder that all processes of this machine have while they run, where one
-        finds what another has read.
+        ``shared`` is a folder that all processes of this machine share while they run. A process
+        finds the data there that another one has read.
         """
 
     def outline(self, data: Data) -> bytes:
-        """What ranks are told of data that they do not read."""
+        """Return the description of the data that is sent to ranks that do not read them."""
         raise NotImplementedError
 
-    def outlined(self, told: bytes) -> Data:
-        """The data of such a rank."""
+    def outlined(self, message: bytes) -> Data:
+        """Return the data of such a rank from the result of ``outline``."""
         raise NotImplementedError
 
     @abstractmethod
     def check_samples(self, config: Config, data: Data, count: int) -> None:
-        """Refuse too few samples to train on; there are ``count``."""
+        """Refuse a run whose ``count`` training samples are too few."""
 
     @abstractmethod
     def split(self, config: Config, data: Data) -> Split:
-        """The samples of a run."""
+        """Return the training, validation and test samples of a run."""
 
     @abstractmethod
     def model(self, config: Config, data: Data) -> Model:
-        """The model of a resolved configuration."""
+        """Return the model of a resolved configuration."""
 
     def generation(self, config: Config, folder: Path) -> Generation:
-        """What continues texts, of the run in ``folder``; its model's stages have memory, but the
-        run's weights are yet to be put in."""
+        """Return the text generation of the run in ``folder``.
+
+        The stages of its model are allocated, but the caller has to load the run's weights.
+        """
         raise ConfigError(
             f"{folder} has trained a {config.model.kind}, which can't continue a text"
         )
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:  # noqa: B027  optional
-        """Put what its model needs beside weights into the folder of a run that begins."""
+        """Save the files that the model needs beside its weights into the folder of a new run."""
 
     def export(
         self,
@@ -365,13 +384,18 @@ class Task(ABC):
         out: Path,
         dtype: torch.dtype | None = None,
     ) -> None:
-        """Write the model of the run in ``folder``, whose weights are given by name, in the form
-        ``hf`` or ``adapter`` into ``out``; a model in ``dtype`` if that is given."""
+        """Write the model of the run in ``folder`` to ``out``, with ``weights`` by name.
+
+        ``form`` is ``hf`` or ``adapter``. A model is written in ``dtype`` if that is given.
+        """
         raise ConfigError(
-            f"{folder} has trained a {config.model.kind}, which no other library knows; take "
+            f"{folder} has trained a {config.model.kind}, which no other library can load; use "
             "--to safetensors"
         )
 
-    @abstractmethod
     def loss(self, model: Model) -> tw.TokenLoss:
-        """Sums over what counts, divided by its number in the batch."""
+        """Return the loss, which is the mean over the valid targets of a batch."""
+        import thinwire as tw
+        from thinwire.tasks.batches import IGNORED
+
+        return tw.TokenLoss(IGNORED)

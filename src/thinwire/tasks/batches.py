@@ -1,12 +1,11 @@
-"""Batches of samples, whatever these are: their order, and the keys that schemes remember them by.
+"""Batches of samples of any kind: their order, and the keys under which schemes cache them.
 
-Everything here is a function of counts and of seeds, so all ranks arrive at the same batches
-without talking.
+Everything here depends only on counts and seeds, so all ranks compute the same batches without
+communication.
 """
 
 from __future__ import annotations
 
-import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -14,15 +13,21 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-IGNORED = -100  # the target of what doesn't count
+from thinwire.models.initial_weights import seeded_generator
+
+IGNORED = -100  # the target of positions that the loss ignores
 
 
 @dataclass(frozen=True)
 class Batch:
-    """Some samples: ``inputs`` ``[rows, …]`` of the first stage, ``target`` int64 ``[rows, …]``.
+    """A batch of samples.
 
-    ``sample_ids`` and ``lengths`` are those of ``tw.Pipeline.step``; ``decoder_inputs`` int64
-    ``[rows, …]`` are there for models that take two texts.
+    Attributes:
+        inputs: The input of the first stage, ``[rows, …]``.
+        target: The targets, int64 ``[rows, …]``.
+        sample_ids: The argument of ``tw.Pipeline.step``.
+        lengths: The argument of ``tw.Pipeline.step``.
+        decoder_inputs: The second text of an encoder-decoder model, int64 ``[rows, …]``.
     """
 
     inputs: Tensor
@@ -32,21 +37,21 @@ class Batch:
     decoder_inputs: Tensor | None = None
 
     def entering(self, device: torch.device | None = None) -> tuple[Tensor, ...]:
-        """What enters the first stage."""
+        """Return the inputs of the first stage."""
         given = (self.inputs, self.decoder_inputs)
         return tuple(x.to(device) for x in given if x is not None)
 
     @property
     def context(self) -> dict[str, Tensor]:
-        """What both ends of a link may predict by."""
+        """The tensors that both ends of a link may use for prediction."""
         tokens = {} if self.inputs.is_floating_point() else {"token": self.inputs}
         return {**tokens, "target": self.target}
 
 
 class Samples(ABC):
-    """Samples by number, from 0."""
+    """A data set whose samples are numbered from 0."""
 
-    #: How many variants of each sample recur, one after the other; 0: none ever does.
+    #: The number of variants of each sample that recur in turn. With 0, no variant recurs.
     variants: int = 1
 
     @abstractmethod
@@ -54,11 +59,11 @@ class Samples(ABC):
 
     @abstractmethod
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
-        """The samples of the given numbers (1-D int64), as they are in ``epoch``."""
+        """Return the samples with these numbers (1-D int64), as they are in ``epoch``."""
 
     @abstractmethod
     def filled(self, batch: Batch, rows: int) -> Batch:
-        """``batch`` with ``rows`` rows, all of one shape; those added have no valid target."""
+        """Pad ``batch`` to ``rows`` rows of one shape; the added rows have no valid target."""
 
     def ids(self, numbers: Tensor, epoch: int) -> Tensor:
         """The ``sample_ids`` of a batch of these numbers in ``epoch``."""
@@ -71,7 +76,7 @@ class Samples(ABC):
 
 @dataclass(frozen=True)
 class Split:
-    """The samples of a run; those to test on are for its final numbers alone."""
+    """The splits of a run. The test split is used only for the final metrics."""
 
     training: Samples
     validation: Samples
@@ -79,24 +84,29 @@ class Split:
 
     @property
     def parts(self) -> dict[str, Samples]:
-        """Those that are not trained on, by the name that their losses have in a summary."""
+        """The evaluation splits, by the names that their losses have in a summary."""
         return {"val": self.validation} | ({} if self.test is None else {"test": self.test})
+
+
+def evenly_spread(count: int, limit: int | None) -> Tensor:
+    """Return at most ``limit`` evenly spaced indices below ``count``; None returns all of them."""
+    if limit is None or limit >= count:
+        return torch.arange(count)
+    return torch.arange(limit) * count // limit
 
 
 def epoch_order(count: int, seed: int, epoch: int) -> Tensor:
     """The sample numbers of one epoch in a shuffled order, 1-D int64; the same on every rank."""
-    digest = hashlib.sha256(f"order:{seed}:{epoch}".encode()).digest()
-    generator = torch.Generator().manual_seed(int.from_bytes(digest[:7], "little"))
-    return torch.randperm(count, generator=generator)
+    return torch.randperm(count, generator=seeded_generator(f"order:{seed}:{epoch}"))
 
 
 @dataclass(frozen=True)
 class BatchSampler:
-    """The batches of a run: ``count`` samples, ``batch`` of them a step, shared by ``replicas``.
+    """The batches of a run with ``count`` samples; ``replicas`` share the ``batch`` of each step.
 
-    A short last batch is kept; only one in which a replica would have fewer than ``least`` samples
-    is left out of its epoch. ``fixed``: the batches are those of the first epoch, in an order of
-    each epoch's own. ``shards``: a replica has the same samples in all epochs.
+    A short last batch is kept, unless a replica would get fewer than ``least`` samples of it. With
+    ``fixed``, every epoch has the batches of the first epoch in a new order. With ``shards``, each
+    replica has the same samples in all epochs.
     """
 
     count: int
@@ -109,7 +119,7 @@ class BatchSampler:
 
     @property
     def steps_per_epoch(self) -> int:
-        """As many as the replica with the fewest samples has."""
+        """The number of steps of the replica with the fewest samples."""
         count, batch = self.count // self.replicas, self.batch // self.replicas
         return count // batch + (count % batch >= self.least)
 
@@ -121,8 +131,8 @@ class BatchSampler:
         return self.count - sum(min(size, most) for size in sizes)
 
     def steps(self, done: int = 0) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
-        """``(epoch, sample numbers of each replica)`` of one step after the other, for ever; the
-        first ``done`` left out."""
+        """Yield ``(epoch, sample numbers of each replica)`` for every step after the first
+        ``done``, without end."""
         steps, size = self.steps_per_epoch, self.batch // self.replicas
         epoch, skipped = divmod(done, steps)
         while True:
@@ -135,8 +145,8 @@ class BatchSampler:
             epoch, skipped = epoch + 1, 0
 
     def _orders(self, epoch: int) -> list[Tensor]:
-        """The samples of each replica in the order of an epoch; their numbers differ by one at
-        most."""
+        """Return each replica's samples in the order of an epoch; their counts differ by at most
+        one."""
         if self.replicas == 1 or not self.shards:
             order = epoch_order(self.count, self.seed, epoch)
             return [order[replica :: self.replicas] for replica in range(self.replicas)]

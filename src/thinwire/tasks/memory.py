@@ -21,10 +21,10 @@ _KEPT_A_BLOCK = 14
 
 
 def check_size(config: Config, local_processes: int) -> None:
-    """Refuse what this machine's physical memory cannot hold; raises ConfigError.
+    """Raise ConfigError for a model that this machine's physical memory cannot hold.
 
-    The estimate is a lower bound: parameters with their optimizer state, the batch, and the
-    activations of one micro-batch, of a replica, for ``local_processes`` of all the processes.
+    The estimate is a lower bound. It counts a replica's parameters with their optimizer state, its
+    batch and the activations of one micro-batch, for the ``local_processes`` on this machine.
     """
     memory = physical_memory()
     if memory is None:
@@ -47,7 +47,7 @@ def check_size(config: Config, local_processes: int) -> None:
 
 
 def physical_memory() -> int | None:
-    """Bytes of RAM, within a container's limit; None where the system doesn't tell."""
+    """Return the bytes of RAM within a container's limit, or None if they are unknown."""
     total = None
     with contextlib.suppress(OSError):
         total = psutil.virtual_memory().total
@@ -58,7 +58,7 @@ def physical_memory() -> int | None:
 
 
 def available_memory() -> int | None:
-    """Bytes of RAM that processes can still take; None where the system doesn't tell."""
+    """Return the bytes of RAM that processes can still allocate, or None if they are unknown."""
     available = None
     with contextlib.suppress(OSError):
         available = psutil.virtual_memory().available

@@ -14,14 +14,14 @@ _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that ru
 
 
 def of_bytes(data: DataConfig) -> Request:
-    """Return what the small GPT reads."""
+    """Return the request for the texts of the built-in GPT."""
     assert data.path is not None
     wanted = Wanted(labelled=False, plain=True, rules=data.rules)
     return Request(data.path, wanted, data.format, fraction=data.held_out, seed=data.seed)
 
 
 def of_pretrained(config: Config, known: Sequence[str] | None = None) -> Request:
-    """Return what a pretrained model reads; ``known``: the classes that it has already."""
+    """Return the request for the texts of a pretrained model that has the ``known`` classes."""
     data, kind, form = config.data, KINDS[config.model.kind], config.data.format
     assert data.path is not None
     is_first, labelled = data.rules == 1 and kind != SEQ2SEQ, kind not in (CAUSAL, SEQ2SEQ)

@@ -1,4 +1,4 @@
-"""Which task a run is: that of its model's kind."""
+"""Finds the task of a run from the kind of its model."""
 
 from __future__ import annotations
 

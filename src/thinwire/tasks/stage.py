@@ -1,4 +1,4 @@
-"""What the stages of the models that are written here have in common."""
+"""The base class of the stages of the built-in models."""
 
 from __future__ import annotations
 

@@ -213,7 +213,7 @@ def test_a_frozen_vision_tower_gets_no_adapters(tmp_path):
 @pytest.mark.parametrize(
     ("name", "word", "message"),
     [
-        ("LlamaForCausalLM", "targets=(q_proj", "no regular expression"),
+        ("LlamaForCausalLM", "targets=(q_proj", "not a valid regular expression"),
         ("LlamaForCausalLM", "targets=q_proj|v_proj", "not found"),
         ("LlamaForCausalLM", "targets=all-linear,lm_haed", "did you mean 'lm_head'"),
         ("LlamaForCausalLM", "modules-to-save=lm_haed", "did you mean 'lm_head'"),

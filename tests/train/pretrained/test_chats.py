@@ -228,7 +228,7 @@ def test_a_template_is_read_from_a_file(tmp_path: Path, content: bytes) -> None:
         (None, "there is no file"),
         (b"", "has no Jinja chat template"),
         (b'{"added": {"a": {"b": 1}}}', "has no Jinja chat template"),
-        (b"\x80{{", "is no text"),
+        (b"\x80{{", "is not UTF-8 text"),
         (b"{% for m in messages %}", "the template fails: Unexpected end"),
         (b"{{ .Prompt }}", "the template fails"),
         (b"{{ prompt }}", "does not write the contents"),

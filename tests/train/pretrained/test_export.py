@@ -10,7 +10,7 @@ import torch
 from tests.models import saved
 from tests.models.families import CLASSIFIERS, FAMILIES, tokens
 from thinwire.commands.arguments import read_arguments
-from thinwire.tasks.pretrained import speech
+from thinwire.tasks.pretrained import exporting
 from thinwire.tasks.pretrained.model import Pretrained
 
 
@@ -35,7 +35,7 @@ def test_an_exported_model_has_the_logits_of_its_stages(name: str, tmp_path: Pat
             x = stage.eval()(x)
     (tmp_path / "out").mkdir()
     weights = {key: tensor.detach() for key, tensor in tensors.items()}
-    speech.export(config, weights, "hf", tmp_path, tmp_path / "out")
+    exporting.export(config, weights, "hf", tmp_path, tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         assert torch.equal(found(tokens(2)).logits, x)

@@ -22,8 +22,8 @@ OWN = {"AutoConfig": "own.Config", "AutoModelForCausalLM": "own.Model"}
 @pytest.mark.parametrize(
     ("files", "words", "says"),
     [
-        ({"config.json": LLAMA, "pytorch_model.bin": 0}, [], "save it anew with transformers"),
-        ({"config.json": {"model_type": "own", "auto_map": OWN}}, [], "brings code of its own"),
+        ({"config.json": LLAMA, "pytorch_model.bin": 0}, [], "save it again with transformers"),
+        ({"config.json": {"model_type": "own", "auto_map": OWN}}, [], "needs custom code"),
         ({"config.json": {"model_type": "own"}}, [], "transformers .* does not know; pip install"),
         ({"adapter_config.json": {}}, [], "is an adapter without its model; merge them"),
         ({"config.json": VIT}, ["--model.kind=causal-lm"], "it is a vit; set .* image-classifier"),

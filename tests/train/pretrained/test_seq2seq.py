@@ -14,7 +14,7 @@ from thinwire.commands.arguments import read_arguments
 from thinwire.resolving.consistency import resolved
 from thinwire.settings.config import ConfigError
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained import generation
+from thinwire.tasks.pretrained import exporting
 from thinwire.tasks.registry import task_of
 
 _LAYERS: dict[str, dict[str, Any]] = {
@@ -106,7 +106,7 @@ def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
     task.keep(config, data, tmp_path / "run")
-    generation.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    exporting.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         torch.testing.assert_close(
@@ -151,7 +151,7 @@ def test_pairs_are_found_as_people_have_them(
 def test_a_text_without_an_answer_is_told(tmp_path: Path) -> None:
     source = model(tmp_path / "model", "T5ForConditionalGeneration")
     (tmp_path / "a.csv").write_text("text\n" + "\n".join(saved.texts(12)))
-    with pytest.raises(ConfigError, match="there is a text, but no other to be written"):
+    with pytest.raises(ConfigError, match="there is an input text, but no target text"):
         given(source, str(tmp_path / "a.csv"))
 
 
@@ -174,7 +174,7 @@ def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
     assert not torch.equal(weights["lm_head.weight"], weights["shared.weight"])
     (tmp_path / "run").mkdir()
     task.keep(config, data, tmp_path / "run")
-    generation.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    exporting.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     x, labels = torch.tensor([[5, 6, 7]]), torch.tensor([[8, 9]])
     exported, first = (
         transformers.T5ForConditionalGeneration.from_pretrained(folder).eval()

@@ -224,7 +224,9 @@ def test_a_label_that_a_trained_head_has_not_is_refused(tmp_path: Path) -> None:
     rows = [{"text": text, "label": i % 3} for i, text in enumerate(saved.texts(20))]
     rows[16]["label"] = 3
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    with pytest.raises(ConfigError, match=r"line 17: label '3' is none of the 3 classes: 0, 1, 2"):
+    with pytest.raises(
+        ConfigError, match=r"line 17: label '3' is not one of the 3 classes: 0, 1, 2"
+    ):
         given(model, str(path), "--model.kind=classifier")
 
 
@@ -328,7 +330,7 @@ def test_classes_that_are_named_keep_their_order_whatever_the_data_have(
     assert found.classes == ("old", "warm", "cold")
     assert found.train.labels is not None
     assert set(found.train.labels.tolist()) == {1, 2}
-    with pytest.raises(ConfigError, match="none of the 2 classes"):
+    with pytest.raises(ConfigError, match="not one of the 2 classes"):
         given(encoder, str(data), *words, *named[:2])
 
 

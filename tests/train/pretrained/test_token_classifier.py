@@ -12,7 +12,7 @@ from tests.models.families import configured
 from thinwire.commands.arguments import read_arguments
 from thinwire.resolving.consistency import resolved
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained import speech
+from thinwire.tasks.pretrained import exporting
 from thinwire.tasks.pretrained.entities import EntityLoss, entities, f1
 from thinwire.tasks.registry import task_of
 
@@ -84,7 +84,7 @@ def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Pat
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
     task.keep(config, found, tmp_path / "run")
-    speech.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    exporting.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     tell = transformers.pipeline(
         "token-classification", str(tmp_path / "out"), aggregation_strategy="simple"
     )

@@ -54,7 +54,7 @@ FAULTS = {
         "test_batch.bin has 1 bytes",
     ),
     "pickled": ({"data_batch_1": b"\x80", "batches.meta": b"\x80"}, "pickled and could run any"),
-    "pickled fine": ({"train": b"\x80", "test": b"\x80", "meta": b"\x80"}, "take the binary"),
+    "pickled fine": ({"train": b"\x80", "test": b"\x80", "meta": b"\x80"}, "use the binary"),
 }
 
 
@@ -71,5 +71,5 @@ def test_what_is_damaged_missing_or_pickled_is_one_line(case: str, tmp_path: Pat
 
 def test_a_size_is_for_folders_of_pictures_only(tmp_path: Path) -> None:
     (tmp_path / "train.bin").write_bytes(cifar_bytes([1], label_bytes=2))
-    with pytest.raises(ConfigError, match=r"--data\.size 16 is for folders of pictures"):
+    with pytest.raises(ConfigError, match=r"--data\.size 16 is for folders of image files"):
         files.load(str(tmp_path), 16)

@@ -172,16 +172,16 @@ def test_folders_without_classes_or_pictures_are_one_line(tmp_path: Path) -> Non
     with pytest.raises(ConfigError, match=r"there is no .*nowhere"):
         files.load(str(tmp_path / "nowhere"), None)
     picture(tmp_path / "a" / "x.png")
-    with pytest.raises(ConfigError, match="has pictures in one folder"):
+    with pytest.raises(ConfigError, match="has images in one folder"):
         files.load(str(tmp_path), None)
-    with pytest.raises(ConfigError, match="has pictures in no folders"):
+    with pytest.raises(ConfigError, match="has images in no folders"):
         files.load(str(tmp_path / "a" / "x.png"), None)
     picture(tmp_path / "b" / "x.png")
     (tmp_path / "c").mkdir()
     assert files.load(str(tmp_path), None).skipped == {"no picture in it": 1}
     for name in ("val/a", "test/b"):
         picture(tmp_path / "split" / name / "x.png")
-    with pytest.raises(ConfigError, match="has nothing to train on, only parts to validate or"):
+    with pytest.raises(ConfigError, match="has nothing to train on, only validation or test"):
         files.load(str(tmp_path / "split"), None)
 
 

@@ -138,7 +138,7 @@ def test_files_that_are_missing_or_too_many_are_named(case: str, tmp_path: Path)
 def test_a_test_part_of_other_classes_or_sizes_is_refused(tmp_path: Path) -> None:
     write_idx(tmp_path, "train-", *labelled(9, classes=2))
     write_idx(tmp_path, "t10k-", *labelled(9, classes=4))
-    with pytest.raises(ConfigError, match="label 3 in its test part, but labels from 0 to 1"):
+    with pytest.raises(ConfigError, match="label 3 in its test split, but labels from 0 to 1"):
         loaded(tmp_path)
     write_idx(tmp_path, "t10k-", *labelled(9, size=9))
     with pytest.raises(ConfigError, match="trains on 8×8 and tests on 9×9"):

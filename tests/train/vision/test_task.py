@@ -9,7 +9,7 @@ import torch
 
 from tests.images import idx_in, labelled, write_idx
 from thinwire.commands.arguments import read_arguments
-from thinwire.planning import step_time, storage
+from thinwire.planning import choosing, step_time, storage
 from thinwire.report import overview, step_costs
 from thinwire.resolving import consistency
 from thinwire.settings.config import Config, ConfigError
@@ -55,7 +55,7 @@ def test_the_default_scheme_follows_from_the_visits_of_a_variant(
 ) -> None:
     config, data, _, _ = made(tmp_path, *words)
     told: list[str] = []
-    build.planned(config, data, told.append)
+    choosing.planned(config, data, told.append)
     assert told[0].startswith(line)
 
 

@@ -54,7 +54,9 @@ def refusals(model: nn.Module, run: Trial, keep: Sequence[str]) -> dict[str, str
         elif is_matrix(module):
             reasons[name] = f"its weight is {'tied' if owners[module.weight] else 'computed'}"
         elif matrices and not (isinstance(module, nn.Embedding) or is_channelwise(module)):
-            reasons[name] = f"{type(module).__name__} is no plain linear layer or dense convolution"
+            reasons[name] = (
+                f"{type(module).__name__} is not a plain linear layer or dense convolution"
+            )
     if _tried(model, plain, run) is None:
         read = (name for name in plain if _tried(model, {name: plain[name]}, run) is None)
         reasons |= dict.fromkeys(read, "the model reads its attributes")
@@ -95,7 +97,7 @@ def _proposed(
 
 
 def _coupled(graph: Any, layer: nn.Module) -> Iterator[tuple[Any, bool]]:
-    """Yield what loses channels with a layer's outputs, and whether these are its own outputs.
+    """Yield the modules that lose channels with a layer's outputs, and whether these are outputs.
 
     The graph's own groups follow each index, which may take hours in attention.
     """
@@ -142,7 +144,7 @@ def _is_sound(model: nn.Module, run: Trial, name: str, channels: Channels) -> bo
 def _tried(
     model: nn.Module, modules: Mapping[str, nn.Module], run: Trial, watched: nn.Module | None = None
 ) -> list[Tensor] | None:
-    """Return what ``watched`` returns, then the loss, with other modules; None if that fails."""
+    """Return the outputs of ``watched`` and the loss with replaced modules, or None on failure."""
     outputs: list[Tensor] = []
     if watched is not None:
         watched.register_forward_hook(lambda module, inputs, y: outputs.append(y.clone()))

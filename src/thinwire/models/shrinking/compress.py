@@ -29,8 +29,14 @@ _LOG = logging.getLogger(__name__)
 
 
 class Figures(NamedTuple):
-    """Of a model: the FLOPs of a forward pass of the first batch, the bytes of a step's gradients,
-    uncompressed, and the mean loss of the batches."""
+    """The size and quality of a model.
+
+    Attributes:
+        flops: The FLOPs of a forward pass of the first batch.
+        parameters: The number of parameters.
+        gradient_bytes: The bytes of one step's uncompressed gradients.
+        loss: The mean loss of the batches.
+    """
 
     flops: int
     parameters: int
@@ -40,8 +46,13 @@ class Figures(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Shrunk:
-    """A smaller ``model``. ``layout``: inputs, outputs and rank of each changed module, for
-    ``tw.apply_layout``. ``left``: why modules are as they were, by name."""
+    """The result of ``collaborative_compress``.
+
+    Attributes:
+        model: The smaller model.
+        layout: The inputs, outputs and rank of each changed module, for ``tw.apply_layout``.
+        left: The reason why each unchanged module was left alone, by name.
+    """
 
     model: nn.Module = dataclasses.field(repr=False)
     layout: layers.Layout = dataclasses.field(repr=False)
@@ -75,12 +86,21 @@ def collaborative_compress(
     keep: str | Sequence[str] = (),
     advance: Callable[[float], None] = lambda share: None,
 ) -> Shrunk:
-    """Return a copy of ``model`` in plain modules, with the share ``budget`` of its FLOPs.
+    """Return a copy of ``model`` in plain modules, with the fraction ``budget`` of its FLOPs.
 
-    The first ``batches`` of ``loader`` score the weights by ``loss(model, batch)``, and give batch
-    normalizations their statistics. ``method``: ``prune`` or ``decompose`` alone; ``both`` also
-    tries these, and takes the lowest loss. ``keep``: patterns of names of layers to leave alone.
-    ``advance`` is told of each share of the work. Raises ValueError for a budget out of reach.
+    Args:
+        model: The model to shrink.
+        budget: The fraction of the FLOPs to keep.
+        loader: The batches that score the weights, and give batch normalizations their statistics.
+        loss: The loss, called as ``loss(model, batch)``.
+        batches: The number of batches that are taken from ``loader``.
+        method: ``prune`` or ``decompose`` alone. ``both`` tries these too, and returns the result
+            with the lowest loss.
+        keep: Patterns for the names of layers that stay unchanged.
+        advance: A progress callback, which receives each completed fraction of the work.
+
+    Raises:
+        ValueError: The budget is out of reach.
     """
     check(budget, method)
     if not (sample := list(itertools.islice(loader, batches))):
@@ -111,11 +131,11 @@ def collaborative_compress(
 
 
 def check(budget: float, method: str) -> None:
-    """Raise ValueError for what can't work with any model."""
+    """Raise ValueError for arguments that can't work with any model."""
     if not 0 < budget <= 1:
-        raise ValueError(f"budget {budget} is no share of the FLOPs to keep; write 0.5 for half")
+        raise ValueError(f"budget {budget} is not a fraction of the FLOPs; write 0.5 to keep half")
     if method not in METHODS:
-        raise ValueError(f"method {method!r} is none of {', '.join(METHODS)}")
+        raise ValueError(f"method {method!r} is not one of {', '.join(METHODS)}")
     if importlib.util.find_spec("torch_pruning") is None:
         raise ValueError("shrinking needs torch-pruning; pip install 'thinwire[shrink]'")
 
@@ -129,7 +149,7 @@ def _check_reached(share: float, budget: float) -> None:
     if share > (1 + TOLERANCE) * budget:
         raise ValueError(f"budget {budget:g} is out of reach: {share:.3g} of the FLOPs are left")
     if share < (1 - TOLERANCE) * budget:
-        _LOG.warning("so small layers come no nearer to the budget than %.3g", share)
+        _LOG.warning("the layers are too small to come closer to the budget than %.3g", share)
 
 
 def _copied(model: nn.Module) -> nn.Module:
@@ -228,7 +248,7 @@ def _rebuilt(
 
 @torch.no_grad()
 def _recalibrate(model: nn.Module, sample: Sequence[Any], loss: Loss) -> None:
-    """Estimate the running statistics of batch normalizations anew."""
+    """Estimate the running statistics of batch normalizations again."""
     momenta = {m: m.momentum for m in model.modules() if isinstance(m, _BatchNorm)}
     for norm in momenta:
         norm.train().momentum = None  # the plain mean over batches

@@ -12,7 +12,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from thinwire.models.shells import shell
 
 LAYOUT = "thinwire_layout"  # its name in a config.json
-#: Of each changed module its inputs, its outputs, and its rank, or 0 if it is not decomposed.
+#: The inputs, outputs and rank of each changed module. The rank is 0 if it is not decomposed.
 Layout = Mapping[str, Sequence[int]]
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 

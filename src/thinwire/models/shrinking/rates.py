@@ -96,8 +96,10 @@ class Allocation:
         return self._flops[""] + sum(float(self._cost(n)) - self._flops.get(n, 0) for n in names)
 
     def fit(self, budget: float) -> None:
-        """Come as near to ``budget`` FLOPs as it goes, at the lowest sum of scores: all layers pay
-        one price for a FLOP, which bisection finds."""
+        """Approach ``budget`` FLOPs with the lowest sum of scores.
+
+        All layers pay the same price for a FLOP, which is found by bisection.
+        """
         low, high = -120.0, 40.0  # its logarithm
         for _ in range(20):
             self._at_price(math.exp(middle := (low + high) / 2))
@@ -106,11 +108,8 @@ class Allocation:
         for _ in self._layers:  # spend what is left
             if not self._move(self.total() + 1, budget):
                 break
-        least, most, before = (
-            (1 - TOLERANCE) * budget,
-            (1 + TOLERANCE) * budget,
-            dict(self._choices),
-        )
+        least, most = (1 - TOLERANCE) * budget, (1 + TOLERANCE) * budget
+        before = dict(self._choices)
         if self.total() >= least or self._move(least, most):
             return
         # in a tiny model one channel may be too much: trade it for some of another layer
@@ -128,7 +127,7 @@ class Allocation:
             self._choices[name] = _lowest(scores + price * costs)
 
     def _move(self, least: float, most: float) -> bool:
-        """Make the best change of one layer that leads to between so many FLOPs, if any does."""
+        """Make the best change of one layer that leads to ``least`` to ``most`` FLOPs, if any."""
         total, moves = self.total(), []
         for name, now in self._choices.items():
             scores, costs = self._options(name)

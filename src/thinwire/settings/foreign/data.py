@@ -8,7 +8,7 @@ from thinwire.settings.foreign.sources import paths_of
 
 _PLAIN = ("completion", "pretrain")  # axolotl's types of data sets without prompts
 _OWN_TEMPLATE = "the tokenizer's chat template is used (see --data.chat-template)"
-#: What TRL's packing strategies do with a row that is longer than a sample.
+#: The handling of a row that is longer than a sample, for each of TRL's packing strategies.
 _PACKING = {"bfd": "truncate", "ffd": "truncate", "bfd_split": "split", "bfd-requeue": "split"}
 
 

@@ -31,7 +31,7 @@ def read(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"can't read the config file {path}: {error.strerror}") from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        raise ConfigError(f"{path} is no valid YAML: {one_line(error)[:300]}") from None
+        raise ConfigError(f"{path} is not valid YAML: {one_line(error)[:300]}") from None
     if not isinstance(content, dict):
         raise ConfigError(f"{path} has no settings, as base_model: NAME")
     if content.get("max_length", 0) is None:  # as long as the model takes
@@ -67,7 +67,7 @@ class Section:
         value = self.rest.pop(name, default)
         is_digits = type(value) is int and abs(value) < 10**40
         if not is_digits and not (isinstance(value, str) and _is_unicode(value)):
-            self.refuse(name, value, "is no text")
+            self.refuse(name, value, "is not text")
         return str(value)
 
     def texts(self, name: str) -> list[str]:
@@ -78,7 +78,7 @@ class Section:
         if len(items) > _MOST_ITEMS or not all(
             isinstance(item, str) and len(item) < 4096 and _is_unicode(item) for item in items
         ):
-            self.refuse(name, items, "is no list of names")
+            self.refuse(name, items, "is not a list of names")
         return list(items)
 
     def number(self, name: str, default: float = 0.0) -> float:
@@ -87,12 +87,12 @@ class Section:
         with contextlib.suppress(TypeError, ValueError, OverflowError):
             if not isinstance(value, bool) and abs(float(value)) < _LARGEST:
                 return value if isinstance(value, int) else float(value)
-        return self.refuse(name, value, "is no number")
+        return self.refuse(name, value, "is not a number")
 
     def whole(self, name: str, default: int = 0) -> int:
         """Take a whole number."""
         if (value := self.number(name, default)) % 1:
-            self.refuse(name, value, "is no whole number")
+            self.refuse(name, value, "is not a whole number")
         return int(value)
 
     def flag(self, name: str, default: bool = False) -> bool:
@@ -111,12 +111,12 @@ class Section:
         """Take a list of mappings, which the caller closes."""
         entries = self.rest.pop(name, [])
         if not isinstance(entries, list) or len(entries) > _MOST_ITEMS:
-            self.refuse(name, entries, "is no list of data sets, each entry with a path")
+            self.refuse(name, entries, "is not a list of data sets, each entry with a path")
         return [self._inner(f"{name}[{place}]", entry) for place, entry in enumerate(entries)]
 
     def _inner(self, name: str, content: Any) -> Section:
         if not isinstance(content, dict) or len(content) > _MOST_ITEMS:
-            self.refuse(name, content, "is no mapping of names to values")
+            self.refuse(name, content, "is not a mapping of names to values")
         return dataclasses.replace(self, rest=_given(content), prefix=f"{self.prefix}{name}.")
 
     def differs(self, name: str, value: Any, instead: str) -> None:

@@ -29,7 +29,7 @@ def paths_of(entry: Section, default_split: str) -> list[str]:
     roots, paths = _roots(entry, source, bool(files or listed)), []
     for piece in split.split("+"):
         if (found := _SPLIT.fullmatch(piece.strip())) is None:
-            entry.refuse("split", split, "is no split; write it as train or train[:20%]")
+            entry.refuse("split", split, "is not a split; write it as train or train[:20%]")
         name, rows = found["name"], found["rows"] or ""
         if files is not None:
             if name not in files.rest:

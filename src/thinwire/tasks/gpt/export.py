@@ -1,5 +1,4 @@
-"""The small GPT as other libraries know it: GPT-2's architecture, under the names that it has in
-the transformers library."""
+"""Exports the built-in GPT as a GPT-2 model of the transformers library."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from thinwire.models.tensor_files import layout_of, write_tensors
 from thinwire.settings.config import ModelConfig
 
 _VOCABULARY = 256  # bytes
-#: Of a block: its names here and there; the matrices stand the other way round.
+#: GPT-2's names for the layers of a block. Its matrices are transposed.
 _BLOCK = {
     "attention_norm": "ln_1",
     "qkv": "attn.c_attn",

@@ -35,7 +35,8 @@ class Block(nn.Module):
         self.mlp_out = nn.Linear(4 * config.dim, config.dim)
 
     def forward(self, x_btd: Tensor, earlier: list[Tensor] | None = None) -> Tensor:
-        """``earlier``: keys and values of the positions before these, which are added to it."""
+        """Run the block. ``earlier`` caches the keys and values of previous positions, and is
+        updated in place."""
         batch, tokens, _ = x_btd.shape
         qkv = self.qkv(self.attention_norm(x_btd))
         q, k, v = qkv.view(batch, tokens, -1, self.head_dim).transpose(1, 2).chunk(3, dim=1)
@@ -60,7 +61,7 @@ class Embedding(nn.Module):
         self.position = nn.Embedding(config.context, config.dim)
 
     def forward(self, tokens_bt: Tensor, first: int = 0) -> Tensor:
-        """``first``: the position of the first token."""
+        """Embed tokens whose first position is ``first``."""
         positions = torch.arange(first, first + tokens_bt.shape[1], device=tokens_bt.device)
         embedded: Tensor = self.token(tokens_bt) + self.position(positions)
         return embedded
@@ -92,7 +93,7 @@ class GptStage(BuiltInStage):
         self.num_stages = num_stages
 
     def forward(self, x: Tensor, cache: list[list[Tensor]] | None = None) -> Tensor:
-        """``cache``: what ``new_cache`` gave, if ``x`` goes on from earlier positions."""
+        """Run the stage. ``cache`` comes from ``new_cache``, if ``x`` continues earlier tokens."""
         if self.embedding is not None:
             earlier = cache[0] if cache is not None else []
             x = self.embedding(x, earlier[0].shape[2] if earlier else 0)
@@ -101,7 +102,7 @@ class GptStage(BuiltInStage):
         return x if self.head is None else self.head(x)
 
     def new_cache(self) -> list[list[Tensor]]:
-        """The keys and values of each block, none yet."""
+        """Return an empty key-value cache for each block."""
         return [[] for _ in self.blocks]
 
 
@@ -112,8 +113,10 @@ def build_stage(
     seed: int,
     layers: range | None = None,
 ) -> GptStage:
-    """One stage with its initial weights, on the CPU, in fp32; ``layers``: its blocks, where stages
-    are not alike."""
+    """Return one stage with its initial weights, on the CPU and in fp32.
+
+    ``layers`` are its blocks. By default, the blocks are divided evenly.
+    """
     layers = layers or cuts.span(cuts.even(config.layers, num_stages), stage_index)
     with torch.device("meta"):
         stage = GptStage(config, stage_index, num_stages, layers)
@@ -127,8 +130,7 @@ def build_stage(
 
 
 def freeze(stage: GptStage, frozen: int, tied: bool) -> None:
-    """Leave the model's first ``frozen`` blocks as they are, with the embedding and, where that
-    is the head's matrix too, with it."""
+    """Freeze the first ``frozen`` blocks and the embedding, and the head's matrix if it is tied."""
     if not frozen:
         return
     if stage.embedding is not None:
@@ -145,20 +147,6 @@ def tie_local(stages: list[GptStage]) -> None:
     head = next((s.head for s in stages if s.head is not None), None)
     if embedding is not None and head is not None:
         head.output.weight = embedding.token.weight
-
-
-def tied_parameter(stages: Sequence[BuiltInStage]) -> nn.Parameter | None:
-    """This process's copy of the weight that embedding and head share, if it has one."""
-    for stage in stages:
-        assert isinstance(stage, GptStage)
-        weight = None
-        if stage.embedding is not None:
-            weight = stage.embedding.token.weight
-        elif stage.head is not None:
-            weight = stage.head.output.weight
-        if isinstance(weight, nn.Parameter):
-            return weight
-    return None
 
 
 def _initialise(name: str, parameter: nn.Parameter, config: ModelConfig, seed: int) -> None:
@@ -184,7 +172,7 @@ def parameter_count(config: ModelConfig) -> int:
 
 
 class Gpt(Model):
-    """The GPT of a run, as every model is seen."""
+    """The built-in GPT of a run."""
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -243,11 +231,17 @@ class Gpt(Model):
         return [Tie((VOCABULARY, model.dim), (0, last))] if learns else []
 
     def tied(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
-        shared = tied_parameter(stages) if self.config.model.tied else None
-        return {} if shared is None else {"embedding": shared}
+        if self.config.model.tied:
+            for stage in stages:
+                assert isinstance(stage, GptStage)
+                if stage.embedding is not None:
+                    return {"embedding": stage.embedding.token.get_parameter("weight")}
+                if stage.head is not None:
+                    return {"embedding": stage.head.output.get_parameter("weight")}
+        return {}
 
     def sliced(self, stages: Sequence[BuiltInStage]) -> list[SlicedLayer]:
-        """Attention by heads, and the MLP by its hidden features."""
+        """Shard attention by its heads, and the MLP by its hidden features."""
         layers = []
         for block in (m for stage in stages for m in stage.modules() if isinstance(m, Block)):
             layers += [SlicedLayer(block.qkv, 0, fused=3), SlicedLayer(block.attention_out, 1)]

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-    import thinwire as tw
     from thinwire.tasks.batches import Split
 
 
@@ -34,7 +33,7 @@ class _GptGeneration(Generation):
         import torch
 
         if as_message:
-            raise ConfigError("--chat: a GPT on bytes knows of no messages")
+            raise ConfigError("--chat: the built-in GPT reads bytes and has no chat template")
         return torch.tensor(list(text.encode()), dtype=torch.int64)
 
     def decode(self, tokens: Sequence[int]) -> str:
@@ -56,12 +55,13 @@ class Language(Task):
             raise ConfigError("model.context is 0; it must be at least 1")
         if model.dim % model.heads:
             raise ConfigError(
-                f"model.dim {model.dim} is no multiple of model.heads {model.heads}; change either"
+                f"model.dim {model.dim} is not a multiple of model.heads {model.heads}; "
+                "change either"
             )
         if model.heads % config.parallel.tensor:
             raise ConfigError(
-                f"model.heads {model.heads} can't be shared by parallel.tensor "
-                f"{config.parallel.tensor} alike; change either"
+                f"model.heads {model.heads} is not a multiple of parallel.tensor "
+                f"{config.parallel.tensor}; change either"
             )
         if config.train.frozen > model.layers:
             raise ConfigError(
@@ -136,11 +136,5 @@ class Language(Task):
         from thinwire.tasks.gpt import export
 
         if form == "adapter":
-            raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
+            raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
         export.save(config.model, weights, out, dtype)
-
-    def loss(self, model: Model) -> tw.TokenLoss:
-        import thinwire as tw
-        from thinwire.tasks.batches import IGNORED
-
-        return tw.TokenLoss(IGNORED)

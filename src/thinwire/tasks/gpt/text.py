@@ -1,7 +1,7 @@
-"""Text as training samples: bytes are tokens, samples are chunks that never overlap.
+"""Text as training samples: bytes are tokens, and samples are chunks that never overlap.
 
-A sample's number is its place in the text, the same in every epoch: that is the key under which
-delta schemes remember it.
+A sample's number is its position in the text, which is the same in every epoch. Delta schemes cache
+the sample under this key.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.batches import IGNORED, Batch
 
 VOCABULARY = 256
-_MANY = 10  # so many documents are split whole; fewer are joined and the end is cut off
+_MANY = 10  # from this many on, whole documents are held out; otherwise the end of the text is
 _PARAGRAPH = 80  # bytes; shorter ones ("Note:", "and") are shared without being the same text
 _JOINT = b"\n\n"
 _WINDOWS = b"\r\n"
@@ -55,7 +55,7 @@ class StreamTokens:
         return len(self._stream)
 
     def __getitem__(self, places: Tensor) -> Tensor:
-        """Those at rows of places that are near each other."""
+        """Return the bytes at rows of indices; the indices of a row must be close together."""
         rows = []
         for row in places:
             first, last = int(row.min()), int(row.max())
@@ -67,10 +67,10 @@ class StreamTokens:
 
 
 class Samples(batches.Samples):
-    """A stream of tokens cut into chunks of ``context``; a last short one is padded.
+    """A stream of tokens that is cut into chunks of ``context``; a short last chunk is padded.
 
-    ``counts``: which tokens are to be predicted; None: all. With ``limit`` only so many samples
-    from the start are used.
+    ``counts`` marks the tokens that the loss counts; None means all. With ``limit``, only that many
+    samples from the start are used.
     """
 
     def __init__(
@@ -92,9 +92,10 @@ class Samples(batches.Samples):
         return self.count
 
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
-        """The samples of the given numbers: ``inputs`` and ``target`` int64 ``[batch, context]``.
+        """Return the samples with these numbers; ``inputs`` and ``target`` are int64 ``[batch,
+        context]``.
 
-        What doesn't count has target ``IGNORED``.
+        Positions that the loss ignores have the target ``IGNORED``.
         """
         positions = numbers[:, None] * self.context + torch.arange(self.context)
         last = len(self.tokens) - 1
@@ -128,7 +129,7 @@ class Samples(batches.Samples):
 
 @dataclass(frozen=True)
 class Text(Data):
-    """The two parts of a text, with the SHA-256 over both and where they come from."""
+    """The training and validation splits of a text, with their SHA-256 digest and their source."""
 
     train: bytes | TextStream
     validation: bytes
@@ -148,9 +149,9 @@ class Text(Data):
 
 
 def load(config: DataConfig, context: int, shared: Path | None = None) -> Text:
-    """Read and split the text; raises ConfigError where it can't be read or is too short.
+    """Read and split the text; raises ConfigError if it can't be read or is too short.
 
-    ``shared``: as ``Task.load`` has it.
+    ``shared`` is the argument of ``Task.load``.
     """
     found = _read(config, shared)
     train: bytes | TextStream
@@ -173,8 +174,11 @@ def load(config: DataConfig, context: int, shared: Path | None = None) -> Text:
 
 @dataclass(frozen=True)
 class _Found:
-    """Texts by name, or the ``stream`` of stored ones; ``held``: those to validate on, if there are
-    such; ``skipped``: how many things were left out, by the reason."""
+    """Texts by name, or a ``stream`` of stored texts.
+
+    ``held`` has the validation texts, if there are any. ``skipped`` counts the items that were left
+    out, by reason.
+    """
 
     texts: dict[str, bytes]
     skipped: dict[str, int]
@@ -185,7 +189,7 @@ class _Found:
 
 
 def _read(config: DataConfig, shared: Path | None) -> _Found:
-    """The texts of ``--data.path``; of tables they are in a column."""
+    """Read the texts of ``--data.path``. A table has them in one of its columns."""
     if config.path is None or config.rules == 1:
         return _Found(*documents(config.path))
     try:
@@ -214,11 +218,9 @@ def _by_earlier_rules(config: DataConfig, path: str, shared: Path | None) -> _Fo
 
 
 def _of_records(found: Records, config: DataConfig) -> _Found:
-    unused = (
-        []
-        if found.test is None
-        else [LeftOut("the test part", "texts to test on", len(found.test))]
-    )
+    unused = []
+    if found.test is not None:
+        unused.append(LeftOut("the test split", "texts to test on", len(found.test)))
     left_out = *found.account(reading.beside_contents), *unused
     root, skipped = files.roots(str(config.path), config.rules), found.skipped | by_reason(unused)
     held = {} if found.validation is None else _written(found.validation, root)
@@ -293,7 +295,7 @@ def _built_in() -> dict[str, bytes]:
 
 
 def flaw(content: bytes) -> str | None:
-    """What a file is that can't be trained on; None if it can."""
+    """Return why a file can't be trained on, or None if it can."""
     if not content:
         return "empty"
     if b"\0" in content:
@@ -313,7 +315,8 @@ def _split(documents: dict[str, bytes], fraction: float, seed: int) -> tuple[byt
         chosen: set[str] = set()
         size = 0
         families = _families(documents)
-        for family in sorted(families, key=lambda f: _digest(f"{seed}:{f[0]}")):
+        families.sort(key=lambda family: hashlib.sha256(f"{seed}:{family[0]}".encode()).digest())
+        for family in families:
             family_size = sum(sizes[name] for name in family)
             if size + family_size <= wanted:
                 chosen.update(family)
@@ -337,10 +340,10 @@ def _length(text: bytes, end: int | None = None) -> int:
 
 
 def _families(documents: dict[str, bytes]) -> list[list[str]]:
-    """The documents, those that share a paragraph together.
+    """Group the documents that share a paragraph.
 
-    The language reference repeats whole sections under several topics; a model that had trained
-    on one of them would be validated on what it has seen.
+    The language reference repeats whole sections under several topics. Without the groups, a model
+    would be validated on text that it was trained on.
     """
     family_of = {name: [name] for name in documents}
     seen: dict[bytes, str] = {}
@@ -353,7 +356,3 @@ def _families(documents: dict[str, bytes]) -> list[list[str]]:
                 other.extend(one)
                 family_of.update(dict.fromkeys(one, other))
     return list({id(family): family for family in family_of.values()}.values())
-
-
-def _digest(text: str) -> bytes:
-    return hashlib.sha256(text.encode()).digest()

@@ -1,1 +1,1 @@
-"""Pretrained models, on texts in files of all usual kinds."""
+"""Fine-tuning of pretrained models of the transformers library."""

@@ -91,6 +91,11 @@ def is_within(name: str, layers: Iterable[str]) -> bool:
     return any(f".{layer}." in f".{name}." for layer in layers)
 
 
+def block_of(name: str) -> str | None:
+    """Return the prefix of a tensor's block, such as ``model.layers.3.``, or None outside one."""
+    return match[0] if (match := re.match(r".*?\.\d+\.", name)) else None
+
+
 def _listed(text: str | None) -> list[str]:
     return (text or "").replace(",", " ").split()
 
@@ -208,7 +213,9 @@ def _injected(model: Any, targets: str | list[str], settings: dict[str, Any]) ->
             config = peft.LoraConfig(target_modules=targets, **copy.deepcopy(settings))
             return peft.get_peft_model(model, config)
     except re.error as error:
-        raise ConfigError(f"--lora.targets {targets} is no regular expression: {error}") from None
+        raise ConfigError(
+            f"--lora.targets {targets} is not a valid regular expression: {error}"
+        ) from None
     except ValueError as error:
         raise ConfigError(f"--lora.targets: {one_line(error)}") from None
     except TypeError as error:  # PEFT's answer to a list of layers

@@ -108,7 +108,7 @@ class ChatTemplate:
                 if (name := call["function"]["name"]) not in text:
                     raise TemplateError(
                         f"it calls the tool {name}, which the model's chat template leaves out; "
-                        "take a model that uses tools"
+                        "choose a model that uses tools"
                     )
         return text
 
@@ -176,8 +176,8 @@ class ChatTemplate:
         )
         if "offset_mapping" not in found:
             raise TemplateError(
-                "the tokenizer does not tell where its tokens are in the text, so that the answers "
-                "can't be found; leave out --data.loss assistant"
+                "the tokenizer does not report the offsets of its tokens, so the answers can't be "
+                "found; leave out --data.loss assistant"
             )
         return found["input_ids"], found["offset_mapping"]
 
@@ -400,7 +400,7 @@ def _dated(template: str, day: datetime.date | None) -> str:
 
 def _given(body: str, thought: str) -> int:
     """Return how many characters of an answer the generation prompt stands for."""
-    if thought.rstrip().endswith(_THOUGHT_END):  # the model is told not to think
+    if thought.rstrip().endswith(_THOUGHT_END):  # the prompt turns thinking off
         given = _THOUGHT_END + thought.rpartition(_THOUGHT_END)[2]
         return len(_split_after(body, given)[0]) if _THOUGHT.match(body) else 0
     if not thought or not body.startswith(thought):

@@ -1,4 +1,4 @@
-"""Names in texts: which words their tags join, and how many of them a model finds."""
+"""Named entity recognition: finds entities from the tags of words, and computes the F1 score."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _FIRST = ("B", "S", "U")
 
 
 def entities(tags: Sequence[str]) -> set[Entity]:
-    """The entities that tags as ``B-PER``, ``I-PER`` and ``O`` mark, each with its first word, the
-    one after its last, and its type.
+    """Return the entities that tags such as ``B-PER``, ``I-PER`` and ``O`` mark.
 
-    As conlleval and seqeval count them: an entity may begin without a ``B``.
+    Each entity is its first word, the word after its last, and its type. As in conlleval and
+    seqeval, an entity may begin without a ``B``.
     """
     found: set[Entity] = set()
     first, kind, before = 0, "", "O"
@@ -34,8 +34,10 @@ def entities(tags: Sequence[str]) -> set[Entity]:
 
 
 class EntityLoss(tw.ClassLoss):
-    """``ClassLoss`` of a tag for each word, which in evaluation counts entities too: those that
-    are found, those that are told, and those that there are. ``names``: of the tags."""
+    """A ``ClassLoss`` with one tag for each word; ``names`` are the names of the tags.
+
+    In evaluation it also counts the correct, the predicted and the true entities.
+    """
 
     def __init__(self, names: Sequence[str], ignore_index: int = -100) -> None:
         self._names = names
@@ -52,11 +54,11 @@ class EntityLoss(tw.ClassLoss):
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:
         """``output`` [rows, positions, tags] logits, ``target`` [rows, positions] int64."""
         if not torch.is_grad_enabled():
-            for told, right in zip(output.argmax(-1), target, strict=True):
+            for predicted, right in zip(output.argmax(-1), target, strict=True):
                 counts = right != self.ignore_index
                 there, those = (
                     entities([self._names[tag] for tag in row[counts].tolist()])
-                    for row in (right, told)
+                    for row in (right, predicted)
                 )
                 numbers = len(there & those), len(those), len(there)
                 self._entities = [a + b for a, b in zip(self._entities, numbers, strict=True)]
@@ -64,8 +66,8 @@ class EntityLoss(tw.ClassLoss):
 
 
 def f1(counts: Sequence[float]) -> float | None:
-    """Of what ``EntityLoss`` has counted; None where nothing was."""
+    """Return the F1 score from the counts of ``EntityLoss``, or None if there are no counts."""
     if not counts:
         return None
-    right, told, there = counts
-    return 2 * right / max(1, told + there)
+    right, predicted, there = counts
+    return 2 * right / max(1, predicted + there)

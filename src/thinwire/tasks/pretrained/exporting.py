@@ -47,7 +47,7 @@ def export(
         ConfigError: The run has trained no adapter, or the base that it is merged into is gone.
     """
     if form == "adapter" and config.lora.rank is None:
-        raise ConfigError(f"{folder} has trained all weights, no adapter; take --to hf")
+        raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
     if config.model.dtype in QUANTIZED:  # adapters are merged into the weights of the source
         config = dataclasses.replace(
             config, model=dataclasses.replace(config.model, dtype="float32")
@@ -214,7 +214,7 @@ def kept_source(config: Config, folder: Path) -> str:
 
 
 def restored(config: Config, folder: Path, stages: int) -> Pretrained:
-    """Return the model of the run in ``folder`` in so many stages, without its weights."""
+    """Return the model of the run in ``folder`` in ``stages`` stages, without its weights."""
     pipeline = dataclasses.replace(config.pipeline, stages=stages, cuts=None)
     try:
         return Pretrained(

@@ -19,8 +19,6 @@ from thinwire.models.hub import HubError
 from thinwire.settings.config import Config, ConfigError
 from thinwire.tasks.base import Generation
 from thinwire.tasks.pretrained.chats import TemplateError
-from thinwire.tasks.pretrained.exporting import export as export
-from thinwire.tasks.pretrained.exporting import keep as keep
 from thinwire.tasks.pretrained.exporting import kept_source, restored
 from thinwire.tasks.pretrained.tokens import Tokenizer
 

@@ -1,4 +1,4 @@
-"""Pretrained models on pictures: what they take, and what belongs to them beside weights."""
+"""Pretrained image classifiers, and the preprocessing that their inputs need."""
 
 from __future__ import annotations
 
@@ -22,15 +22,14 @@ PROCESSOR = "preprocessor_config.json"
 
 
 def processor(source: str) -> dict[str, Any]:
-    """How pictures are prepared for the model in ``source``, as its folder says."""
+    """Return the image processor's settings of the model in ``source``."""
     file = Files(source).find(PROCESSOR)
     found: dict[str, Any] = {} if file is None else json.loads(file.read_text(encoding="utf-8"))
     return found
 
 
 def side_of(source: str, usual: int) -> int:
-    """The pixels a side that the model in ``source`` was trained on; ``usual``: if it does not
-    say."""
+    """Return the image size that the model in ``source`` was trained on, or else ``usual``."""
     known = processor(source)
     size = (known.get("do_center_crop") and known.get("crop_size")) or known.get("size")
     if isinstance(size, dict):
@@ -39,11 +38,11 @@ def side_of(source: str, usual: int) -> int:
 
 
 def prepared(images: Images, source: str) -> Images:
-    """``images`` in colour, scaled as those that the model in ``source`` was trained on."""
+    """Return ``images`` in RGB, normalized as the model in ``source`` expects."""
     known = processor(source)
     mean, std = (tuple(known.get(name) or (0.5,) * 3) for name in ("image_mean", "image_std"))
     if len(mean) != 3 or len(std) != 3:
-        raise ConfigError(f"--model.path: {source} takes pictures of {len(mean)} channels, not 3")
+        raise ConfigError(f"--model.path: {source} takes images with {len(mean)} channels, not 3")
     digest = hashlib.sha256(f"{images.sha256} {mean} {std}".encode()).hexdigest()
     return dataclasses.replace(
         images,
@@ -59,7 +58,7 @@ def _in_colour(part: Part) -> Part:
 
 
 class PretrainedOnImages(Pretrained):
-    """A pretrained model that takes pictures of one ``shape``."""
+    """A pretrained model that takes images of one ``shape``."""
 
     def __init__(self, config: Config, shape: Sequence[int], classes: Sequence[str]) -> None:
         self._shape = shape

@@ -1,4 +1,4 @@
-"""The task of pretrained models that tell the class of a picture."""
+"""The task of fine-tuning a pretrained image classifier."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class ImageClassifier(Classifier):
-    """A model of the transformers library on pictures, in the size that it knows."""
+    """A model of the transformers library that classifies images of its own input size."""
 
     unit, noun = "images", "images"
     other_data = Vision.other_data
@@ -26,22 +26,23 @@ class ImageClassifier(Classifier):
     to_lower = "--train.batch, or set --train.recompute, or --lora.rank with --model.dtype nf4"
 
     def load(self, config: Config, shared: Path | None = None) -> Data:
-        from thinwire.models.watched import example_of
+        from thinwire.models.model_inputs import example_input
         from thinwire.tasks.pretrained.image_model import prepared, side_of
         from thinwire.tasks.pretrained.model import check_weights, cuttable
         from thinwire.tasks.vision import images
 
         model = cuttable(config)
-        size = config.data.size or side_of(config.model.source, example_of(model).shape[-1])
+        example = example_input(model.main_input_name, model.config)
+        size = config.data.size or side_of(config.model.source, example.shape[-1])
         found = images.load(dataclasses.replace(config.data, size=size))
         check_weights(config)  # last: it may fetch them
         return prepared(found, config.model.source)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
-        Vision.check_samples(Vision(), config, data, count)
+        Vision().check_samples(config, data, count)
 
     def split(self, config: Config, data: Data) -> Split:
-        return Vision.split(Vision(), config, data)
+        return Vision().split(config, data)
 
     def model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.pretrained.image_model import PretrainedOnImages
@@ -49,10 +50,3 @@ class ImageClassifier(Classifier):
 
         assert isinstance(data, Images)
         return PretrainedOnImages(config, data.shape, data.names)
-
-    def keep(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.tasks.pretrained.exporting import keep
-        from thinwire.tasks.vision.images import Images
-
-        assert isinstance(data, Images)
-        keep(config, data.names, folder)

@@ -1,4 +1,4 @@
-"""Samples of stored texts, whose tokens are made when a step needs them."""
+"""Samples of texts that are stored on disk, and are tokenized when a step needs them."""
 
 from __future__ import annotations
 
@@ -30,24 +30,27 @@ _ROOM = 1.25  # times these bytes are read at first
 
 @dataclasses.dataclass(frozen=True)
 class LargePart:
-    """Stored texts to train on; ``windows``: whether they are joined and cut into equal samples,
-    rather than being one each or, with ``maker.packed``, sharing samples."""
+    """A training split whose texts are stored on disk.
+
+    With ``windows``, the texts are joined and cut into samples of equal length. Otherwise each text
+    is a sample, or with ``maker.packed`` several texts share one.
+    """
 
     records: StoredRecords
     maker: Maker
     windows: bool
 
     labels = None
-    tells = True
+    has_targets = True
 
     @functools.cached_property
     def stream(self) -> Stream:
-        """The texts as one."""
+        """The texts as one stream."""
         return Stream(self.records, self.maker)
 
     @functools.cached_property
     def tokens(self) -> Tokens:
-        """As many as there are about, all of them 0."""
+        """Placeholder tokens: about as many as the texts have, and all of them 0."""
         context = self.maker.context
         count = self.stream.samples if self.windows else int(self.stream.size / self.stream.ratio)
         count = self.packs.tokens if self.maker.packed and not self.windows else count
@@ -57,12 +60,12 @@ class LargePart:
 
     @property
     def described(self) -> str:
-        """How much it is."""
+        """The size of the split, in words."""
         return f"about {len(self.tokens.ids):,} tokens of {len(self.records):,} texts"
 
     @property
     def note(self) -> str:
-        """How its samples differ from those of data in memory."""
+        """A note on how these samples differ from those of data in memory."""
         effect = f"texts end after {self.maker.context:,} tokens"
         if self.windows:
             effect = "a few tokens come twice or not at all"
@@ -88,8 +91,11 @@ class LargePart:
 
 
 def large_part(maker: Maker, records: Sequence[Record], windows: bool) -> LargePart | None:
-    """The part that stored records are; None for others, and where ranks that read nothing would
-    have to know how long each text is."""
+    """Return the split of stored records.
+
+    Returns None for records in memory, and if ranks that read no data would need the length of each
+    text.
+    """
     config = maker.config
     if not isinstance(records, StoredRecords):
         return None
@@ -104,9 +110,10 @@ def large_part(maker: Maker, records: Sequence[Record], windows: bool) -> LargeP
 
 
 class Stream:
-    """Stored texts one after the other, and how many tokens a place in them has about.
+    """Stored texts as one stream, with an estimate of its bytes per token.
 
-    ``size``: in bytes; ``ratio``: bytes of a token; ``step``: bytes from one sample to the next.
+    ``size`` is in bytes, ``ratio`` is the bytes per token, and ``step`` is the bytes from one
+    sample to the next.
     """
 
     def __init__(self, records: StoredRecords, maker: Maker) -> None:
@@ -164,9 +171,9 @@ class Windows(Packed):
         return int((self.batch(numbers).target != IGNORED).sum())
 
     def filled(self, batch: Batch, rows: int) -> Batch:
-        if self._end is None:
-            return super().filled(batch, rows)
         whole = super().filled(batch, rows)
+        if self._end is None:
+            return whole
         whole = dataclasses.replace(whole, lengths=torch.full((rows,), self.context))
         return kept_apart(whole, whole.inputs == self._end)
 
@@ -177,10 +184,7 @@ class Singles(Samples):
     def __init__(
         self, records: StoredRecords, maker: Maker, pad: int, limit: int | None = None
     ) -> None:
-        count = len(records)
-        self._places = torch.arange(count)
-        if limit is not None and limit < count:
-            self._places = torch.arange(limit) * count // limit
+        self._places = batches.evenly_spread(len(records), limit)
         self.context, self.pad, self._records, self._maker = maker.context, pad, records, maker
         self.labels = None
         if maker.classes:

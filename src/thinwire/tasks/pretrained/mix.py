@@ -1,4 +1,4 @@
-"""Which records are trained on: not those that are held out, and several data sets by weights."""
+"""Selects the training records: holds out a validation split, and mixes data sets by weight."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 def held_out(
     found: Sequence[Record], fraction: float, seed: int
 ) -> tuple[list[Record], list[Record]]:
-    """Texts to train on and to validate on; equal ones are always in the same part."""
+    """Return the training and validation texts. Equal texts are always in the same split."""
 
     def place(record: Record) -> bytes:
         content = json.dumps(record.content, sort_keys=True)
@@ -41,9 +41,9 @@ def held_out(
 
 
 def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False) -> Records:
-    """As many records as all data sets have, each set repeated or thinned to its share.
+    """Mix data sets by repeating or thinning each to its share; the total size stays the same.
 
-    What is validated on is taken out before. ``packed``: a long text counts as its passages.
+    The validation records are taken out first. With ``packed``, a long text counts as its passages.
     """
     sets = {path: read(path) for path in data.weights}
     training: dict[str, Sequence[Record]] = {}

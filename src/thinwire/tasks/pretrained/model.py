@@ -1,10 +1,11 @@
-"""A pretrained model of the transformers library, as every model of a run is seen."""
+"""A pretrained model of the transformers library as the ``Model`` of a run."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import inspect
+import itertools
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -18,12 +19,7 @@ from thinwire.models import adapter_of, split
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.models.loading import (
-    allocate,
-    configuration,
-    materialise,
-    skeleton,
-)
+from thinwire.models.loading import allocate, configuration, materialise, skeleton
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.watched import Watched
@@ -63,7 +59,7 @@ def configured(config: Config, classes: Sequence[str] = (), source: str | None =
     changes: dict[str, Any] = (
         {"id2label": names, "label2id": {n: i for i, n in names.items()}} if names else {}
     )
-    with _told(source):
+    with _as_config_error(source):
         found = configuration(source, **changes)
     text = found.get_text_config()
     is_classifier = KINDS[config.model.kind] == CLASSIFIER and config.data.rules > 2
@@ -104,7 +100,7 @@ def bare(
     if KINDS[config.model.kind] == CAUSAL and _reads_images(found) and config.data.rules > 2:
         auto_class = transformers.AutoModelForImageTextToText  # the checkpoint's own class
     source = source or config.model.source
-    with _told(source):
+    with _as_config_error(source):
         _check_kind(config.model.kind, found)
         dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
         model = skeleton(source, auto_class, found, dtype)
@@ -144,8 +140,10 @@ def _check_kind(kind: str, configuration: Any) -> None:
 
 
 def cuttable(config: Config) -> Any:
-    """The model of ``bare``, once it has a block for each stage. Raises ConfigError, ``Undivided``
-    where it has a single one."""
+    """Return the model of ``bare`` if it has a block for each stage.
+
+    Raises ``Undivided`` if it has a single block, and otherwise ConfigError if it has too few.
+    """
     model = bare(config)
     blocks = adapter_of(model).pieces(model)
     if blocks == 1 < config.num_stages:
@@ -162,9 +160,9 @@ def cuttable(config: Config) -> Any:
 
 
 def untie(model: Any, config: Config) -> None:
-    """Untie the head of ``model`` if the run's checkpoint stores one of its own.
+    """Untie the head of ``model`` if the run's checkpoint stores a separate one.
 
-    Where the checkpoint is gone, the configuration that the run has kept tells.
+    If the checkpoint is gone, the configuration in the run folder decides.
     """
     if config.data.rules > 2:
         with contextlib.suppress(OSError, ValueError):  # which loading the weights reports
@@ -175,7 +173,7 @@ def check_weights(config: Config) -> None:
     """Refuse a model whose weights are not there, or can't be fetched. Raises ConfigError."""
     source = config.model.source
     if not is_kept(source):
-        with _told(source):
+        with _as_config_error(source):
             Files(source).weights()
 
 
@@ -186,8 +184,8 @@ def quantization(config: Config) -> tuple[str | None, bool, bool]:
 
 
 @contextlib.contextmanager
-def _told(source: str) -> Iterator[None]:
-    """Say of which model it is that something is wrong."""
+def _as_config_error(source: str) -> Iterator[None]:
+    """Turn any error into a ConfigError that names the model."""
     try:
         yield
     except HubError as error:
@@ -214,8 +212,11 @@ def _noisy(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor
 
 
 class Pretrained(Model):
-    """The model of a run in the stages of its configuration; nothing has memory before ``stages``
-    is called. ``source``: where its configuration is, unless with its weights."""
+    """The pretrained model of a run, split into stages.
+
+    The weights take no memory before ``stages`` is called. ``source`` is the location of the
+    model's configuration, if that is not with its weights.
+    """
 
     def __init__(
         self, config: Config, context: int, classes: Sequence[str], source: str | None = None
@@ -246,8 +247,8 @@ class Pretrained(Model):
             every = config.parallel.sync_every
             setting = "--gradients" if every is None else "--parallel.sync-every"
             raise ConfigError(
-                f"{config.model.path} has weights that are those of several stages, which replicas "
-                f"that train by themselves would average apart; leave out {setting}"
+                f"{config.model.path} has weights that are tied across pipeline ranks, and local "
+                f"steps would make their copies diverge; leave out {setting}"
             )
         self._sizes = {
             name: (t.numel(), t.requires_grad)
@@ -257,7 +258,7 @@ class Pretrained(Model):
         }
 
     def _example(self) -> Tensor | None:
-        """An input by which to find the cuts, where the configuration does not tell its shape."""
+        """Return an input for finding the cuts, if the configuration does not give its shape."""
         return None
 
     def _balance(self, config: Config) -> Balance:
@@ -266,7 +267,7 @@ class Pretrained(Model):
             return "params"
         model = base_of(self.whole)
         ends = cuts.stops(config, adapter_of(model).pieces(model))
-        return [stop - first for first, stop in zip((0, *ends[:-1]), ends, strict=True)]
+        return [stop - first for first, stop in itertools.pairwise((0, *ends))]
 
     def _balance_routers(self) -> None:
         """Add the load-balancing loss of a mixture of experts, unless the run began without it."""
@@ -285,7 +286,7 @@ class Pretrained(Model):
             )
 
     def _freeze(self, model: Any) -> None:
-        """Leave the first blocks as they are, and what is before them."""
+        """Freeze the first blocks and the layers before them."""
         frozen, adapter = self.config.train.frozen, adapter_of(model)
         if not frozen:
             return
@@ -301,7 +302,6 @@ class Pretrained(Model):
                 "its embedding, and frozen too: nothing would be left to train"
             )
         first = dict(adapter.part(model, 0, frozen).module.named_parameters())
-        rest: dict[str, Any] = {}
         if frozen < blocks:
             rest = dict(adapter.part(model, frozen, blocks).module.named_parameters())
         else:  # the head stands in the last piece
@@ -322,7 +322,7 @@ class Pretrained(Model):
 
     @property
     def trained(self) -> int:
-        """How many parameters learn."""
+        """The number of trainable parameters."""
         return sum(size for size, learns in self._sizes.values() if learns)
 
     @property
@@ -339,7 +339,7 @@ class Pretrained(Model):
         if routers := self._stages[0].routers:
             notes.append(
                 f"the routers' load-balancing loss is added with a weight of "
-                f"{routers.coefficient:g}, and logged apart as aux_loss"
+                f"{routers.coefficient:g}, and logged separately as aux_loss"
             )
         return notes
 
@@ -355,7 +355,7 @@ class Pretrained(Model):
         """Load the stages tensor by tensor, so that the host never holds a whole one."""
         own = [self._stages[index] for index in indices]
         source = self.config.model.source
-        with _told(source):
+        with _as_config_error(source):
             files = Files(source)
             if is_kept(source) or (files.partial and not files.partial.names):
                 # The run's own weights are about to follow.
@@ -397,7 +397,7 @@ class Pretrained(Model):
         return torch.empty(rows, self.context, dtype=torch.int64, device="meta")
 
     def entering(self, rows: int) -> tuple[Tensor, ...]:
-        """All that enters the first stage."""
+        """Return all inputs of the first stage."""
         return (self.inputs(rows),)
 
     def boundary(self, edge: int, rows: int) -> Tensor:
@@ -420,11 +420,12 @@ class Pretrained(Model):
 
     @functools.lru_cache(maxsize=4)  # noqa: B019  a run has one model
     def _crossing(self, rows: int) -> list[tuple[Tensor, ...]]:
-        """What leaves each stage."""
+        """Return the outputs of each stage."""
         return [stage.arguments(*self.entering(rows))[1] for stage in self._stages]
 
     def named_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:
-        """With adapters these alone: the rest is in the files that they were made for."""
+        """With LoRA, return only the trainable tensors; the others are in the base model's
+        files."""
         found = {n: t for stage in stages for n, t in stage.named_tensors().items()}
         if self.config.lora.rank is None:
             return found
@@ -433,10 +434,8 @@ class Pretrained(Model):
     def with_weights(self) -> Any:
         """The whole model, whose only stage has its weights."""
         stage, base = self.only_stage, base_of(self.whole)
-        for tensors in (
-            "_parameters",
-            "_buffers",
-        ):  # modules are shared, but not what is no module's
+        # The stage shares its submodules with the model, but not the tensors of the root module.
+        for tensors in ("_parameters", "_buffers"):
             getattr(base, tensors).update(getattr(stage, tensors))
         return self.whole
 
@@ -452,7 +451,7 @@ class Pretrained(Model):
         Raises:
             ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
         """
-        with _told(source := self.config.model.source):
+        with _as_config_error(source := self.config.model.source):
             value = dict(self._stored.read([name])).get(name)
             if value is not None and value.shape == like.shape:
                 return value

@@ -1,4 +1,4 @@
-"""Pairs of texts as samples: one is what a model is given, the other what it is to write."""
+"""Pairs of texts as samples: the source is the model's input, and the target is its output."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
 @dataclasses.dataclass(frozen=True)
 class PairPart:
-    """Texts that are given, and those to be written: ids of the decoder's inputs, and targets."""
+    """A split of pairs: the source tokens, and the decoder's inputs with their targets."""
 
     given: Tokens
     written: Tokens
@@ -35,8 +35,11 @@ class PairPart:
 
 @dataclasses.dataclass(frozen=True)
 class Pairs(Data):
-    """``widths``: the tokens of the longest text that is given, and of the longest to be written;
-    ``cut``: how many texts end at ``model.context``."""
+    """The pairs of texts of a run.
+
+    ``widths`` are the token counts of the longest source and the longest target. ``cut`` is the
+    number of texts that were truncated at ``model.context``.
+    """
 
     train: PairPart
     validation: PairPart
@@ -66,7 +69,7 @@ class Pairs(Data):
 
 
 class PairSamples(batches.Samples):
-    """A sample for each pair; ``lengths`` are those of the texts that are given."""
+    """One sample for each pair; ``lengths`` are those of the source texts."""
 
     def __init__(self, part: PairPart, data: Pairs, limit: int | None) -> None:
         labels = torch.zeros(len(part.given), dtype=torch.int64)  # so that no token is a target
@@ -77,7 +80,7 @@ class PairSamples(batches.Samples):
         return len(self._given)
 
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
-        """``target`` int64 [rows, positions] is of the texts to be written."""
+        """Return a batch whose ``target``, int64 [rows, positions], has the target texts."""
         return _together(self._given.batch(numbers), self._written.batch(numbers))
 
     def filled(self, batch: Batch, rows: int) -> Batch:
@@ -165,16 +168,16 @@ class Maker:
         return ids
 
     def _shifted(self, ids: list[int]) -> list[int]:
-        """What the decoder is given when it is to write ``ids``: what comes before each."""
+        """Return the decoder's inputs for the targets ``ids``, which are shifted by one."""
         shifted: Tensor = self.model.prepare_decoder_input_ids_from_labels(torch.tensor([ids]))
         return shifted[0].tolist()
 
 
 def _pair(record: Record) -> tuple[str, str]:
-    """What is given, and what is to be written."""
+    """Return the source and the target text of a record."""
     if isinstance(record.content, str) or len(record.content) < 2:
         raise ConfigError(
-            f"{record.where}: there is a text, but no other to be written; name both columns, as "
+            f"{record.where}: there is an input text, but no target text; name both columns, as in "
             "--data.text question,answer"
         )
     *before, answer = (message["content"] for message in record.content)

@@ -1,4 +1,4 @@
-"""Records as tokens and labels: what a part of a run's data is made of."""
+"""Turns records into the tokens and labels of a data split."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 
 @dataclasses.dataclass(frozen=True)
 class Part:
-    """Some texts, with their labels if they have any: int64, one each."""
+    """A split of tokenized texts, with one int64 label for each if they have labels."""
 
     tokens: Tokens
     labels: Tensor | None = None
 
     @property
     def described(self) -> str:
-        """How much it is."""
+        """The size of the split, in words."""
         found = f"{len(self.tokens.ids):,} tokens of {counted(len(self.tokens), 'text')}"
         if self.tokens.counts is not None:
             found += f", of which {int(self.tokens.counts.sum()):,} count"
         return found
 
     @property
-    def tells(self) -> bool:
+    def has_targets(self) -> bool:
         """Whether there is anything to predict."""
         if self.labels is not None:
             return len(self.labels) > 0
@@ -46,15 +46,17 @@ class Part:
 
 @dataclasses.dataclass
 class Maker:
-    """Turns records into tokens and labels; ``cut`` counts the texts that end at ``context``.
+    """Turns records into tokens and labels.
 
-    ``split``, ``dropped`` and ``masked`` count the texts that became several samples, those left
-    out for their length, and those left out because none of their tokens counts;
-    ``unlearned`` counts packed ones of that kind.
-
-    With ``keeps_all``
-    every record stays a sample. ``skipped`` is the padding token of a decoder that classifies by
-    the last other token; texts end there, so that every stage knows that position.
+    Attributes:
+        cut: The number of texts that were truncated at ``context``.
+        split: The number of texts that became several samples.
+        dropped: The number of texts that were left out for their length.
+        masked: The number of texts that were left out because the loss counts none of their tokens.
+        unlearned: The number of packed texts of which the loss counts no token.
+        keeps_all: Whether every record stays a sample.
+        skipped: The padding token of a decoder that classifies by the last other token. Texts end
+            there, so that every stage knows that position.
     """
 
     config: Config
@@ -71,8 +73,11 @@ class Maker:
     skipped: int | None = None
 
     def part(self, found: Sequence[Record]) -> Part:
-        """Raises ConfigError for a text that is too long, unless it was asked to be cut, and for a
-        label that is no class."""
+        """Tokenize records as one split.
+
+        Raises ConfigError for a label that is not a class, and for a text that is too long unless
+        truncation was requested.
+        """
         if KINDS[self.config.model.kind] == TOKEN_CLASSIFIER:
             tokens, sizes = tagged(self.tokenizer, found, self.classes, self.context)
             self.cut += count_cut(self.config, found, sizes, self.context)
@@ -129,13 +134,13 @@ class Maker:
         return _pieces(tokens, spans)
 
     def label(self, record: Record) -> int:
-        """The place of a record's class. Raises ConfigError where it is none."""
+        """Return the index of a record's class. Raises ConfigError for an unknown label."""
         name = str(record.label)
         if name in self.classes:
             return self.classes.index(name)
         shown = ", ".join(self.classes[:8]) + (", …" if len(self.classes) > 8 else "")
         raise ConfigError(
-            f"{record.where}: label '{name}' is none of the {len(self.classes)} classes: {shown}"
+            f"{record.where}: label '{name}' is not one of the {len(self.classes)} classes: {shown}"
         )
 
 
@@ -160,8 +165,10 @@ def _stripped(tokens: Tokens, pad: int) -> Tokens:
 
 
 def count_cut(config: Config, found: Sequence[Record], sizes: Sequence[int], most: int) -> int:
-    """How many texts have more than ``most`` tokens. Raises ConfigError for one of them, unless
-    texts were asked to be cut."""
+    """Return how many texts have more than ``most`` tokens.
+
+    Raises ConfigError for such a text, unless truncation was requested.
+    """
     long = [place for place, size in enumerate(sizes) if size > most]
     if long and not config.model.context:
         raise ConfigError(

@@ -19,7 +19,7 @@ from thinwire.tasks.registry import task_of
 
 
 class Preview:
-    """What the model of a run makes of records. Its weights are not needed."""
+    """Shows how the model of a run tokenizes records, without loading its weights."""
 
     def __init__(self, config: Config) -> None:
         task = task_of(config)

@@ -16,16 +16,16 @@ _BUCKET = 16  # lengths of batches are multiples of it, so that few shapes recur
 
 
 def in_buckets(length: int) -> int:
-    """The width of a batch whose longest text has so many tokens."""
+    """Return the padded width of a batch whose longest text has ``length`` tokens."""
     return -(-length // _BUCKET) * _BUCKET
 
 
 def packed(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
-    """Where samples of at most ``context`` tokens begin and end that have whole texts in them.
+    """Return the starts and ends of packed samples with at most ``context`` tokens.
 
-    Texts that follow each other share a sample as long as they fit. A longer one is cut into
-    samples of its own, each beginning with the last token that the one before has to predict;
-    those without anything to predict are left out.
+    Consecutive texts share a sample as long as they fit. A longer text is cut into samples of its
+    own, each of which begins with the last target of the previous one. Samples without a target are
+    left out.
     """
     most, begin = context + 1, 0  # the last token is only a target
     found = []
@@ -38,17 +38,17 @@ def packed(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
         while last - begin > most:
             found.append((begin, begin + most))
             begin += context
-        if begin > first:  # what is left of a long text
+        if begin > first:  # the remainder of a long text
             found.append((begin, last))
             begin = last
     if begin < len(tokens.ids):
         found.append((begin, len(tokens.ids)))
     starts, stops = torch.tensor(found, dtype=torch.int64).reshape(-1, 2).unbind(1)
-    tells = stops > starts + 1
+    has_targets = stops > starts + 1
     if tokens.counts is not None:
         before = torch.cat([torch.zeros(1, dtype=torch.int64), tokens.counts.long().cumsum(0)])
-        tells = before[stops] > before[starts + 1]
-    return starts[tells], stops[tells]
+        has_targets = before[stops] > before[starts + 1]
+    return starts[has_targets], stops[has_targets]
 
 
 def kept_apart(batch: Batch, ends: Tensor) -> Batch:
@@ -69,13 +69,19 @@ def kept_apart(batch: Batch, ends: Tensor) -> Batch:
 
 
 class Samples(batches.Samples):
-    """Texts of at most ``context`` tokens, longer ones cut; with ``labels`` (int64, one each) these
-    are to be predicted, otherwise the next token.
+    """Texts as samples of at most ``context`` tokens; longer texts are truncated.
 
-    ``pad`` fills the rows up. With ``limit`` only so many texts are used, evenly spread, since
-    their order may be that of the classes. ``spans``: of these tokens, as ``packed`` gives them,
-    instead of texts. ``apart``: the texts of a span do not see each other, and the last token of
-    each is an input too, as in transformers, where the routers of a mixture of experts count it.
+    Args:
+        tokens: The tokens of the texts.
+        context: The maximum length of a sample.
+        pad: The padding token.
+        labels: One int64 target for each text. By default, the target is the next token.
+        limit: The maximum number of texts. They are evenly spread, since the texts may be sorted by
+            class.
+        spans: The result of ``packed``, whose spans are the samples instead of the texts.
+        apart: Whether the texts of a span do not attend to each other. The last token of each is
+            then an input too, as in transformers, where the routers of a mixture of experts count
+            it.
     """
 
     def __init__(
@@ -91,12 +97,8 @@ class Samples(batches.Samples):
         self._apart = apart and spans is not None
         self.tokens, self.context, self.pad, self.labels = tokens, context, pad, labels
         self._starts, self._stops = spans or (tokens.starts[:-1], tokens.starts[1:])
-        count = len(self._starts)
-        places = torch.arange(count)
-        if limit is not None and limit < count:
-            places = torch.arange(limit) * count // limit
-        self._places = places
-        sizes = (self._stops - self._starts)[places]
+        self._places = batches.evenly_spread(len(self._starts), limit)
+        sizes = (self._stops - self._starts)[self._places]
         self._sizes = sizes.clamp(max=context)
         tells_next = labels is None and tokens.targets is None
         last = 1 if tells_next and not apart else 0  # the last token is only a target
@@ -136,7 +138,7 @@ class Samples(batches.Samples):
         return int((self.batch(numbers).target != IGNORED).sum())
 
     def filled(self, batch: Batch, rows: int) -> Batch:
-        """All rows of full length, those added with nothing to predict."""
+        """Pad all rows to the full length, and add rows without targets."""
         added = rows - len(batch.inputs)
         inputs = batch.inputs.new_full((rows, self.context), self.pad)
         inputs[: len(batch.inputs), : batch.inputs.shape[1]] = batch.inputs

@@ -1,4 +1,4 @@
-"""Pretrained encoder-decoders: what enters their stages, and how they answer after a run."""
+"""Pretrained encoder-decoder models: the inputs of their stages, and text generation."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from thinwire.tasks.pretrained.model import Pretrained
 
 
 class PretrainedOnPairs(Pretrained):
-    """A pretrained model that takes a text and what it has written so far; ``widths``: the tokens
-    of both at most."""
+    """A pretrained encoder-decoder; ``widths`` are the maximum lengths of its two inputs."""
 
     def __init__(self, config: Config, widths: Sequence[int]) -> None:
         self._widths = widths
@@ -30,7 +29,7 @@ class PretrainedOnPairs(Pretrained):
 
 
 class Answering(PretrainedGeneration):
-    """An encoder-decoder with its tokenizer, which answers as a whole, in one process."""
+    """An encoder-decoder with its tokenizer, which generates in one process without stages."""
 
     continues = False
 
@@ -45,7 +44,7 @@ class Answering(PretrainedGeneration):
 
 
 class _Generator:
-    """Gives tokens as a ``TextGenerator`` does, but all at once."""
+    """Yields tokens as a ``TextGenerator`` does, but generates all of them first."""
 
     sent_bytes = 0
 
@@ -64,11 +63,11 @@ class _Generator:
             yield Token(token, seconds, seconds)
 
     def close(self) -> None:
-        """There is nobody else to be told."""
+        """Do nothing, since there are no other ranks to notify."""
 
 
 class _Times:
-    """Notes when each token comes; the transformers library calls it a streamer."""
+    """A streamer for the transformers library that records the time of each token."""
 
     def __init__(self) -> None:
         self.seconds: list[float] = []
@@ -76,7 +75,7 @@ class _Times:
         self._begins = True
 
     def put(self, tokens: Any) -> None:
-        """Some tokens are there; the first ones are what the decoder begins from."""
+        """Record new tokens. The first call has the decoder's start tokens, and is not timed."""
         now = time.perf_counter()
         if not self._begins:
             self.seconds.append(now - self._last)
@@ -84,4 +83,4 @@ class _Times:
         self._begins = False
 
     def end(self) -> None:
-        """All are there."""
+        """Do nothing; transformers calls this after the last token."""

@@ -1,4 +1,4 @@
-"""The task of pretrained encoder-decoders: to write a text that another one asks for."""
+"""The task of fine-tuning a pretrained encoder-decoder on source and target texts."""
 
 from __future__ import annotations
 
@@ -50,8 +50,3 @@ class Seq2Seq(Causal):
         from thinwire.tasks.pretrained.seq2seq_model import Answering
 
         return Answering(config, folder, self.limit(bare(config).config))
-
-    def keep(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.tasks.pretrained.exporting import keep
-
-        keep(config, (), folder)

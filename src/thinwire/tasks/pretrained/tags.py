@@ -1,4 +1,4 @@
-"""Texts as tokens with the tags of their words, of which the first token of each has the tag."""
+"""Tokenizes texts with tagged words. The first token of each word gets its tag."""
 
 from __future__ import annotations
 
@@ -17,28 +17,23 @@ from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, chained, chunks,
 def tagged(
     tokenizer: Tokenizer, records: Sequence[Record], tags: Sequence[str], most: int
 ) -> tuple[Tokens, list[int]]:
-    """The tokens of texts as a model takes them, and how many each has; longer ones than ``most``
-    are cut. ``tags``: all that there are, in the order of the model's outputs.
+    """Return the tokens of tagged texts, truncated to ``most``, and their untruncated lengths.
 
-    Raises ConfigError for a tag that is none of them.
+    ``tags`` lists all tags in the order of the model's outputs. Raises ConfigError for another tag.
     """
     if not tokenizer.own.is_fast:
-        raise ConfigError("the model's tokenizer doesn't tell where words are; take another model")
+        raise ConfigError("the model's tokenizer does not report word offsets; use another model")
     number_of = {tag: number for number, tag in enumerate(tags)}
     parts: list[Tokens] = []
     sizes: list[int] = []
     for some in chunks(records):
-        found = tokenizer.own(
-            [record.content for record in some], return_offsets_mapping=True, verbose=False
-        )
-        sizes += map(len, found["input_ids"])
-        cut = found
-        if max(map(len, found["input_ids"])) > most:
+        texts = [record.content for record in some]
+        cut = tokenizer.own(texts, return_offsets_mapping=True, verbose=False)
+        lengths = [*map(len, cut["input_ids"])]
+        sizes += lengths
+        if max(lengths) > most:
             cut = tokenizer.own(
-                [record.content for record in some],
-                return_offsets_mapping=True,
-                truncation=True,
-                max_length=most,
+                texts, return_offsets_mapping=True, truncation=True, max_length=most
             )
         targets = [
             target
@@ -71,7 +66,7 @@ def _number(record: Record, tag: str, number_of: Mapping[str, int]) -> int:
         found = int(tag)  # which --data.classes has named
     if found is None:
         raise ConfigError(
-            f"{record.where}: tag '{tag}' is none of the {len(number_of)} that are trained on"
+            f"{record.where}: tag '{tag}' is not one of the {len(number_of)} training tags"
         )
     return found
 

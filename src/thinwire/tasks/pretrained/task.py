@@ -1,4 +1,4 @@
-"""The tasks of pretrained models: to continue texts, and to tell their classes."""
+"""The tasks of fine-tuning causal language models and text classifiers."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Causal(Task):
         return adapter_of(model).pieces(model)
 
     def check_stages(self, config: Config) -> None:
-        """``load`` does, once the model is known."""
+        """Do nothing; ``load`` checks the stages once the model is known."""
 
     def more_compute(self, config: Config) -> str:
         return f"--train.batch {2 * config.train.batch}"
@@ -110,7 +110,8 @@ class Causal(Task):
         return found
 
     def limit(self, configuration: Any) -> int:
-        """The longest sequence that a model takes; some number positions from behind a padding."""
+        """Return the longest sequence that a model takes. RoBERTa's positions start after the
+        padding index."""
         config = configuration.get_text_config()
         limit = int(getattr(config, "max_position_embeddings", 1 << 30))
         shifted = config.model_type in ("roberta", "xlm-roberta")
@@ -127,10 +128,10 @@ class Causal(Task):
         assert isinstance(data, Texts)
         return outline.to_bytes(data)
 
-    def outlined(self, told: bytes) -> Data:
+    def outlined(self, message: bytes) -> Data:
         from thinwire.tasks.pretrained import outline
 
-        return outline.from_bytes(told)
+        return outline.from_bytes(message)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
         if count < config.pipeline.microbatches:
@@ -196,10 +197,8 @@ class Causal(Task):
 
     def keep(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.tasks.pretrained.exporting import keep
-        from thinwire.tasks.pretrained.texts import Texts
 
-        assert isinstance(data, Texts)
-        keep(config, data.classes, folder)
+        keep(config, data.names, folder)
 
     def export(
         self,
@@ -214,19 +213,13 @@ class Causal(Task):
 
         export(config, weights, form, folder, out, dtype)
 
-    def loss(self, model: Model) -> tw.TokenLoss:
-        import thinwire as tw
-        from thinwire.tasks.batches import IGNORED
-
-        return tw.TokenLoss(IGNORED)
-
 
 class Classifier(Causal):
-    """An encoder of the transformers library with a head that tells the class of a text."""
+    """A model of the transformers library with a head that classifies texts."""
 
     unit, perplexity = "texts", False
     path = "a table as .jsonl, .csv or .parquet, or a folder of texts for each class"
-    #: What the names of classes have in them that come with such a head.
+    #: The class names of models that have such a head contain this text.
     head: ClassVar[str] = "SequenceClassification"
 
     def known(self, config: Config, configuration: Any) -> list[str] | None:
@@ -251,6 +244,6 @@ class Classifier(Causal):
 
 
 def _digest(config: Config) -> str:
-    """What tells the tokens of two configurations apart."""
+    """Return a digest of the settings that determine the tokens."""
     settings = dataclasses.asdict(config.model) | {"data": dataclasses.asdict(config.data)}
     return hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]

@@ -28,14 +28,20 @@ from thinwire.tasks.pretrained.segments import separator_of
 from thinwire.tasks.pretrained.tags import ordered
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
-_MANY = 10  # so many texts are held out whole; of fewer the end of all is
+_MANY = 10  # from this many on, whole texts are held out; otherwise the end of the joined texts is
 
 
 @dataclasses.dataclass(frozen=True)
 class Texts(Data):
-    """``context``: the longest sample; ``classes``: what the labels stand for; ``cut``: how many
-    texts are longer than a sample, and end there; ``whole``: whether samples are packed with whole
-    texts; ``separator``: the token after which a pair of texts has its second token type."""
+    """The tokenized texts of a run.
+
+    Attributes:
+        context: The length of the longest sample.
+        classes: The names of the labels.
+        cut: The number of texts that were truncated to one sample.
+        whole: Whether samples are packed with whole texts.
+        separator: The token after which a pair of texts has its second token type.
+    """
 
     train: Part | LargePart
     validation: Part
@@ -52,6 +58,10 @@ class Texts(Data):
     left_out: Sequence[LeftOut] = ()
     separator: int | None = None
     date: str | None = None
+
+    @property
+    def names(self) -> Sequence[str]:  # type: ignore[override]
+        return self.classes
 
     @property
     def described(self) -> str:
@@ -82,10 +92,15 @@ def load(
     shared: Path | None = None,
     skipped: int | None = None,
 ) -> Texts:
-    """The texts of a run whose model takes ``limit`` tokens at most, and knows ``words`` of them.
+    """Read, split and tokenize the texts of a run. Raises ConfigError.
 
-    ``known``: the classes of a model that has been trained to tell them, in order; ``shared``: as
-    ``Task.load`` has it; ``skipped``: as ``Maker`` has it. Raises ConfigError.
+    Args:
+        config: The run's settings.
+        limit: The longest sequence that the model takes.
+        known: The classes of a model that has been trained on them, in order.
+        words: The size of the model's vocabulary.
+        shared: The argument of ``Task.load``.
+        skipped: The attribute of ``Maker``.
     """
     data, found = config.data, read(config, known, shared)
     maker = maker_of(config, Tokenizer.of(config), found, limit, known)
@@ -106,7 +121,7 @@ def load(
     parts = {"train": training, "validate": held, "test": test}
     _check_words(config, parts.values(), words)
     needed = parts | ({"validate": None} if validation is not None and not validation else {})
-    if empty := [purpose for purpose, part in needed.items() if part and not part.tells]:
+    if empty := [purpose for purpose, part in needed.items() if part and not part.has_targets]:
         advice = "--model.context" if maker.cut or maker.dropped else "--data.loss"
         raise ConfigError(
             f"--data.path: {data.path} has nothing to {empty[0]} on: no token that is to be "
@@ -160,7 +175,7 @@ def _lengths_note(maker: Maker) -> list[str]:
 def _check_words(
     config: Config, parts: Iterable[Part | LargePart | None], words: int | None
 ) -> None:
-    """Refuse tokens that the model does not know, which has so many ``words``."""
+    """Refuse tokens that are outside the model's vocabulary of ``words`` tokens."""
     made = [part.tokens.ids for part in parts if isinstance(part, Part)]
     largest = max((int(ids.max()) for ids in made if len(ids)), default=0)
     if words is not None and largest >= words:
@@ -180,7 +195,8 @@ def read(config: Config, known: Sequence[str] | None = None, shared: Path | None
         is_in_memory = request.wanted.tagged or request.wanted.pairs
         return request.read() if is_in_memory else large.load(request, shared)
     except DataError as error:
-        raise of_setting(error, data.validation_path) from None
+        is_held_out = data.validation_path is not None and data.validation_path in str(error)
+        raise ConfigError(f"--data.{'validation' if is_held_out else 'path'}: {error}") from None
 
 
 def maker_of(
@@ -200,22 +216,16 @@ def left_out(config: Config, found: Records, tokenizer: Tokenizer) -> tuple[Left
     return found.account(lambda field: tokenizer.loses(field, config.data.loss))
 
 
-def of_setting(error: DataError, validation: str | None) -> ConfigError:
-    """The error of a file, under the setting that names it."""
-    option = "path" if validation is None or validation not in str(error) else "validation"
-    return ConfigError(f"--data.{option}: {error}")
-
-
 def _speakers(config: Config, found: Sequence[Record]) -> str:
-    """Whose answers were looked for in vain."""
+    """Return a phrase that names the roles in the data if no message is the assistant's."""
     roles = {m["role"] for r in found[:1000] if not isinstance(r.content, str) for m in r.content}
     if config.data.loss == "all" or ASSISTANT in roles or not roles:
         return ""
-    return f", since none speaks as {ASSISTANT}, only {', '.join(sorted(roles)[:5])}"
+    return f", since no message has the role {ASSISTANT}, only {', '.join(sorted(roles)[:5])}"
 
 
 def _classes(config: Config, records: Records, known: Sequence[str] | None) -> tuple[str, ...]:
-    """The classes in order: numbers by size, names by their letters."""
+    """Return the classes in order: numbers by value, and names alphabetically."""
     train, parts = records.train, records.parts.values()
     tags = {str(tag) for part in parts if isinstance(part, RecordList) for tag in part.tag_counts()}
     if tags:
@@ -232,7 +242,8 @@ def _classes(config: Config, records: Records, known: Sequence[str] | None) -> t
 def _divided(
     maker: Maker, found: Records, is_by_text: bool
 ) -> tuple[Sequence[Record], Sequence[Record] | None]:
-    """What to train and to validate on; of few texts that are joined nothing is held out yet."""
+    """Return the training and validation records; the latter are None for a few joined texts, which
+    are split later."""
     data = maker.config.data
     if found.validation is not None or data.validation == 0:
         return found.train, found.validation or ()
@@ -262,7 +273,7 @@ _PACKED = 1024
 
 
 def context_of(config: Config, limit: int, packed: bool) -> int:
-    """The tokens of a sample at most."""
+    """Return the maximum number of tokens in a sample."""
     asked = config.model.context
     if asked > limit:
         raise ConfigError(

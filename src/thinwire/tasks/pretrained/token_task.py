@@ -1,4 +1,4 @@
-"""The task of pretrained models that find names in texts: a tag for each word."""
+"""The task of token classification, such as named entity recognition (NER)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class TokenClassifier(Classifier):
-    """An encoder of the transformers library with a head that tells the tag of each word."""
+    """A model of the transformers library with a head that predicts the tag of each word."""
 
     path = "a CoNLL file, or a table as .jsonl or .parquet with 'tokens' and 'ner_tags'"
     head = "TokenClassification"

@@ -29,11 +29,13 @@ _OF_PROCESSOR = "chat_template.json"
 
 @dataclasses.dataclass(frozen=True)
 class Tokens:
-    """The tokens of some texts, one after the other.
+    """The concatenated tokens of some texts.
 
-    ``ids`` int32; ``starts`` int64: where each text begins, and where the last one ends;
-    ``counts`` bool: which are to be predicted, None for all. ``targets`` int32: what is to be told
-    of each, where that is not the next one.
+    Attributes:
+        ids: The token ids, int32.
+        starts: The start of each text and the end of the last one, int64.
+        counts: Whether the loss counts each token, bool. None means that it counts all.
+        targets: The target of each token, int32, if that is not the next token.
     """
 
     ids: Tensor
@@ -103,7 +105,7 @@ class Tokenizer:
         except Exception as error:  # noqa: BLE001  whatever is wrong with its files
             fault = one_line(error)
             if "trust_remote_code" in fault:
-                fault = "it brings code of its own, which is not run"
+                fault = "it needs custom code, which is not run"
         try:  # without them it is made all the same, and knows no word
             if files and origin.first(*files) is None:
                 fault = fault or f"there is no {' or '.join(files)}"
@@ -118,7 +120,7 @@ class Tokenizer:
         try:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
         except ValueError:
-            raise ConfigError(f"--data.date {date} is no date; write it as 2026-01-31") from None
+            raise ConfigError(f"--data.date {date} is not a date; write it as 2026-01-31") from None
         self._templates = {
             tools: ChatTemplate(self.own, tools, self._is_legacy, rules > 3, self._day)
             for tools in (False, True)
@@ -163,11 +165,12 @@ class Tokenizer:
 
     @property
     def pad(self) -> int:
-        """What stands where a row has no tokens; nobody sees it."""
+        """The padding token, which the model never attends to."""
         return self.own.pad_token_id if self.own.pad_token_id is not None else self.end or 0
 
     def continued(self, records: Sequence[Record], loss: str) -> Tokens:
-        """Texts to be continued, each with an end mark; of messages ``loss`` says what counts."""
+        """Tokenize texts for language modelling, each with an end token. ``loss`` selects the
+        tokens of messages that count."""
         return chained([self._continued(some, loss) for some in chunks(records)])
 
     def loses(self, field: Field, loss: str) -> str | None:
@@ -188,19 +191,16 @@ class Tokenizer:
             return None
         if not torch.equal(one.ids, other.ids):
             return None
-        if (
-            one.counts is not None
-            and other.counts is not None
-            and (one.counts != other.counts).any()
-        ):
+        counts = [
+            [] if tokens.counts is None else tokens.counts.tolist() for tokens in (one, other)
+        ]
+        if counts[0] != counts[1]:
             return None
         if field.key == "weight":
             return "only 0 or false has an effect, with --data.loss assistant"
-        return (
-            "the chat template does not write that"
-            if self.own.chat_template
-            else "no chat template"
-        )
+        if not self.own.chat_template:
+            return "no chat template"
+        return "the chat template does not write that"
 
     def stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
         """The tokens of texts that follow each other, with a mark behind those that end."""
@@ -227,8 +227,10 @@ class Tokenizer:
         return joined(texts, None if loss == "all" else counts)
 
     def classified(self, records: Sequence[Record], most: int) -> tuple[Tokens, list[int]]:
-        """Texts as an encoder takes them, and how many tokens each has; longer ones than ``most``
-        are cut before the mark at their end."""
+        """Return the tokens of texts for a classifier, and their untruncated lengths.
+
+        Texts of more than ``most`` tokens are truncated before their end token.
+        """
         parts = [self._classified(some, most) for some in chunks(records)]
         return chained([part for part, _ in parts]), [size for _, some in parts for size in some]
 
@@ -308,7 +310,7 @@ class Tokenizer:
         if not self.own.chat_template:
             raise ConfigError(
                 f"{record.where} has messages, but the model's tokenizer has no chat template; "
-                "give one with --data.chat-template, take a model for chats, or give texts, or "
+                "give one with --data.chat-template, use a chat model, or give texts, or "
                 "columns for question and answer"
             )
         try:
@@ -323,10 +325,9 @@ class Tokenizer:
 
     def _chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
         """The tokens of a conversation, and which of them count."""
-        if loss == ASSISTANT and not self._is_legacy:
-            with self._template_for(record) as template:
-                return template.tokens(record.content)
         with self._template_for(record) as template:
+            if loss == ASSISTANT and not self._is_legacy:
+                return template.tokens(record.content)
             whole = template.whole(record.content)
         if loss == ASSISTANT:
             return self._legacy_answers(record, whole)
@@ -350,20 +351,23 @@ class Tokenizer:
         return encoded["input_ids"], answers
 
     def _until(self, record: Record, whole: str, count: int, prompt: bool) -> int:
-        """How many characters of ``whole`` the first ``count`` messages take; with ``prompt`` what
-        the model is given to begin the next one, too."""
+        """Return how many characters of ``whole`` the first ``count`` messages take.
+
+        With ``prompt``, the generation prompt of the next message counts too.
+        """
         part = self._rendered(record, list(record.content)[:count], prompt) if count else ""
         if not whole.startswith(part):
             raise ConfigError(
                 f"{record.where}: the chat template writes earlier messages in another way once "
-                "others follow, so that it can't be told what the assistant says; leave out "
+                "others follow, so the assistant's answers can't be found; leave out "
                 "--data.loss assistant, or split the conversation"
             )
         return len(part)
 
 
 def chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
-    """Some records at a time: what a tokenizer gives takes a hundred times the room of the ids."""
+    """Yield the records in chunks, since a tokenizer's output is a hundred times as large as the
+    ids."""
     starts = range(0, max(1, len(records)), _CHUNK)
     return (records[at : at + _CHUNK] for at in tracked("tokenizing", starts, len(starts)))
 

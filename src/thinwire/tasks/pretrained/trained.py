@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -14,6 +13,7 @@ from torch import Tensor
 from thinwire.models.cutting import base_of
 from thinwire.models.stored_weights import plain_name
 from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.adapters import block_of
 from thinwire.tasks.pretrained.model import Pretrained
 
 SAVED = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
@@ -84,8 +84,7 @@ class TrainedModel:
 
         blocks: dict[str, list[str]] = {}
         for name in self.layout:
-            block = re.match(r".*?\.\d+\.", name)
-            blocks.setdefault(block[0] if block else name.rsplit(".", 2)[0], []).append(name)
+            blocks.setdefault(block_of(name) or name.rsplit(".", 2)[0], []).append(name)
 
         def tensors() -> Iterator[tuple[str, Tensor]]:
             for names in blocks.values():

@@ -1,8 +1,8 @@
-"""The networks on images: of which blocks they are made, and what the forward of each costs.
+"""The ResNet architectures: their blocks, and the cost of each block's forward pass.
 
-He et al. 2016, "Deep Residual Learning for Image Recognition", in the form for small images
-(section 4.2): a 3x3 stem and no max-pool, halving the size at the first block of each layer after
-the first.
+They follow He et al. 2016, "Deep Residual Learning for Image Recognition", in the form for small
+images (section 4.2). It has a 3x3 stem and no max-pool, and halves the size at the first block of
+each layer after the first.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ class Block(NamedTuple):
 
     @property
     def stride(self) -> int:
-        """Of the first convolution."""
+        """The stride of the first convolution."""
         return 1 if self.inputs == self.outputs or self.layer == 0 else 2
 
 
 def _blocks(widths: tuple[int, ...], depth: int) -> tuple[Block, ...]:
-    """``depth`` blocks for each layer of so many channels."""
+    """Return ``depth`` blocks for each layer, with the channels in ``widths``."""
     found: list[Block] = []
     for layer, width in enumerate(widths):
         for block in range(depth):
@@ -46,8 +46,10 @@ BLOCKS = {
 
 
 def kept(kind: str, height: int, width: int) -> int:
-    """Values that the forward of an image keeps for its backward, at least: of each block what
-    enters and what leaves both convolutions."""
+    """Return a lower bound on the values that the forward pass of one image saves.
+
+    It counts the inputs and outputs of both convolutions of each block.
+    """
     total = 0
     for block in BLOCKS[kind]:
         height, width = -(-height // block.stride), -(-width // block.stride)
@@ -56,8 +58,7 @@ def kept(kind: str, height: int, width: int) -> int:
 
 
 def costs(kind: str) -> list[int]:
-    """Multiplications of each block's forward on an image, in a unit of the network; the stem's
-    are the first one's."""
+    """Return the relative number of multiplications in each block; the first includes the stem."""
     blocks = BLOCKS[kind]
     last = blocks[-1].layer
     found = [(9 * _CHANNELS * blocks[0].inputs) << 2 * last]
@@ -66,7 +67,6 @@ def costs(kind: str) -> list[int]:
         weights = 9 * block.outputs * (block.inputs + block.outputs)
         if block.inputs != block.outputs:
             weights += block.inputs * block.outputs
-        found[index] += weights << 2 * (
-            last - block.layer
-        )  # each layer has a quarter of the pixels
+        # Each layer has a quarter of the pixels of the one before.
+        found[index] += weights << 2 * (last - block.layer)
     return found

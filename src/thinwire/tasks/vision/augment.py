@@ -1,4 +1,4 @@
-"""Random crops and flips, drawn for each variant of a sample alike, wherever and whenever."""
+"""Random crops and flips that depend only on the seed, the sample and its variant."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _PAD = 4
 
 
 def crop_flip(pixels: Tensor, seed: int, numbers: Tensor, variants: Tensor) -> Tensor:
-    """``pixels`` uint8 ``[rows, C, H, W]``, black at 4 more on each side, cropped to their size at
-    random, and every other one mirrored.
+    """Pad images with 4 black pixels a side, crop them at random, and flip half of them.
 
-    numbers, variants: int64 ``[rows]``; with the seed they decide alone.
+    ``pixels`` is uint8 ``[rows, C, H, W]``. The result depends only on ``seed`` and on ``numbers``
+    and ``variants``, which are int64 ``[rows]``.
     """
     rows, _, height, width = pixels.shape
     pairs = zip(numbers.tolist(), variants.tolist(), strict=True)

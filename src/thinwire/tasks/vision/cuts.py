@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 
 from thinwire.settings.config import Config, ConfigError
 from thinwire.spec import nearest
@@ -10,7 +11,7 @@ from thinwire.tasks.vision.architecture import BLOCKS, costs
 
 
 def stops(config: Config) -> tuple[int, ...]:
-    """How many blocks are before the end of each stage of a resolved configuration."""
+    """Return the number of blocks before the end of each stage of a resolved configuration."""
     kind, named = config.model.kind, config.pipeline.cuts
     if named is not None:
         return (*parse(named, kind), len(BLOCKS[kind]))
@@ -18,7 +19,7 @@ def stops(config: Config) -> tuple[int, ...]:
 
 
 def parse(text: str, kind: str) -> tuple[int, ...]:
-    """How many blocks are before each of the cuts that ``pipeline.cuts`` names."""
+    """Return the number of blocks before each cut that ``pipeline.cuts`` names."""
     after = {}
     for number, block in enumerate(BLOCKS[kind], start=1):
         after[block.name] = after[block.name.partition(".")[0]] = after[str(number)] = number
@@ -33,12 +34,12 @@ def parse(text: str, kind: str) -> tuple[int, ...]:
             )
         if after[name] == len(BLOCKS[kind]):
             raise ConfigError(
-                f"--pipeline.cuts {text}: behind '{name}' nothing is left of {kind} but its head; "
+                f"--pipeline.cuts {text}: after '{name}' nothing is left of {kind} but its head; "
                 "cut before it"
             )
         if found and after[name] <= found[-1]:
             raise ConfigError(
-                f"--pipeline.cuts {text}: the cut after '{name}' is not behind the one before it; "
+                f"--pipeline.cuts {text}: the cut after '{name}' is not after the previous one; "
                 "name them in order, each once"
             )
         found.append(after[name])
@@ -47,18 +48,14 @@ def parse(text: str, kind: str) -> tuple[int, ...]:
 
 @functools.cache
 def even(costs: tuple[int, ...], stages: int) -> tuple[int, ...]:
-    """The ends of ``stages`` runs of items, at least one each, of which the dearest is cheapest."""
+    """Return the ends of ``stages`` non-empty ranges of items that minimize the highest cost."""
     if stages == 1:
         return (len(costs),)
-    best: tuple[int, tuple[int, ...]] | None = None
-    for stop in range(stages - 1, len(costs)):
-        before = even(costs[:stop], stages - 1)
-        dearest = max(sum(costs[a:b]) for a, b in _spans((*before, len(costs))))
-        if best is None or dearest < best[0]:
-            best = dearest, (*before, len(costs))
-    assert best is not None, "fewer items than stages"
-    return best[1]
+    splits = [
+        (*even(costs[:stop], stages - 1), len(costs)) for stop in range(stages - 1, len(costs))
+    ]
 
+    def highest_cost(ends: tuple[int, ...]) -> int:
+        return max(sum(costs[first:stop]) for first, stop in itertools.pairwise((0, *ends)))
 
-def _spans(ends: tuple[int, ...]) -> list[tuple[int, int]]:
-    return list(zip((0, *ends[:-1]), ends, strict=True))
+    return min(splits, key=highest_cost)

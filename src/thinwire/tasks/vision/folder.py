@@ -1,4 +1,4 @@
-"""Pictures with their classes as tensors, read by Pillow where it is installed."""
+"""Reads image files with their classes into tensors, using Pillow."""
 
 from __future__ import annotations
 
@@ -25,17 +25,16 @@ _MOST_PIXELS = 1 << 26  # of an image; a small file may claim any number
 
 
 def load(path: Path, pictures: Pictures, size: int | None, first: bool = False) -> Found:
-    """The pixels of ``pictures``; each gets ``size`` pixels a side, if it is given. ``first``:
-    transparency does not count, as in the first release.
+    """Read the pixels of ``pictures``, resized to ``size`` pixels a side if that is given.
 
-    Resizing keeps the proportions: the middle of the image is cut out, then scaled (bilinear).
-    Raises ConfigError of one line.
+    Resizing keeps the aspect ratio: the centre of the image is cropped and then scaled bilinearly.
+    With ``first``, transparency is ignored, as in the first release. Raises a one-line ConfigError.
     """
     reader = _Reader(size, first)
     parts = pictures.parts
     gray = True
     for part in parts.values():
-        for picture in tracked("looking at pictures", part.pictures(), len(part.labels)):
+        for picture in tracked("inspecting images", part.pictures(), len(part.labels)):
             gray = reader.is_gray(picture) and gray
     trained = [parts[name] for name in ("train", "validation") if name in parts]
     numbers = {name: number for number, name in enumerate(pictures.classes)}
@@ -48,7 +47,7 @@ def load(path: Path, pictures: Pictures, size: int | None, first: bool = False) 
         pixels = torch.empty((len(labels), *shape), dtype=torch.uint8)
         row = 0
         for part in some:
-            for picture in tracked("reading pictures", part.pictures(), len(part.labels)):
+            for picture in tracked("reading images", part.pictures(), len(part.labels)):
                 pixels[row] = reader.read(picture, gray)
                 row += 1
         return Part(pixels, torch.tensor(labels))
@@ -66,20 +65,20 @@ def load(path: Path, pictures: Pictures, size: int | None, first: bool = False) 
 
 
 class _Reader:
-    """Reads pictures by Pillow, all in one size; those of more than 8 bits a value by one scale."""
+    """Reads images by Pillow, all in one size; those of more than 8 bits a value by one scale."""
 
     def __init__(self, size: int | None, first: bool) -> None:
         self._size, self._first = size, first
-        self._highest = 0  # of the values of pictures that have more than 8 bits
+        self._highest = 0  # of the values of images that have more than 8 bits
         self.common = (0, 0) if size is None else (size, size)
 
     def is_gray(self, picture: Picture) -> bool:
-        """Whether a picture is gray, by its header, whose size is checked."""
+        """Whether an image is gray, by its header, whose size is checked."""
         try:
             with picture.open() as stream, opened(stream) as image:
                 width, height = image.size
                 mode = image.mode
-                fits = width * height <= _MOST_PIXELS  # of some, what follows reads the pixels
+                fits = width * height <= _MOST_PIXELS  # getexif may decode all pixels
                 if fits and image.getexif().get(_ORIENTATION) in _ON_ITS_SIDE:
                     width, height = height, width
                 if fits and mode.startswith("I"):
@@ -107,7 +106,7 @@ class _Reader:
         return mode in _GRAY
 
     def read(self, picture: Picture, gray: bool) -> Tensor:
-        """The pixels of a picture, uint8 ``[channels, height, width]``."""
+        """The pixels of an image, uint8 ``[channels, height, width]``."""
         operations: Any = importlib.import_module("PIL.ImageOps")
         try:
             with picture.open() as stream, opened(stream) as image, warnings.catch_warnings():
@@ -125,7 +124,7 @@ class _Reader:
         return values.view(height, width, -1).permute(2, 0, 1)
 
     def _in_bytes(self, image: Any) -> Any:
-        """A gray picture of more than 8 bits in 8: of 10, 12 or 16, whichever all of them need."""
+        """Convert a gray image to 8 bits from the 10, 12 or 16 bits that the data set needs."""
         if not image.mode.startswith("I"):
             return image
         bits = next(bits for bits in (8, 10, 12, 16) if self._highest < 1 << bits)
@@ -133,7 +132,7 @@ class _Reader:
 
 
 def _on_white(image: Any) -> Any:
-    """A picture without transparency, as on white paper."""
+    """An image without transparency, as on white paper."""
     if image.mode not in _TRANSPARENT and "transparency" not in image.info:
         return image
     drawn = image.convert("RGBA")
@@ -146,8 +145,8 @@ def _damaged(picture: Picture, error: Exception) -> ConfigError:
     if isinstance(error, DataError):
         named = "" if picture.where in str(error) else f"{picture.where}: "
         return ConfigError(f"--data.path: {named}{error}")
-    if type(error).__name__ == "UnidentifiedImageError":  # which tells of our stream
-        error = ValueError("it begins as no format of pictures does")
+    if type(error).__name__ == "UnidentifiedImageError":  # its message names our stream
+        error = ValueError("it is not in a known image format")
     if isinstance(error, OSError) and error.errno is not None:
         return unreadable(picture.where, error)
     return ConfigError(f"--data.path: {picture.where} is damaged: {one_line(error)}")

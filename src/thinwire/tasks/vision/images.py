@@ -1,7 +1,7 @@
-"""Images as training samples: split, normalised, and augmented where that is wanted.
+"""Images as training samples: split, normalised, and optionally augmented.
 
-A sample's number is its place among the images that are trained on. Under augmentation its key is
-that number and the variant's, so that schemes which remember samples meet the same image again.
+A sample's number is its index among the training images. With augmentation, its key is that number
+together with the variant, so that schemes that cache samples see the same image again.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from torch import Tensor
 
 from thinwire.console.words import counted
 from thinwire.data.table import LeftOut
+from thinwire.models.initial_weights import seeded_generator
 from thinwire.settings.config import ConfigError, DataConfig
 from thinwire.tasks import batches
 from thinwire.tasks.base import Data
@@ -29,7 +30,7 @@ from thinwire.tasks.vision.parts import Found, Part
 
 @dataclass(frozen=True)
 class Augmentation:
-    """Random crops and flips under a seed; ``variants``: how many of an image recur, 0: none."""
+    """Seeded random crops and flips. Each image has ``variants`` that recur; with 0, none do."""
 
     seed: int
     variants: int
@@ -49,8 +50,11 @@ class Scale:
 
 
 class Samples(batches.Samples):
-    """Some of the images of a part; with ``limit`` only so many of them, evenly spread, since the
-    order may be that of the classes."""
+    """The images of a split at the indices ``places``.
+
+    With ``limit``, only that many are used. They are evenly spread, since the images may be sorted
+    by class.
+    """
 
     def __init__(
         self,
@@ -60,8 +64,7 @@ class Samples(batches.Samples):
         augmentation: Augmentation | None = None,
         limit: int | None = None,
     ) -> None:
-        if limit is not None and limit < len(places):
-            places = places[torch.arange(limit) * len(places) // limit]
+        places = places[batches.evenly_spread(len(places), limit)]
         self.part, self.places, self.scale = part, places, scale
         self.augmentation = augmentation
         self.variants = 1 if augmentation is None else augmentation.variants
@@ -78,14 +81,15 @@ class Samples(batches.Samples):
         return Batch(self.scale.normalised(pixels), self.part.labels[places], ids, lengths=None)
 
     def ids(self, numbers: Tensor, epoch: int) -> Tensor:
-        """Of augmented images ``[rows, 2]``, the variant beside the number."""
+        """Return the numbers; with augmentation, ``[rows, 2]`` with each number and its variant."""
         if self.augmentation is None:
             return numbers
         variant = epoch % self.variants if self.variants else epoch
         return torch.stack([numbers, torch.full_like(numbers, variant)], dim=1)
 
     def filled(self, batch: Batch, rows: int) -> Batch:
-        """The rows added are copies: BatchNorm takes them into its statistics."""
+        """Pad the batch with copies of its rows, since BatchNorm includes them in its
+        statistics."""
         there = len(batch.inputs)
         copied = torch.arange(rows - there) % there
         ids = batch.sample_ids[copied].clone()
@@ -171,8 +175,10 @@ def load(config: DataConfig) -> Images:
 
 
 def _split(found: Found, config: DataConfig) -> tuple[Tensor, Tensor]:
-    """The places of the images to train and to validate on: those that the data name, or a share
-    chosen by the seed."""
+    """Return the indices of the training and validation images.
+
+    The validation split is the one that the data name, or else a fraction that the seed chooses.
+    """
     count = len(found.train.labels)
     if found.held:
         places = torch.arange(count)
@@ -183,9 +189,7 @@ def _split(found: Found, config: DataConfig) -> tuple[Tensor, Tensor]:
             f"--data.path: {config.path} has one image to train on, and none would be left for "
             "validation"
         )
-    digest = hashlib.sha256(f"validation:{config.seed}".encode()).digest()
-    generator = torch.Generator().manual_seed(int.from_bytes(digest[:7], "little"))
-    order = torch.randperm(count, generator=generator)
+    order = torch.randperm(count, generator=seeded_generator(f"validation:{config.seed}"))
     return order[held:].sort().values, order[:held].sort().values
 
 
@@ -193,7 +197,7 @@ _CHUNK = 1 << 22  # values at a time: their squares take eight times their room
 
 
 def _scale(pixels: Tensor, places: Tensor) -> Scale:
-    """From sums of whole numbers: the same on every machine."""
+    """Compute the statistics from integer sums, so that they are the same on every machine."""
     channels = pixels.shape[1]
     count = len(places) * pixels[0, 0].numel()
     total = torch.zeros(channels, dtype=torch.int64)
@@ -211,7 +215,7 @@ def _scale(pixels: Tensor, places: Tensor) -> Scale:
 
 
 def _digest(found: Found, training: Tensor, scale: Scale) -> str:
-    """Over all that a run is given, how it is split and scaled included."""
+    """Return a digest of all images and labels, with their split and their normalisation."""
     parts = [found.train] if found.test is None else [found.train, found.test]
     head = [found.classes, scale.mean, scale.std, *(list(part.pixels.shape) for part in parts)]
     digest = hashlib.sha256(json.dumps(head).encode())

@@ -1,14 +1,16 @@
-"""Images as their files have them, and what any of them may take of memory."""
+"""The splits of a data set of images, and the checks that apply while they are read."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from torch import Tensor
 
 from thinwire.data.table import LeftOut
+from thinwire.errors import DataError
 from thinwire.settings.config import ConfigError
 from thinwire.tasks.memory import physical_memory
 
@@ -23,11 +25,14 @@ class Part:
 
 @dataclass(frozen=True)
 class Found:
-    """What a folder holds: images to train and perhaps to test on, of so many classes.
+    """The images of a folder: a training split and perhaps a test split.
 
-    ``skipped``: why files were left out, and how many; ``held``: so many of the last images in
-    ``train`` are there to validate on; ``notes``: how they were read, where that is not plain;
-    ``names``: of the classes, if they have some.
+    Attributes:
+        classes: The number of classes.
+        skipped: The number of files that were left out, by reason.
+        held: The number of images at the end of ``train`` that form the validation split.
+        notes: Remarks on how the images were read, where that is not obvious.
+        names: The names of the classes, if they have any.
     """
 
     train: Part
@@ -41,7 +46,7 @@ class Found:
 
 
 def check_memory(nbytes: int, path: Path) -> None:
-    """Refuse images of which this machine cannot hold so many bytes, before they are read."""
+    """Refuse images whose ``nbytes`` exceed this machine's memory, before they are read."""
     memory = physical_memory()
     if memory is not None and nbytes > memory:
         raise ConfigError(
@@ -50,6 +55,17 @@ def check_memory(nbytes: int, path: Path) -> None:
         )
 
 
+@contextlib.contextmanager
+def as_config_error(path: Path) -> Iterator[None]:
+    """Report the errors of reading ``path`` as errors of ``--data.path``."""
+    try:
+        yield
+    except DataError as error:
+        raise ConfigError(f"--data.path: {error}") from None
+    except OSError as error:
+        raise unreadable(error.filename or path, error) from None
+
+
 def unreadable(path: Path | str, error: OSError) -> ConfigError:
-    """The line for a file that the system doesn't let us read."""
+    """Return the error for a file that the operating system can't read."""
     return ConfigError(f"--data.path: can't read {path}: {error.strerror or error}")

@@ -85,8 +85,8 @@ class ResNetStage(BuiltInStage):
         return x
 
     def freeze(self, names: Sequence[str]) -> None:
-        """Leave blocks as they are, and the stem; BatchNorm in them uses its running statistics,
-        which do not move."""
+        """Freeze the named blocks and the stem. Their BatchNorm keeps its running statistics
+        fixed."""
         frozen = [self.get_submodule(name) for name in self.names if name in names]
         if self.has_stem and names:
             frozen += [self.conv1, self.bn1]
@@ -176,8 +176,10 @@ def _of_shrunk(source: str) -> Iterator[None]:
 
 
 def _initialise(stage: ResNetStage, seed: int) -> None:
-    """He et al.'s scale by the outputs of a convolution, drawn from a uniform distribution; of the
-    head the square root of its inputs."""
+    """Draw uniform initial weights.
+
+    Convolutions get the fan-out scale of He et al., and the head is scaled by its fan-in.
+    """
     with torch.no_grad():
         for module in stage.modules():
             if isinstance(module, nn.BatchNorm2d):

@@ -31,7 +31,7 @@ class Vision(Task):
     path = "a folder of images"
     context = frozenset({"target"})
     least_rows = 2  # of a single one BatchNorm has no statistics worth the name
-    to_lower = "--train.batch, --data.size, or take a smaller --model.kind"
+    to_lower = "--train.batch, --data.size, or choose a smaller --model.kind"
 
     def check(self, config: Config) -> None:
         kind, train, data = config.model.kind, config.train, config.data
@@ -42,7 +42,7 @@ class Vision(Task):
         source = config.model.path
         if source is not None and configuration_of(source).get(BUILT_IN) != kind:
             raise ConfigError(
-                f"--model.path {source} is no {kind} that thinwire shrink has written"
+                f"--model.path {source} is not a {kind} that thinwire shrink has written"
             )
         if data.variants and data.augment == "none":
             raise ConfigError(
@@ -71,7 +71,7 @@ class Vision(Task):
         if stages > blocks:
             raise ConfigError(
                 f"{counted(stages, 'stage')} but {kind} has {blocks} blocks: a stage needs a "
-                "block; lower --nproc or --pipeline.stages, or take a deeper --model.kind"
+                "block; lower --nproc or --pipeline.stages, or choose a deeper --model.kind"
             )
         batch, parts = config.replica_batch, config.pipeline.microbatches
         if parts <= batch < self.least_rows * parts:
@@ -94,8 +94,11 @@ class Vision(Task):
         return found
 
     def _check_activations(self, config: Config, height: int, width: int) -> None:
-        """Refuse images of a size at which one micro-batch already exceeds this machine's memory,
-        shared out among the processes; on a GPU it is the GPU that tells."""
+        """Refuse images so large that one micro-batch exceeds this machine's memory.
+
+        The processes share the activations. On a GPU nothing is checked, since it reports that
+        itself.
+        """
         memory, rows = physical_memory(), config.microbatch_rows
         needed = 4 * rows * kept(config.model.kind, height, width) // config.ranks
         if memory is not None and config.is_on_cpu and needed > memory:
