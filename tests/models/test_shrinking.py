@@ -105,7 +105,7 @@ def test_channels_stay_that_a_head_reads_in_training_alone():
     assert tw.collaborative_compress(model, 0.5, data).model(data[0][0]).shape == (8, 5)
 
 
-@pytest.mark.parametrize(("budget", "why"), [(50, "no share"), (1e-4, "out of reach")])
+@pytest.mark.parametrize(("budget", "why"), [(50, "not a fraction"), (1e-4, "out of reach")])
 def test_budgets_that_cannot_be_are_refused(budget, why):
     with pytest.raises(ValueError, match=why):
         tw.collaborative_compress(mlp(), budget, batches())

@@ -138,7 +138,7 @@ class Probe(Run):
     ) -> None:
         super().__init__(calls, Section(), is_hollow=True)
         self._drawn = drawn
-        self._recomputed, self._cut = recomputed, cut
+        self._derived, self._cut = recomputed, cut
         self.read_after: list[str] = []  # modules after which Python read unknown values
         self.opposite = Opposite(lambda: self.read_after.append(calls[max(self._at - 1, 0)]))
         self.given: list[list[Tensor]] = []  # to each call
@@ -162,7 +162,7 @@ class Probe(Run):
     def _seed(self, gate: Gate, crossing: Crossing, args: Any, named: Any) -> tuple[int, bool]:
         """Return the seed of a tensor's values, and whether it differs from the usual seed."""
         cut = self._cut
-        if crossing in self._recomputed:
+        if crossing in self._derived:
             _, values = gate.behind(crossing.leaf, args, named)
             return hash((crossing, *(str(x.tolist()) for x in values))) % 2**63, False
         is_other = cut is not None and crossing.call < cut.call and crossing not in cut.crossings

@@ -280,7 +280,8 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
     stages = []
     for index, part in enumerate(parts):
         stage = part.module
-        stage.__class__ = _class_of(type(stage))
+        kind: type = type(stage)
+        stage.__class__ = _class_of(kind)
         assert isinstance(stage, ModelStage)
         stage.stage_index, stage.num_stages = index, len(parts)
         stage.takes_lengths, stage._part = takes_lengths, part._replace(module=nn.Identity())
