@@ -151,7 +151,8 @@ def read_idx(path: Path, dimensions: int, check_size: SizeCheck) -> np.ndarray:
     size = _size(path)
     try:
         with path.open("rb") as start:  # Browsers unpack a download, and may keep its name.
-            is_packed = start.read(2) == b"\x1f\x8b"
+            magic = start.read(2)
+        is_packed = magic == b"\x1f\x8b" or (path.suffix == ".gz" and magic != bytes(2))
         most = size * (_MOST_INFLATED if is_packed else 1)
         with gzip.open(path) if is_packed else path.open("rb") as file:
             shape = _idx_shape(file.read(4 + 4 * dimensions), dimensions, path)
