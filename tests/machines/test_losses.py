@@ -94,6 +94,20 @@ def test_the_first_of_three_pipelines_loses_a_stage_and_rejoins(words, cluster):
     assert digests(other, ("model",)) == digests(cluster.run, ("model",))
 
 
+@pytest.mark.long
+def test_a_replica_that_has_missed_the_best_step_does_not_claim_it(cluster):
+    words = ["--parallel.data=2", "--parallel.elastic", "--steps=200", "--train.samples=12"]
+    words += ["--train.lr=0.05", "--train.eval-steps=5", "--train.load-best-model-at-end=true"]
+    first, second = cluster.train(*words), cluster.join()
+    cluster.until(cluster.losses)
+    os.kill(max(forks.descendants(first.pid)), signal.SIGKILL)
+    cluster.completes(first, second)
+    best = json.loads((cluster.run / "summary.json").read_text()).get("best_step")
+    if best:  # It may have been back in time.
+        assert (cluster.run / f"rank-0/step-{best:08}").is_dir()
+    assert bool(best) != ("is not in this folder" in first.out.read_text())
+
+
 def test_a_stopped_elastic_run_resumes_to_the_bit(cluster, tmp_path):
     words = ["--parallel.data=2", "--parallel.pipeline=2", "--parallel.sync-every=4", "--steps=40"]
     machines = cluster.train(*words), cluster.join()

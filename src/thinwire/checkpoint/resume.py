@@ -75,7 +75,8 @@ def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
     for line in lines:
         _say(screen, line)
     if choice is None:
-        _say(screen, "there is no complete checkpoint yet: the run starts from scratch")
+        unless = ", unless another replica has one" * (place.hub is not None)
+        _say(screen, f"there is no complete checkpoint yet: the run starts from scratch{unless}")
         return ResumedProgress()
     facts = _facts(choice, run_folder, place.rank)
     before = settings_of(facts, run_folder.folder)
@@ -316,8 +317,8 @@ def _restore_by_name(
     before, now = facts["replicas"], run.place.replicas
     replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
     line = (
-        f"written by {stages} stages on {processes} processes, now {run.config.num_stages} on "
-        f"{run.place.world_size}{replicas}: {effects}"
+        f"written by {counted(stages, 'stage')} on {counted(processes, 'process')}, now "
+        f"{run.config.num_stages} on {run.place.world_size}{replicas}: {effects}"
     )
     noted = dict(facts["journal"])
     if step < run.steps:  # its times were measured on other processes

@@ -89,7 +89,7 @@ def _with_stages(config: Config, world_size: int | None, task: Task) -> Config:
     if processes % machines:
         raise ConfigError(
             f"{counted(processes, 'process')} can't be shared by {machines} machines alike; set "
-            "--nproc, of each machine, or --machines"
+            "--nproc, the processes of each machine, or change the number of machines or replicas"
         )
     stages = pipeline.stages or cut_into
     stages = stages or (2 if in_memory and per_rank == 1 else ranks * per_rank)

@@ -141,10 +141,15 @@ def _conclude(run: Run, journal: Journal, run_folder: RunFolder, screen: Console
     """Evaluate the run's model, release what the run holds, and write its summary."""
     place = run.place
     rank_folder = checkpoint_part.rank_folder(run_folder.parts, place.rank)
-    if 0 < journal.best.step < journal.step and (
-        best := choose(run_folder, place.rank, place.world_size)[0]
-    ):
-        fetch_weights(run, run_folder, best)
+    if 0 < journal.best.step < journal.step:
+        best = choose(run_folder, place.rank, place.world_size)[0]
+        if best is not None and best.key.step == journal.best.step:
+            fetch_weights(run, run_folder, best)
+        else:  # as in a replica that was absent then
+            line = f"note: the best model, that of step {journal.best.step}, is not in this folder"
+            say(screen, f"{line}; the result here is the last model", whole=True)
+            journal.best.step = 0
+            run_folder.note(best=0)
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
         reached = final_numbers(run)
         summary = summarise(run, journal, reached)
