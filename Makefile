@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-long test-fast test-torch test-zoo test-parity test-combinations test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-long test-fast test-torch test-zoo test-parity test-combinations test-networks test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -82,6 +82,11 @@ build/bitsandbytes/installed: | $(VENV)/installed-dev
 # A short run with each pair of distributed features that is allowed: five minutes.
 test-combinations: $(VENV)/installed-dev
 	$(RUN) pytest -n 2 --dist worksteal tests/combinations.py $(ARGS)
+
+# Runs of start and join behind routers and on faulty lines, in network namespaces: four minutes.
+# They are skipped without root and nftables.
+test-networks: $(VENV)/installed-dev
+	$(RUN) pytest tests/machines/networks.py $(ARGS)
 
 # Runs of start and join that are killed, stopped and cut: ten in two minutes, or ARGS=--trials=100.
 test-chaos: $(VENV)/installed-dev

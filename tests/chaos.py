@@ -25,7 +25,7 @@ from tests.distributed.runs import TINY, digests, text_in
 from tests.network.proxy import Proxy
 from thinwire.checkpoint.metrics import read_metrics
 
-KEY = "a" * 24
+KEY = "k7qzt2mwb5xhd3rfy6cnp4ja"
 STEPS = 60
 LAYOUTS = {"2 stages": [], "4 stages": ["--nproc=2"], "2 replicas": ["--parallel.data=2"]}
 

@@ -52,7 +52,10 @@ def test_a_machine_with_the_pinned_release_is_in_the_same_run(starts_here, tmp_p
         address = f"127.0.0.1:{free.getsockname()[1]}"
     words = [*TINY, f"--data.path={text_in(tmp_path)}", "--train.epochs=1", "--out=run"]
     commands = ["start", *words, f"--address={address}", "--link.interface=lo"], ["join", address]
-    environment = os.environ | {"THINWIRE_KEY": "a" * 24, "PYTHONPATH": str(ROOT / "src")}
+    environment = os.environ | {
+        "THINWIRE_KEY": "k7qzt2mwb5xhd3rfy6cnp4ja",
+        "PYTHONPATH": str(ROOT / "src"),
+    }
     pythons = [sys.executable, pinned][:: 1 if starts_here else -1]
     machines = [
         subprocess.Popen([python, "-m", "thinwire", *command], cwd=tmp_path, env=environment)

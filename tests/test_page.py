@@ -1,14 +1,17 @@
 """A run as it is seen: the page, written and live, loggers, the trace and bars."""
 
+import contextlib
 import html
 import http.client
 import io
 import json
 import re
 import shutil
+import socket
 import statistics
 import subprocess
 import threading
+import time
 
 import pytest
 from rich.console import Console
@@ -116,6 +119,20 @@ def test_watch_answers_only_at_its_own_address(host, tmp_path):
         found.append(status("/", "other.example"))
         server.shutdown()
     assert found == [200, 200, 404, 404]
+
+
+def test_watch_closes_the_oldest_of_too_many_connections(tmp_path):
+    steps(tmp_path, 3)
+    with watch._listening(Runs([tmp_path]), None, 0) as server, contextlib.ExitStack() as stack:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        stack.callback(server.shutdown)
+        idle = []
+        for _ in range(watch.CONNECTIONS + 1):
+            idle.append(stack.enter_context(socket.create_connection(server.server_address, 10)))
+            time.sleep(0.01)  # More than a few callers at once would wait a second.
+        assert idle[0].recv(1) == b""
+        idle[-1].sendall(b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n")
+        assert idle[-1].recv(12).endswith(b"200")
 
 
 def test_a_damaged_summary_is_one_line(tmp_path, capsys):

@@ -68,6 +68,10 @@ COMMANDS = {
     "join": Command(
         "take part in the run that another machine has started", f"{_MEETING}:join", True
     ),
+    "relay": Command(
+        "let machines meet that have no open port, on any public host",
+        "thinwire.commands.relay:run",
+    ),
     "eval": Command(
         "evaluate a run with its codecs on the links, without, or with others",
         f"{_RUNS}:evaluate",

@@ -265,7 +265,7 @@ def test_a_machine_with_another_device_joins(other, words, tmp_path):
     thinwire("train", *words, "--nproc=2", "--device=cpu", "--out=cpu", cwd=tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    key = {"THINWIRE_KEY": "a" * 24}
+    key = {"THINWIRE_KEY": "k7qzt2mwb5xhd3rfy6cnp4ja"}
     words += [f"--address={address}", "--link.interface=lo", f"--device={KIND}", "--out=there"]
     with contextlib.ExitStack() as stack:
         first = launched(stack, ["start", *words], tmp_path, machine(KIND) | key)

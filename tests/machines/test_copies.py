@@ -26,6 +26,7 @@ class Wire:
     """One direction of a link to ``peer`` that carries ``rate`` bytes a second."""
 
     ended, unconfirmed_bytes, sent, _free_at = "", 0, 0, 0.0
+    yielding = property(lambda self: None, lambda self, window: None)
 
     def __init__(self, peer, rate):
         self._peer, self._rate = peer, rate
@@ -65,7 +66,7 @@ def stopped(pool, tmp_path):
     words, folder = [*TINY, f"--data.path={text_in(tmp_path)}"], tmp_path / "run"
     pool.run(run, words, str(folder), False, Ending(stop_at=3), world_size=2)
     (folder / "rank-1/references").mkdir(exist_ok=True)
-    (folder / "rank-1/references/more.rows").write_bytes(bytes(ROWS))
+    (folder / "rank-1/references/more.rows").write_bytes(os.urandom(ROWS))
     return folder
 
 

@@ -100,6 +100,19 @@ def test_a_pattern_comes_over_with_commas_in_names(cluster, tmp_path):
     cluster.completes(first, cluster.join())
 
 
+def test_paths_with_two_slashes_are_received_inside_the_folder(tmp_path, monkeypatch):
+    async def receive(name, wanted, *_):
+        written.extend(expected.path for expected in wanted.values())
+
+    texts_on(tmp_path, "a.txt", "b.txt")
+    config = read_arguments([f"--data.path=/{tmp_path}/texts/a.txt,/{tmp_path}/texts/b.txt"])
+    sources, written = inputs.sources(config, None, ["data"], console(True)), []
+    (tmp_path / "texts/a.txt").write_text("the joining machine's own file")
+    monkeypatch.setattr(inputs, "receive", receive)
+    asyncio.run(inputs.localized(sources, {}, None, console(True)))
+    assert [path.parts[0] for path in written] == ["thinwire-received"] * 2
+
+
 def test_data_are_compared_by_what_is_read_and_found_again_after_a_resume(tmp_path, monkeypatch):
     def localized():
         return asyncio.run(inputs.localized(sources, {}, None, console(True)))

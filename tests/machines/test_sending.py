@@ -21,10 +21,10 @@ from tests.parity import save
 from thinwire.commands.arguments import read_arguments
 from thinwire.console.screen import console
 from thinwire.launch import packing, receiving
+from thinwire.launch.blocks import BLOCK
 from thinwire.launch.conversation import Conversation
 from thinwire.models.files import INDEX, PARTIAL, WHOLE, tensor_file
 from thinwire.models.stored_weights import HAS_OWN_HEAD
-from thinwire.network.sealed.link import RECORD_BYTES
 from thinwire.resolving import consistency
 from thinwire.settings.config import ConfigError
 from thinwire.tasks.registry import task_of
@@ -163,7 +163,7 @@ def test_a_rank_downloads_only_the_shards_of_its_stage(tmp_path, monkeypatch):
     assert fetched == {shards[name] for name in names & shards.keys()} < {*shards.values()}
 
 
-CONTENT = random.Random(0).randbytes(4 * RECORD_BYTES)
+CONTENT = random.Random(0).randbytes(4 * BLOCK)
 
 
 def receive(records=None):
@@ -178,7 +178,7 @@ async def _receive(records):
         if len(passed) == records:
             joiner.link.end("cut")
         else:
-            passed.extend([len(data)] if channel else [])
+            passed.extend([max(0, len(data) - 1)] if channel else [])
             joiner._hear(channel, data)
 
     starter.link.send, joiner.link.send = send, starter._hear
@@ -195,7 +195,7 @@ async def _receive(records):
 def test_a_transfer_goes_on_from_the_bytes_that_have_arrived():
     with pytest.raises(ConfigError, match="cut"):
         receive(records=3)
-    assert [receive(), receive()] == [RECORD_BYTES, 0]
+    assert [receive(), receive()] == [BLOCK, 0]
 
 
 @pytest.mark.parametrize("name", ["file", ".file.part"])

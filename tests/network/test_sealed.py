@@ -15,6 +15,7 @@ from tests.network.endpoints import NODES, sealed
 from tests.network.proxy import Proxy
 from thinwire.network.sealed import dialling
 from thinwire.network.sealed.key import Key
+from thinwire.network.sealed.tickets import Way
 from thinwire.tasks.memory import resident_memory
 
 
@@ -82,7 +83,7 @@ def test_another_key_opens_no_link_even_with_a_copied_ticket():
     a, _ = sealed()
     (link,), own, other = a.node.links.values(), a.node._key, Key()
     with pytest.raises(dialling.WrongKey):
-        asyncio.run(dialling.dial(a.node.card[1:], other, link.name, dialling.DIRECT))
+        asyncio.run(dialling.dial(a.node.card[1:3], other, link.name, Way.DIRECT))
     other.caller.verify_mode = ssl.CERT_NONE
     near, far = socket.socketpair()
     greeted = []

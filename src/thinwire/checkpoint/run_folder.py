@@ -131,6 +131,10 @@ def _is_sound(content: Any) -> bool:
         and type(content.get("committed", 0)) is int
         and type(content.get("best", 0)) is int
         and type(content.get("slot", 0)) is int
+        and isinstance(sockets := content.get("sockets", {}), dict)
+        and all(
+            isinstance(pair, list) and [*map(type, pair)] == [int] * 2 for pair in sockets.values()
+        )
         and type(content.get("steps", 0)) is int
         and type(content.get("threads", 1)) is int
         and content.get("threads", 1) > 0
@@ -152,7 +156,7 @@ def discard_unbegun(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    if {path.name for path in paths} <= {_RUN, CONFIG_FILE, KEPT}:
+    if {path.name for path in paths} <= {_RUN, CONFIG_FILE, KEPT, "key"}:
         for path in paths:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
 

@@ -38,9 +38,14 @@ def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> di
     facts = doctor.machine(Path(config.checkpoint.dir or "."))
     if isinstance(world := dist.group.WORLD, SealedGroup):  # where gloo would listen is no matter
         facts |= dict.fromkeys(("address", "named"), world.transport.node.card.host)
+        own = world.transport.node.links.values()
+        used = [link.connection.congestion for link in own if link.connection]
+        facts["tcp"]["congestion"] = next(filter(None, used), None)
     ranks.barrier()
     facts |= {"time": time.time(), "thinwire": tw.__version__}
-    links = _measure_links(config, place, screen)
+    before, links = doctor.packets(), _measure_links(config, place, screen)
+    sent, repeated = (now - then for now, then in zip(doctor.packets(), before, strict=True))
+    facts["tcp"]["loss"] = repeated / sent if sent else None
     ranks.barrier()  # all compute at the same time, as in training
     model = task_of(config).model(config, data)
     facts |= {"speed": doctor.speed(place.device), "stages": _measure_stages(config, model, place)}
@@ -156,6 +161,12 @@ def _show(screen: Console, document: dict[str, Any]) -> None:
     screen.print(machines)
     for line in dict.fromkeys(f"{r['host']}: {one}" for r in rank_rows for one in r["addresses"]):
         screen.print(line, soft_wrap=True, markup=False)
+    for row in {row["host"]: row for row in rank_rows}.values():
+        congestion, loss = row["tcp"]["congestion"] or "unknown", row["tcp"]["loss"]
+        lost = "unknown" if loss is None else f"{100 * loss:.1f} %"
+        screen.print(
+            f"{row['host']}: congestion control {congestion}, packet loss {lost}", markup=False
+        )
     if document["links"]:
         table = _table(
             "link", "latency", "jitter", "Mbit/s there", "back", "both at once", "a message"

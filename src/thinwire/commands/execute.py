@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 from typing import Any
 
@@ -48,7 +49,7 @@ def execute(
             result = generate(config, place, stored, request)
         else:
             result = score(config, data, place, stored, request, screen)
-    return None if screen.quiet else result
+    return None if screen.quiet or start.leaves_summary else result
 
 
 def _folder(
@@ -74,7 +75,8 @@ def _train(
 ) -> dict[str, Any]:
     _settle_threads(config, stored, start, screen)
     try:
-        run = compare.compare if config.compare else train
+        closes = not start.leaves_summary
+        run = compare.compare if config.compare else functools.partial(train, closes=closes)
         summary = run(config, data, place, stored, screen, start.stop)
     except Stopped:
         dist.destroy_process_group()
@@ -82,7 +84,7 @@ def _train(
     if config.export_to is not None and summary.get("lost_replicas"):
         words = ["thinwire", "export", str(stored.folder), "--out", config.export_to]
         say(screen, f"not exported, since a replica was lost; run: {shell_line(*words)}", True)
-    elif config.export_to is not None:
+    elif config.export_to is not None and (closes or not config.checkpoint.copy):
         export.export_at_end(config, place, stored)
     return summary
 

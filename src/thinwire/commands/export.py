@@ -84,17 +84,30 @@ def export_at_end(config: Config, place: RankPlace, run_folder: RunFolder) -> No
         return TensorFiles([*own.values(), *_receive([*lacking.values()], scratch)])
 
     if place.rank == 0:
-        whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
-        form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
-        alone = resumed_settings.evaluated(
-            run_folder.folder, {"push": config.push, "json": config.json}
-        )
-        _write(alone, run_folder.folder, collected, choice.key.step, form, out)
-    # The export is done: repeating or extending the run must not upload again.
-    if run_folder.local_rank == 0:
-        metrics.write_config(
-            run_folder.folder, dataclasses.replace(config.draft(), export_to=None, push=None)
-        )
+        _write_as_asked(config, run_folder.folder, collected, choice.key.step)
+    elif run_folder.local_rank == 0:
+        _forget_export(config, run_folder.folder)
+
+
+def export_copy(config: Config, folder: Path) -> None:
+    """Write the model of a complete run to ``export_to``, from the shards on this machine."""
+    parts = first_replica(folder)
+    _write_as_asked(config, folder, lambda _: read(parts), parts[0].manifest["step"])
+
+
+def _write_as_asked(
+    config: Config, folder: Path, fetch: Callable[[Path], Mapping[str, Tensor]], step: int
+) -> None:
+    whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
+    form, out = "adapter" if config.lora.rank else whole, Path(str(config.export_to))
+    alone = resumed_settings.evaluated(folder, {"push": config.push, "json": config.json})
+    _write(alone, folder, fetch, step, form, out)
+    _forget_export(config, folder)
+
+
+def _forget_export(config: Config, folder: Path) -> None:
+    """Note that the export is done: repeating or extending the run must not upload again."""
+    metrics.write_config(folder, dataclasses.replace(config.draft(), export_to=None, push=None))
 
 
 def _send(path: Path) -> None:

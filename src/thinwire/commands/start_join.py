@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from thinwire.commands import relay
 from thinwire.commands.arguments import in_file, read_settings
 from thinwire.console.parser import Parser
+from thinwire.console.screen import console
+from thinwire.console.streams import lasting
 from thinwire.launch import meeting
 from thinwire.settings import by_name, resumed_settings, spelling
 from thinwire.settings.config import Config, ConfigError
@@ -16,6 +20,7 @@ from thinwire.settings.config import Config, ConfigError
 _EXAMPLES = """examples:
   thinwire start run.toml --nodes 2                 shows the line to type on the other machine
   thinwire start run.toml --send data,model --address my.example.org
+  thinwire start run.toml --via relay.example.org   without an open port; see thinwire relay
   thinwire start --resume runs/one
   thinwire start doctor run.toml                    measure machines and links instead
   thinwire start own.py --nodes 3 -- --its-option   a script that was written for torchrun
@@ -23,6 +28,8 @@ _EXAMPLES = """examples:
 _OPTIONS = {
     "nodes": "machines to begin with, this one included (default 2)",
     "send": "data, model or data,model: let machines fetch what they lack of these",
+    "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
+    "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
     "resume": "go on with the run in this folder",
 }
 #: Machines may differ in these, but a joining one gets them from the starting one.
@@ -51,11 +58,43 @@ def start(arguments: Sequence[str]) -> int:
     nodes = own.get("nodes") or str((before | values).get("machines") or 2)
     if not (nodes.isdecimal() and 0 < int(nodes[:9]) <= 1024):
         raise ConfigError(f"--nodes {nodes} is no number of machines from 1 to 1024")
+    via, token = own.get("via"), relay.given_token()
+    if via is not None and (values.get("address") or "listen" in own):
+        raise ConfigError("with --via, the others dial the relay; leave --address and --listen out")
+    if via is not None and not (via and token):
+        raise ConfigError(f"--via needs the relay's HOST:PORT, and its token in {relay.TOKEN}")
     request = meeting.StartRequest(
-        int(nodes), values.get("address"), sent, resume, script, examines
+        int(nodes),
+        values.get("address"),
+        sent,
+        resume,
+        script,
+        examines,
+        own.get("listen"),
+        via,
+        token,
     )
     config = _config(values | {"machines": int(nodes)}, before, resume)
-    return meeting.start(config, request, _check_targets)
+    code, complete = meeting.start(config, request, _check_targets)
+    if complete is not None:
+        _conclude(*complete)
+    return code
+
+
+@lasting()
+def _conclude(config: Config, folder: Path) -> None:
+    """Show the summary of a complete run, and export it from the copy on this machine."""
+    from thinwire.checkpoint.metrics import SUMMARY
+    from thinwire.commands import export
+    from thinwire.report import overview
+
+    summary, screen = json.loads((folder / SUMMARY).read_bytes()), console(config.json)
+    overview.write_report(folder, screen)
+    overview.closing(screen, summary, folder)
+    if config.export_to is not None and config.checkpoint.copy:
+        export.export_copy(config, folder)
+    if config.json:
+        print(json.dumps(summary, indent=2))
 
 
 def _check_targets(config: Config) -> None:

@@ -8,17 +8,36 @@ import itertools
 import json
 import os
 import secrets
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.disk import patiently
-from thinwire.network.sealed.dialling import spawn
-from thinwire.network.sealed.link import RECORD_BYTES, Link
+from thinwire.launch import blocks
+from thinwire.network.sealed.link import Link
+from thinwire.network.sealed.pacing import Yielding
+from thinwire.network.sealed.sockets import spawn
 
 TICK_S = 0.05
 SILENT_S = 5.0  # after which somebody is named
-_WINDOW = 8 * RECORD_BYTES  # of files under way, behind which other messages wait
+_WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
+_MESSAGE_BYTES = 1 << 28  # enough to list two million files
+
+
+class Wanted(NamedTuple):
+    """A file to fetch: its path, its most bytes, and an earlier version whose blocks are reused."""
+
+    path: Path
+    size: int
+    earlier: Path | None = None
+
+
+class Order(NamedTuple):
+    """The part of a file to send, and the digests of the blocks that the other end has."""
+
+    offset: int
+    size: int
+    known: list[str]
 
 
 class Conversation:
@@ -27,6 +46,7 @@ class Conversation:
 
     def __init__(self, name: bytes | None = None) -> None:
         self.link = Link(name or secrets.token_bytes(16), self._hear)
+        self.link.most_bytes = _MESSAGE_BYTES
         self.offered: dict[str, Path] = {}
         self._numbers = itertools.count(1)
         self._answers: dict[int, Any] = {}
@@ -44,23 +64,40 @@ class Conversation:
 
     async def fetch(
         self,
-        files: Mapping[str, Path],
+        files: Mapping[str, Wanted],
         advance: Callable[[int], object] = int,
         resumes: bool = False,
+        yields: bool = False,
     ) -> None:
-        """Write offered files to these paths, each whole or not at all. Raises OSError.
+        """Write offered files to their paths, each whole or not at all.
 
-        If this is cancelled, the other end stops sending. With ``resumes``, the beginning of a file
-        outlasts an interruption and is not sent again; the caller has to verify the result.
+        If this is cancelled, the other end stops sending.
+
+        Args:
+            files: The files by the names under which they are offered.
+            advance: Is given the number of bytes of each block that has come.
+            resumes: Whether the beginning of a file outlasts an interruption, and is not sent
+                again. The caller has to verify the result.
+            yields: Whether the transfer leaves a busy line to other connections.
+
+        Raises:
+            OSError: A file can't be read or written, or is larger than it was said to be.
         """
         if not files:
             return
-        number = next(self._numbers)
-        offsets = {name: n for name, path in files.items() if resumes and (n := arrived(path))}
-        with contextlib.closing(_writing([*files.values()], advance, resumes)) as download:
+        number, orders = next(self._numbers), {}
+        for name, (path, size, earlier) in files.items():
+            known = await blocks.digests(earlier) if earlier and earlier.is_file() else []
+            orders[name] = [arrived(path) if resumes else 0, size, known]
+
+        def note(name: str, nbytes: int, sent: int) -> None:
+            self._note_block(name, nbytes, sent, is_received=True)
+            advance(nbytes)
+
+        with contextlib.closing(_writing(files, note, resumes)) as download:
             next(download)
             self._downloads[number] = download
-            self.tell("fetch", number=number, names=[*files], offsets=offsets)
+            self.tell("fetch", number=number, orders=orders, yields=yields)
             try:
                 problem = await self._answer(number)
             finally:
@@ -106,13 +143,17 @@ class Conversation:
         self._answers[number] = value
         self._answered.set()
 
-    def on_fetch(self, number: int, names: list[str], offsets: dict[str, int]) -> None:
-        offsets = {name: max(0, int(offsets.get(name, 0))) for name in names}
-        self._uploads[number] = spawn(self._upload(number, self._served(offsets), offsets.values()))
+    def on_fetch(self, number: int, orders: dict[str, list[Any]], yields: bool) -> None:
+        checked = {
+            name: Order(max(0, int(offset)), int(size), [*map(str, known)])
+            for name, (offset, size, known) in orders.items()
+        }
+        self.link.yielding = Yielding() if yields else None
+        self._uploads[number] = spawn(self._upload(int(number), self._served(checked), checked))
 
-    def _served(self, offsets: Mapping[str, int]) -> AsyncGenerator[Path, None]:
+    def _served(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
         """Return the named files, each of which is sent before the next is asked for."""
-        paths = [self.offered[name] for name in offsets]
+        paths = [self.offered[name] for name in orders]
 
         async def each() -> AsyncGenerator[Path, None]:
             for path in paths:
@@ -122,29 +163,41 @@ class Conversation:
 
     def on_fetched(self, number: int) -> None:
         self._uploads.pop(number).cancel()
+        self.link.yielding = None
 
     async def _upload(
-        self, number: int, paths: AsyncGenerator[Path, None], offsets: Iterable[int]
+        self, number: int, paths: AsyncGenerator[Path, None], orders: Mapping[str, Order]
     ) -> None:
         try:
-            for offset in offsets:
-                with (await anext(paths)).open("rb") as file:
+            for name, (offset, size, known) in orders.items():
+                digests = iter(known)
+                with (path := await anext(paths)).open("rb") as file:
                     file.seek(offset)
-                    while not self.link.ended and (data := file.read(RECORD_BYTES)):
-                        self.link.send(number, data)
-                        self._note_sent(len(data))
-                        while self.link.unconfirmed_bytes > _WINDOW and not self.link.ended:
-                            await asyncio.sleep(0.005)
-                if self.link.ended:
-                    return
+                    # A file of references may have grown since its size was told.
+                    while block := file.read(max(0, min(blocks.BLOCK, size - file.tell()))):
+                        is_same = next(digests, None) == blocks.digest(block)
+                        self.link.send(
+                            number, data := blocks.SAME if is_same else blocks.pack(block, path)
+                        )
+                        self._note_block(name, len(block), len(data), is_received=False)
+                        if not await self._has_room():
+                            return
                 self.link.send(number, b"")
         except (OSError, ValueError) as error:
             self.tell("answer", number=number, value=f"the other machine: {error}")
         finally:
             await paths.aclose()
 
-    def _note_sent(self, count: int) -> None:
-        """Take note that ``count`` more bytes of a file are under way."""
+    async def _has_room(self) -> bool:
+        """Wait until the link can take another block; returns False if it has ended."""
+        link = self.link
+        await asyncio.sleep(0)
+        while link.unconfirmed_bytes > (2 * link.yielding.window if link.yielding else _WINDOW):
+            await asyncio.sleep(0.005)
+        return not link.ended
+
+    def _note_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
+        """Take note that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
 
 
 def _beginning(path: Path) -> Path:
@@ -157,20 +210,35 @@ def arrived(path: Path) -> int:
 
 
 def _writing(
-    paths: list[Path], advance: Callable[[int], object], resumes: bool
+    files: Mapping[str, Wanted], note: Callable[[str, int, int], object], resumes: bool
 ) -> Generator[None, bytearray, None]:
-    """Write what is sent in; nothing marks the end of a file."""
-    for path in paths:
+    """Write the blocks that are sent in; an empty message marks the end of a file."""
+    for name, (path, size, earlier) in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         temporary = _beginning(path) if resumes else path.with_name(f".part-{os.getpid()}")
         try:
             with temporary.open("ab" if resumes else "wb") as file:
                 while data := (yield):
-                    advance(file.write(data))
+                    block = (
+                        _block_of(earlier, file.tell())
+                        if data == blocks.SAME
+                        else blocks.unpack(data)
+                    )
+                    if file.tell() + len(block) > size:
+                        raise OSError(f"{name} has more than the {size:,} bytes that it should")
+                    note(name, file.write(block), len(data))
             patiently(temporary.replace, path)
         finally:
             if not resumes:
                 temporary.unlink(missing_ok=True)
+
+
+def _block_of(earlier: Path | None, offset: int) -> bytes:
+    if earlier is None:
+        raise OSError("the other machine has left out a block")
+    with earlier.open("rb") as file:
+        file.seek(offset)
+        return file.read(blocks.BLOCK)
 
 
 def below(folder: Path, name: str) -> Path:

@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import re
 import shutil
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from thinwire.checkpoint import checkpoint_part
 from thinwire.checkpoint.checkpoint_part import Content
 from thinwire.console.bar import Bar
 from thinwire.console.screen import console
 from thinwire.disk import patiently
-from thinwire.launch.conversation import TICK_S, Conversation, below
+from thinwire.launch.conversation import TICK_S, Conversation, Wanted, below
 from thinwire.settings.config import Config
+from thinwire.units import bytes_text
 
 _REST = 9  # times as long as a copy took, so that links are the run's own nine tenths of the time
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
@@ -51,7 +54,7 @@ class Copies:
         Args:
             step: The step of the checkpoint.
             machines: All machines in the order of their ranks, this one first.
-            shown: Whether to show a progress bar.
+            shown: Whether training is over, so that the copy takes the whole line and shows a bar.
             is_result: Whether the run is complete, so that the weights of one replica suffice.
 
         Raises:
@@ -66,7 +69,7 @@ class Copies:
             )
             if not all(answers := await asyncio.gather(*asked)):
                 return
-            sizes, own = dict(zip(machines, answers, strict=True)), machines[0]
+            sizes, own = dict(zip(machines, map(_checked, answers), strict=True)), machines[0]
             # this machine's own need no room twice, but for references, which change
             for name in [name for name in sizes[own] if checkpoint_part.REFERENCES not in name]:
                 (path := below(self._coming, name)).parent.mkdir(parents=True, exist_ok=True)
@@ -115,10 +118,18 @@ class Copies:
         A ``timed`` transfer is given up as soon as it falls behind a pace that ends in a minute.
         """
         paths = {
-            machine: {n: path for n in files if not (path := below(self._coming, n)).exists()}
+            machine: {
+                name: Wanted(path, size, self._earlier(name))
+                for name, size in files.items()
+                if not (path := below(self._coming, name)).exists()
+            }
             for machine, files in sizes.items()
         }
         total = sum(sizes[machine][name] for machine in paths for name in paths[machine])
+        if total > (free := shutil.disk_usage(self._folder).free):
+            raise OSError(
+                f"it has {bytes_text(total)}, and the disk has room for {bytes_text(free)}"
+            )
         began, done = time.monotonic(), 0
 
         def advance(count: int) -> None:
@@ -127,7 +138,10 @@ class Copies:
             bar.advance(count)
 
         with Bar("fetching the others' checkpoint", total, console(True, not shown)) as bar:
-            fetches = [asyncio.create_task(m.fetch(p, advance)) for m, p in paths.items()]
+            fetches = [
+                asyncio.create_task(machine.fetch(files, advance, yields=not shown))
+                for machine, files in paths.items()
+            ]
             try:
                 pending = {*fetches}
                 while pending:
@@ -141,6 +155,10 @@ class Copies:
                 for fetch in fetches:
                     fetch.cancel()
                 await asyncio.gather(*fetches, return_exceptions=True)
+
+    def _earlier(self, name: str) -> Path:
+        """Return the file of the last copy that corresponds to one of the next."""
+        return below(self._whole, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
 
     def files(self, slot: int) -> dict[str, Path]:
         """Return the files of a machine by name; manifests last, which make a part count."""
@@ -160,6 +178,13 @@ class Copies:
                 place.parent.mkdir(exist_ok=True)
                 patiently(part.rename, place)
         shutil.rmtree(self._whole, ignore_errors=True)
+
+
+def _checked(sizes: Any) -> dict[str, int]:
+    """Return the sizes of files that a machine has declared; raises OSError if they are none."""
+    if not isinstance(sizes, dict) or not all(type(n) is int and n >= 0 for n in sizes.values()):
+        raise OSError("a machine has not told the sizes of its files")
+    return sizes
 
 
 def _selected(sizes: Sizes, contents: Mapping[int, Content]) -> Sizes:

@@ -8,11 +8,18 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from rich.console import Console
+
+from thinwire.console.bar import Bar
+from thinwire.console.screen import say
 from thinwire.console.words import printable
-from thinwire.launch.conversation import Conversation
+from thinwire.launch.conversation import Conversation, Order
 from thinwire.launch.sending import Sender
 from thinwire.launch.workers import Failure
+from thinwire.network.sealed.sockets import is_loopback
+from thinwire.units import bytes_text
 
+_COPIES = "checkpoint copies"
 _LONGEST = 2000  # characters of a reason
 
 
@@ -28,7 +35,7 @@ class Guest(Conversation):
 
     Args:
         name: The name of its link.
-        addresses: The IP address at which it has reached the hub, and its own.
+        addresses: The IP address at which it has reached the hub, and its own if that is known.
         offer: Returns what the hub tells this machine when it has said its host name.
 
     Attributes:
@@ -40,7 +47,12 @@ class Guest(Conversation):
         farewell: Why the machine has left; ``is_mismatch`` says that the text names it.
         is_named: Whether all machines have been told that it is silent.
         store: The port of torch's store, at rank 0 of a run that uses gloo.
-        relayed: The ranks that this one reaches only through the hub.
+        kinds: Whether each of the run's input files is data, a model's or code.
+        transferred: The bytes of files that were sent and their sizes, by kind.
+        sent_to_ranks: The bytes that this rank has sent to others, and those sent again.
+        paths: Whether this rank's link to each other one is relayed.
+        awaited: The ranks from which this one has heard nothing for a while, each with whether
+            their link has a connection.
         unreachable: The ranks that this one does not reach, each with the system's reason.
         knocked: The step of the rank's model, while its replica waits to be admitted.
         overdue: The ranks whose messages this one has waited for too long.
@@ -59,16 +71,32 @@ class Guest(Conversation):
         self.is_named = self.is_mismatch = self.has_finished = self.is_introduced = False
         self.rank, self.attempt, self.last_slot, self.store = -1, -1, 0, 0
         self.card: list[Any] = []
-        self.relayed, self.overdue, self.unreachable = set[str](), set[str](), dict[str, str]()
+        self.overdue, self.unreachable = set[str](), dict[str, str]()
+        self.paths, self.awaited, self.sent_to_ranks = dict[str, bool](), dict[str, bool](), (0, 0)
+        self.kinds: Mapping[str, str] = {}
+        self.transferred, self._bar = dict[str, list[int]](), Bar("", 0)
         self.knocked: int | None = None
         self.on_roster: Callable[..., Any] = lambda step: None
 
-    def _served(self, offsets: Mapping[str, int]) -> AsyncGenerator[Path, None]:
-        return self.sender.packed(offsets) if self.sender else super()._served(offsets)
+    def _served(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
+        served = self.sender.packed(orders) if self.sender else super()._served(orders)
+        sizes = self.sender.sizes if self.sender else {}
+        total = sum(max(0, sizes.get(name, one.size) - one.offset) for name, one in orders.items())
+        what = "its stages" if self.sender else self._kind(next(iter(orders), ""))
+        # Plain lines, since several machines may be fetching, and others may be training.
+        screen = Console(stderr=True, force_terminal=False)
+        say(screen, f"thinwire: sending {self.host} {bytes_text(total)} of {what}")
+        self._bar = Bar(f"thinwire: sending to {self.host}", total, screen)
+        return served
 
-    def _note_sent(self, count: int) -> None:
-        if self.sender:
-            self.sender.advance(count)
+    def _kind(self, name: str) -> str:
+        return "model" if self.sender else self.kinds.get(name, _COPIES)
+
+    def _note_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
+        counts = self.transferred.setdefault(_COPIES if is_received else self._kind(name), [0, 0])
+        counts[:] = counts[0] + sent, counts[1] + nbytes
+        if not is_received:
+            self._bar.advance(nbytes)
 
     def on_machine(self, host: str) -> dict[str, Any]:
         self.host = printable(host)[:64] or "a machine"
@@ -99,11 +127,15 @@ class Guest(Conversation):
             self.tell("halt")
 
     def on_rank(self, attempt: int, rank: int, card: list[Any], store: int) -> None:
-        self.card = [str(card[0]), str(card[1]), int(card[2])]
+        outer = "" if is_loopback(self.address) else self.address
+        self.card = [str(card[0]), str(card[1]), int(card[2]), outer]
         self.attempt, self.rank, self.store = int(attempt), int(rank), int(store)
 
-    def on_relayed(self, name: str) -> None:
-        self.relayed.add(name)
+    def on_links(self, sent: int, resent: int, paths: dict[str, bool]) -> None:
+        self.sent_to_ranks, self.paths = (int(sent), int(resent)), dict(paths)
+
+    def on_waiting(self, name: str, is_connected: bool) -> None:
+        self.awaited[name] = is_connected
 
     def on_unreachable(self, name: str, why: str) -> None:
         self.unreachable[name] = str(why)[:_LONGEST]

@@ -8,7 +8,9 @@ listen. Every link carries heartbeats, so that the hub can name whoever falls si
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NoReturn
@@ -16,9 +18,11 @@ from typing import Any, NoReturn
 from thinwire.launch.conversation import SILENT_S, TICK_S
 from thinwire.launch.guest import Guest, State
 from thinwire.launch.member import Member, versions
-from thinwire.network.sealed import dialling
+from thinwire.network.sealed import dialling, sockets
+from thinwire.network.sealed.door import Door
 from thinwire.network.sealed.key import Key
 from thinwire.network.sealed.link import Link
+from thinwire.network.sealed.node import QUIET_S
 from thinwire.settings.config import Config, ConfigError
 
 CAUSE_S = 2.0  # for the machine on which something went wrong to say so
@@ -44,6 +48,7 @@ class Hub(ABC):
         self._guests: dict[bytes, Guest] = {}
         self._slots: dict[int, Guest] = {}
         self._attempt = 0
+        self._awaited_since: dict[tuple[str, int], float] = {}
         replicas = config.parallel.data if config.parallel.elastic else 1
         #: The number of machines whose ranks form one process group.
         self._span = (config.machines or 1) // replicas
@@ -60,37 +65,57 @@ class Hub(ABC):
     def _outlook(self, slot: int, is_machine: bool) -> str:
         """Return what follows from the silence of a machine or one of its ranks."""
 
+    @abstractmethod
+    def _awaited(self) -> Iterator[tuple[str, int]]:
+        """Yield a line for each thing that the run waits for, with a number that shows progress.
+
+        The number is negative if that has taken long already.
+        """
+
     async def _conclude(self, result: Guest) -> None:  # noqa: B027  only a key allows copies
         """Do what is left after the ranks have ended."""
 
-    async def lead(self, listener: socket.socket, key: Key) -> None:
-        """Serve until the run is over, and all machines that can be reached know it."""
+    def open(self, listener: socket.socket, key: Key) -> Door:
+        """Begin to accept the connections of machines and ranks."""
 
-        def enter(plain: socket.socket, name: bytes) -> None:
+        def enter(plain: sockets.Socket, name: bytes) -> None:
             here, there = (end[0] for end in (plain.getsockname(), plain.getpeername()))
-            ends = here.removeprefix("::ffff:"), there.removeprefix("::ffff:")
-            dialling.spawn(dialling.carry(plain, key, name, False, lambda: self._link(name, ends)))
+            ends = (
+                here.removeprefix("::ffff:"),
+                there.removeprefix("::ffff:") * (not plain.is_relayed),
+            )
+            sockets.spawn(dialling.carry(plain, key, name, False, lambda: self._link(name, ends)))
 
-        dialling.Door(listener, key, enter)
+        return Door(listener, key, enter)
+
+    async def lead(self) -> None:
+        """Serve until the run is over, and all machines that can be reached know it."""
         try:
             while (result := self._result()) is None:
                 await asyncio.sleep(TICK_S)
                 self._tick()
                 self._introduce()
+                self._name_awaited()
                 self._forget()
             await self._conclude(result)
             # If the run was stopped, each machine has said so.
-            code, line = (
-                result.code,
-                "" if result.code else f"complete; the result is on {result.host}",
-            )
+            code, line = result.code, "" if result.code else self._completed(result)
         except (Over, ConfigError) as end:
             result, (code, line) = None, end.args if isinstance(end, Over) else (1, f"error: {end}")
         machines = [guest for guest in self._guests.values() if guest.host]
         for guest in machines:
             guest.tell("end", code=code, line="" if guest is result else line)
         if machines:
-            await asyncio.wait([dialling.spawn(g.link.leave(1.5)) for g in machines], timeout=3)
+            await asyncio.wait([sockets.spawn(g.link.leave(1.5)) for g in machines], timeout=3)
+
+    def _completed(self, result: Guest) -> str:
+        """Return the last line of the machines that do not have the result."""
+        line = f"complete; the result is on {result.host}"
+        if not self._is_own(result):
+            slot = next(slot for slot, guest in self._slots.items() if guest is result)
+            line = f"complete; the result is in the run folder of {self._name(slot)}"
+            line += "; run thinwire export there" * (self._config.export_to is not None)
+        return line
 
     def _link(self, name: bytes, addresses: tuple[str, str]) -> Link:
         if name not in self._guests:
@@ -119,11 +144,13 @@ class Hub(ABC):
     def _dismiss(self, guest: Guest, code: int, why: str) -> None:
         guest.state = State.ENDED
         guest.tell("end", code=code, line=f"error: {why}")
-        dialling.spawn(guest.link.leave(self._config.pipeline.deadline))
+        sockets.spawn(guest.link.leave(self._config.pipeline.deadline))
 
     def _name(self, slot: int) -> str:
         first, last = slot * self._nproc, (slot + 1) * self._nproc - 1
         ranks = f"ranks {first}–{last}" if first < last else f"rank {first}"
+        if self._config.parallel.elastic and self._span > 1:
+            ranks += f", in replica {slot // self._span}"
         return f"{self._slots[slot].host} ({ranks})"
 
     def _group(self, slot: int) -> range:
@@ -161,6 +188,17 @@ class Hub(ABC):
                 guest.is_introduced = True
                 guest.tell("cards", own=own, others=others, store=ranks[0].store)
 
+    def _name_awaited(self) -> None:
+        """Say once what has made no progress for ten seconds."""
+        now, since = time.monotonic(), self._awaited_since
+        self._awaited_since = {awaited: since.get(awaited, now) for awaited in self._awaited()}
+        for awaited, began in self._awaited_since.items():
+            if now > began + (QUIET_S if awaited[1] >= 0 else 0):
+                self._awaited_since[awaited] = math.inf
+                self._say(
+                    awaited[0], [g for g in self._guests.values() if g.host and not g.is_named]
+                )
+
     def _silent(self, slot: int) -> Iterator[str]:
         """Name a machine or its ranks when they fall silent or are back.
 
@@ -175,7 +213,9 @@ class Hub(ABC):
             if guest.is_named != (guest.link.silent > SILENT_S):
                 guest.is_named = not guest.is_named
                 outlook = self._outlook(slot, guest is machine)
-                self._say(f"{name} is silent; {outlook}" if guest.is_named else f"{name} is back")
+                line = f"{name} is silent; {outlook}" if guest.is_named else f"{name} is back"
+                # A machine would read of its own silence only when that is over.
+                self._say(line, [g for g in self._slots.values() if not g.is_named])
                 for other in ranks.values() if guest is machine else ():
                     other.link.silent = 0.0  # It needs a moment more to be back.
             if guest.link.silent > self._config.pipeline.deadline:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import itertools
 import math
 import os
 import time
@@ -15,14 +16,17 @@ import torch.distributed as dist
 from thinwire.errors import LinkError
 from thinwire.launch.conversation import TICK_S, Conversation
 from thinwire.network import interfaces
-from thinwire.network.sealed import dialling, group
+from thinwire.network.sealed import dialling, group, sockets
 from thinwire.network.sealed.key import Key
 from thinwire.network.sealed.node import Card, Node
+from thinwire.network.sealed.tickets import Way
 from thinwire.network.sealed.transport import SealedTransport
 from thinwire.network.transport import ConnectionLost, Handle, TransportError
 from thinwire.settings.config import Config
 from thinwire.settings.quantities import link_ports
 from thinwire.train.place import Roster
+
+_REPORT_S = 2.0
 
 
 class HubClient:
@@ -34,7 +38,8 @@ class HubClient:
         config: The run's settings.
         rank: The rank among all processes of the run.
         size: The size of its process group: all ranks, or those of its replica if that is elastic.
-        address: The hub's IP address and port.
+        address: The host and port at which to reach the hub.
+        relay: The host and port at which ranks meet that can't reach each other.
         key: The run's key. Without one, the ranks exchange their data over gloo.
         host: The IP address at which the other ranks reach this one.
         source: The IP address to dial from, or "" for any.
@@ -48,6 +53,7 @@ class HubClient:
         rank: int,
         size: int,
         address: Sequence[Any],
+        relay: Sequence[Any],
         key: str | None,
         host: str,
         source: str,
@@ -67,12 +73,13 @@ class HubClient:
             if name := interfaces.interface_of(host):
                 os.environ[interfaces.GLOO] = name
             self._store = None if rank else self._connect_store(host, 0)
-        hub = address[0], address[1]
-        self._node = Node(self._key, hub, host, link_ports(config.link) or [0], source)
+        self._node = Node(
+            self._key, (relay[0], relay[1]), host, link_ports(config.link) or [0], source
+        )
 
         async def connect() -> _Line:
             line = _Line(self._node, connects=not self._uses_gloo)
-            dialling.Caller(line.link, [hub], self._key, source)
+            dialling.Caller(line.link, (address[0], address[1]), self._key, source)
             store = self._store.port if self._store else 0
             line.tell("rank", attempt=attempt, rank=rank, card=self._node.card, store=store)
             return line
@@ -107,9 +114,10 @@ class HubClient:
 
         async def reaches(card: Card) -> bool:
             try:
-                (await dialling.dial(card[1:], self._key, bytes(16), dialling.DIRECT)).close()
+                address, wanted = (card.host, card.port), card.name.encode()
+                (await dialling.dial(address, self._key, b"", Way.DIRECT, wanted=wanted)).close()
             except OSError as error:
-                self._line.tell("unreachable", name=card.name, why=dialling.reason(error))
+                self._line.tell("unreachable", name=card.name, why=sockets.reason(error))
                 return False
             return True
 
@@ -123,10 +131,7 @@ class HubClient:
             time.sleep(TICK_S / 5)
 
     def _tell(self, kind: str, **values: Any) -> None:
-        async def tell() -> None:
-            self._line.tell(kind, **values)
-
-        self._node.run(tell())
+        self._node.call(lambda: self._line.tell(kind, **values))
 
     def join(self, step: int) -> Roster:
         self._tell("knock", step=step)
@@ -151,6 +156,7 @@ class HubClient:
 
     def close(self) -> None:
         """Leave all links, once everything that was sent has arrived."""
+        self._node.call(self._line.report)
         self._node.close()
 
 
@@ -168,7 +174,27 @@ class _Line(Conversation):
         self._node, self._connects = node, connects
         self.cards, self.store, self.admission = list[Card](), 0, dict[str, Any]()
         node.links["hub"] = self.link
-        node.on_relay = lambda name: self.tell("relayed", name=name)
+        node.on_waiting = lambda name: node.call(lambda: self._tell_waiting(name))
+        if connects:
+            sockets.spawn(self._keep_reporting())
+
+    def _tell_waiting(self, name: str) -> None:
+        self.tell("waiting", name=name, is_connected=bool(self._node.links[name].connections))
+
+    def report(self) -> None:
+        """Tell the hub how many bytes this rank has sent, and over which paths."""
+        links = {name: link for name, link in self._node.links.items() if link is not self.link}
+        self.tell(
+            "links",
+            sent=sum(link.sent_bytes for link in links.values()),
+            resent=sum(link.resent_bytes for link in links.values()),
+            paths={name: link.is_relayed for name, link in links.items() if link.connections},
+        )
+
+    async def _keep_reporting(self) -> None:
+        for pause in itertools.chain([0.5] * 10, itertools.repeat(_REPORT_S)):
+            await asyncio.sleep(pause)
+            self.report()
 
     def on_cards(self, own: list[list[Any]], others: list[list[Any]], store: int) -> None:
         self.store, self.cards = int(store), [Card(*card) for card in own]

@@ -19,7 +19,9 @@ from thinwire.launch.conversation import Conversation, below
 from thinwire.launch.receiving import Expected, receive
 from thinwire.settings.config import Config, ConfigError
 
-_OF_MODELS = (".json", ".safetensors", ".txt", ".model", ".jinja")
+#: The endings of a model's configuration, its weights, and the files of its tokenizer.
+_OF_MODELS: tuple[str, ...] = (".json", ".safetensors", ".txt", ".model", ".jinja")
+_OF_MODELS += (".spm", ".codes", ".bpe", ".vocab", ".tiktoken", ".tokenizer")
 RECEIVED = Path("thinwire-received")
 
 

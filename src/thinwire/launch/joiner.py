@@ -6,19 +6,23 @@ import asyncio
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from thinwire.console import plugins
 from thinwire.console.screen import console
 from thinwire.launch import inputs, preparing, processes, receiving
-from thinwire.launch.conversation import SILENT_S, below
+from thinwire.launch.conversation import SILENT_S, Wanted, below
 from thinwire.launch.member import Member
 from thinwire.launch.requests import DoctorRequest, as_json
 from thinwire.launch.workers import Workers
-from thinwire.network.sealed.dialling import Address, WrongKey, reason, spawn
+from thinwire.network import interfaces
+from thinwire.network.sealed.dialling import NoRun, WrongKey
 from thinwire.network.sealed.key import Key
+from thinwire.network.sealed.node import QUIET_S
+from thinwire.network.sealed.sockets import Address, reason, spawn
 from thinwire.planning.machine import check_machine
 from thinwire.resolving import device
 from thinwire.settings import by_name
@@ -34,17 +38,18 @@ class Joiner(Member):
     """Takes settings, code and files from a hub that has the run's key.
 
     Args:
-        hub: The addresses of the hub.
+        hub: The address of the hub, or of its relay.
         key: The run's key.
         own: The settings that this machine has chosen for itself.
         folder: The run folder, if the run has been started on this machine.
     """
 
     def __init__(
-        self, hub: Sequence[Address], key: Key, own: Mapping[str, Any], folder: Path | None = None
+        self, hub: Address, key: Key, own: Mapping[str, Any], folder: Path | None = None
     ) -> None:
         super().__init__(hub, key, "" if folder else address_of(own.get("link.interface")))
         self._own, self._starts, self._folder = own, folder is not None, folder or Path()
+        self._began = time.monotonic()
         self._stages: Path | None = None  # the folder that receives this machine's stages
 
     def _command(self, folder: Path) -> str:
@@ -67,10 +72,9 @@ class Joiner(Member):
             if link.down > self._config.pipeline.first_deadline:
                 self._leave(1, f"{where} has not answered for {link.down:.0f} s")
             elif error is not None:
-                self.on_say(
-                    f"waiting for {where} ({reason(error)}): does thinwire start run there, and is "
-                    "the port open?"
-                )
+                self.on_say(f"waiting for {where} ({reason(error)}): {self._advice(error)}")
+            elif time.monotonic() > self._began + QUIET_S:
+                self.on_say(f"waiting for {where}, which answers, to send the run's settings")
         elif link.ended or link.silent > SILENT_S:
             host, deadline = self._offer["host"], self._config.pipeline.deadline
             again = f"type there: {self._offer['again']}, then its new line here"
@@ -81,9 +85,18 @@ class Joiner(Member):
                     f"if it is gone, {again}",
                 )
             else:
+                who = f"{host} or its relay" if self._caller.has_relay else host
                 self.on_say(
-                    f"{host} is silent; waiting up to {deadline:g} s. If it has died, {again}"
+                    f"{who} is silent; waiting up to {deadline:g} s. If it has died, {again}"
                 )
+
+    def _advice(self, error: OSError) -> str:
+        if isinstance(error, NoRun):
+            return "does thinwire start --via run, and is this the key that it has shown?"
+        advice = "does thinwire start run there, and is the port open?"
+        if interfaces.is_private(self._caller.address[0]):
+            advice += " That address is private, so only machines in its network reach it."
+        return f"{advice} Behind a router, it needs a forwarded port, or a relay and --via"
 
     async def _prepare(self) -> None:
         offer = await self._greet()
@@ -112,9 +125,10 @@ class Joiner(Member):
             self.on_say(line)
         if offer["run"]:
             self._folder = self._own_folder(offer["folder"], offer["run"])
+            shown = "each replica's first machine" if config.parallel.elastic else offer["host"]
             self.on_say(
                 f"ready on {device.chosen(self._config.device)}, with the folder "
-                f"{self._folder}; progress shows on {offer['host']}"
+                f"{self._folder}; progress shows on {shown}"
             )
 
     def _tell_ready(self) -> None:
@@ -189,14 +203,16 @@ class Joiner(Member):
         for mark in self.checkpoints.glob(f"rank-*/{HELD.format('*')}"):
             mark.unlink(missing_ok=True)
 
-    def on_go(self, copies: list[str], resumed: bool, **orders: Any) -> None:
+    def on_go(self, copies: dict[str, int], resumed: bool, **orders: Any) -> None:
         self._work = spawn(self._go(copies, resumed, orders))
 
-    async def _go(self, copies: list[str], resumed: bool, orders: dict[str, Any]) -> None:
+    async def _go(self, copies: dict[str, int], resumed: bool, orders: dict[str, Any]) -> None:
         """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
         from thinwire.checkpoint import run_folder
 
-        await self.fetch({name: below(self.checkpoints, name) for name in copies})
+        await self.fetch(
+            {n: Wanted(below(self.checkpoints, n), size) for n, size in copies.items()}
+        )
         if self._config.parallel.elastic:  # so that it gets the same data shard next time
             run_folder.note(self._folder, slot=orders["slot"])
         offer = {name: self._offer[name] for name in ("script", "revision", "has_own_head")}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import getpass
 import json
@@ -11,9 +12,10 @@ import shlex
 import socket
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from thinwire.console.screen import console, waiting
 from thinwire.console.streams import lasting
@@ -22,22 +24,36 @@ from thinwire.launch import inputs, preparing, processes
 from thinwire.launch.joiner import Joiner, load_and_check
 from thinwire.launch.messages import say
 from thinwire.network import interfaces
-from thinwire.network.sealed import dialling
-from thinwire.network.sealed.key import Key
+from thinwire.network.sealed import dialling, sockets
+from thinwire.network.sealed.key import Key, is_weak
 from thinwire.resolving import consistency, device
 from thinwire.resolving.resolve import Launcher, resolve
 from thinwire.settings import by_name
-from thinwire.settings.address import PORT, address_of, parse
+from thinwire.settings.address import PORT, MeetingPoint, address_of, is_here, listen_at, parse
 from thinwire.settings.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.settings.quantities import link_ports
 
+if TYPE_CHECKING:
+    from thinwire.launch.recovering_hub import RecoveringHub
+
 KEY = "THINWIRE_KEY"
+_KEY_FILE = "key"  # in the run folder
+_RELAY_S = 8.0  # for a relay to come up
 
 
 @dataclasses.dataclass(frozen=True)
 class StartRequest:
-    """``nodes``: machines to begin with. ``sent``: ``data``, ``model``. ``script``: a file and its
-    arguments, to run instead of training. ``examines``: as ``doctor``."""
+    """The options of ``thinwire start`` that are no settings of the run.
+
+    Attributes:
+        nodes: The number of machines to begin with.
+        address: The name and port at which the others reach this machine.
+        sent: Which of ``data`` and ``model`` other machines may fetch.
+        script: A file and its arguments, to run instead of training.
+        examines: Whether to measure, as ``doctor`` does, instead of training.
+        listen: The port to listen at, if it differs from that of ``address``.
+        via: The relay at which the others find this machine, and ``token`` its token.
+    """
 
     nodes: int
     address: str | None = None
@@ -45,23 +61,35 @@ class StartRequest:
     resume: Path | None = None
     script: Sequence[str] = ()
     examines: bool = False
+    listen: str | None = None
+    via: str | None = None
+    token: str = ""
+
+
+class Result(NamedTuple):
+    """How a run has ended: the exit code, and the settings and folder of a run that is complete."""
+
+    code: int
+    complete: tuple[Config, Path] | None = None
 
 
 @lasting()
-def start(config: Config, request: StartRequest, check: Callable[[Config], None]) -> int:
-    """Lead a run that other machines join, and return the exit code.
+def start(config: Config, request: StartRequest, check: Callable[[Config], None]) -> Result:
+    """Lead a run that other machines join.
 
+    The caller shows the summary of a complete run, since only now all its traffic is known.
     ``check`` is given the resolved settings. Raises ConfigError.
     """
-    key, (listener, address) = _key(os.environ.get(KEY)), _listening(config, request.address)
+    key, (listener, point) = _own_key(request.resume), _listening(config, request)
     consistency.check_out(config)
+    if request.via:
+        sockets.run(_check_relay(point, request.token, key))
     with waiting(console(config.json), "loading torch …"):
         processes.preload(["numpy", "thinwire.launch.recovering_hub"])
         if not request.script:
             config = resolve(config, Launcher(nodes=request.nodes), say)
         load_and_check(config, trains=not request.script)
     from thinwire.checkpoint import run_folder
-    from thinwire.launch.recovering_hub import RecoveringHub
 
     check(config)
     if not request.script and (line := device.unused(config.device)):
@@ -72,19 +100,127 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
         folder = request.resume or run_folder.create(config)
         offer |= {"run": run_folder.read(folder)["run"], "folder": folder.absolute().name}
         offer["again"] = _again(folder, request)
-    others = counted(request.nodes - 1, "other machine") if request.nodes > 1 else "others"
-    say(f"type on {others}: thinwire join {shlex.quote(address)} --key {key.text}")
+        _keep_key(key, folder / _KEY_FILE)
+    _invite(request, point, listener.getsockname()[1], key)
+    if config.parallel.elastic and offer["run"]:
+        say("training is elastic: replicas may leave and join, and the others go on")
+    hubs: list[RecoveringHub] = []
 
     async def lead() -> int:
-        host, port, *_ = listener.getsockname()
-        own = Joiner([("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)], key, {}, folder)
-        hub = RecoveringHub(config, offer, own, folder, request.nodes)
-        return (await asyncio.gather(own.attend(), hub.lead(listener, key)))[0]
+        from thinwire.launch.recovering_hub import RecoveringHub
 
-    code = dialling.run(lead())
+        host, port, *_ = listener.getsockname()
+        own = Joiner(("127.0.0.1" if host in ("::", "0.0.0.0") else host, port), key, {}, folder)
+        hubs.append(hub := RecoveringHub(config, offer, own, folder, request.nodes))
+        door = hub.open(listener, key)
+        if request.via:
+            own.relay, report = (point.host, point.port), _relay_reporter(point)
+            sockets.spawn(dialling.listen_via(own.relay, request.token, key, door.accept, report))
+        return (await asyncio.gather(own.attend(), hub.lead()))[0]
+
+    code = sockets.run(lead())
+    if offer["run"]:
+        _note_totals(folder, hubs[0], bool(config.parallel.elastic))
     if code and offer["run"] and request.resume is None:
         run_folder.discard_unbegun(folder)
-    return code
+    return Result(
+        code, (config, folder) if offer["run"] and hubs[0].has_result and not code else None
+    )
+
+
+def _invite(request: StartRequest, point: MeetingPoint, port: int, key: Key) -> None:
+    """Show the line for the other machines, and what may keep them from reaching ``port``."""
+    others = counted(request.nodes - 1, "other machine") if request.nodes > 1 else "others"
+    say(f"type on {others}: thinwire join {shlex.quote(point.typed)} --key {key.text}")
+    if not request.via and (line := _reachability(point, port, request)):
+        say(f"note: {line}")
+
+
+def _note_totals(folder: Path, hub: RecoveringHub, is_elastic: bool) -> None:
+    """Keep the bytes of all sockets for a resumed run, and add them to a complete one's summary."""
+    from thinwire.checkpoint import metrics, run_folder
+    from thinwire.launch.totals import completed
+
+    with contextlib.suppress(OSError, ValueError):  # as on a full disk, which has been reported
+        run_folder.note(folder, sockets=hub.totals.sums)
+        if hub.has_result:
+            summary = json.loads((folder / metrics.SUMMARY).read_bytes())
+            rest = "other replicas and overhead" if is_elastic else "other overhead"
+            summary["traffic"] = completed(summary["traffic"], hub.totals.sums, rest)
+            metrics.write_json(folder / metrics.SUMMARY, summary)
+
+
+async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:
+    """Raise ConfigError unless the relay takes the run within a few seconds."""
+    end = time.monotonic() + _RELAY_S
+    while True:
+        try:
+            (await dialling.register((point.host, point.port), token, key)).close()
+            return 0
+        except OSError as error:
+            if isinstance(error, dialling.WrongKey) or time.monotonic() > end:
+                raise ConfigError(f"--via: {_relay_fault(point, error)}") from None
+        await asyncio.sleep(0.2)
+
+
+def _relay_fault(point: MeetingPoint, error: OSError) -> str:
+    advice = "does thinwire relay run there, and is the port open?"
+    if isinstance(error, dialling.WrongKey):
+        advice = "name a relay, and set THINWIRE_RELAY_TOKEN to its token"
+    return f"the relay at {point} does not take this run ({sockets.reason(error)}); {advice}"
+
+
+def _relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None]:
+    """Return a function that says when the relay is lost, and when it is back."""
+    shown: list[type] = []
+
+    def report(error: OSError | None) -> None:
+        if error is None and shown:
+            shown.clear()
+            say("the relay is back")
+        elif error is not None and (not shown or shown[-1] is not type(error) is dialling.WrongKey):
+            shown.append(type(error))
+            say(f"{_relay_fault(point, error)} Trying again.")
+
+    return report
+
+
+def _reachability(point: MeetingPoint, port: int, request: StartRequest) -> str | None:
+    """Return a note if machines in other networks may not reach this one at ``point``."""
+    interface = interfaces.interface_of(point.host)
+    if interface is None:
+        is_own = sockets.is_loopback(point.host)
+        with contextlib.suppress(ConfigError):
+            is_own = is_here(point.addresses("--address"))
+        other = "" if request.listen else "; --listen names another port here"
+        forward = f"its port {point.port} must be forwarded to port {port} here{other}"
+        return None if is_own else f"{point.host} is not this machine's own address, so {forward}"
+    if not interfaces.is_private(point.host) or "VPN" in interfaces.kind_of(interface, point.host):
+        return None
+    return (
+        f"{point.host} is a private address, which only machines in this network reach. For "
+        f"others, forward port {port} of the router and give its name as --address, or run "
+        "thinwire relay on a public host and give that as --via"
+    )
+
+
+def _own_key(resumed: Path | None) -> Key:
+    """Return the key that the environment names, or that of a resumed run, or a new one."""
+    text = os.environ.get(KEY) or None
+    if text is not None and is_weak(_key(text).text):
+        raise ConfigError(f"{KEY} is easy to guess; leave it out to get a random key")
+    if text is None and resumed is not None:
+        with contextlib.suppress(OSError, ValueError):  # Earlier releases have kept none.
+            return Key((resumed / _KEY_FILE).read_text("ascii"))
+    return _key(text)
+
+
+def _keep_key(key: Key, path: Path) -> None:
+    try:
+        with open(path, "w", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            file.write(f"{key.text}\n")
+    except OSError as error:
+        raise ConfigError(f"can't write {path}: {error.strerror}") from None
 
 
 @lasting()
@@ -92,12 +228,13 @@ def join(address: str, key_text: str | None, own: Mapping[str, Any]) -> int:
     """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
     point = parse(address, "join", may_be_here=True)
     link_ports(by_name.build({"link.ports": own.get("link.ports")}).link)
-    hub, key = point.addresses("join"), _key(key_text or os.environ.get(KEY) or _asked_key())
+    point.addresses("join")  # which refuses a name that is not known
+    key = _key(key_text or os.environ.get(KEY) or _asked_key())
 
     async def attend() -> int:
-        return await Joiner(hub, key, own).attend()
+        return await Joiner((point.host, point.port), key, own).attend()
 
-    return dialling.run(attend())
+    return sockets.run(attend())
 
 
 def _asked_key() -> str:
@@ -116,20 +253,28 @@ def _key(text: str | None) -> Key:
         raise ConfigError(f"can't write a temporary file: {error}") from None
 
 
-def _listening(config: Config, address: str | None) -> tuple[socket.socket, str]:
-    """Open the one port; returns its socket, and what the others are to dial."""
+def _listening(config: Config, request: StartRequest) -> tuple[socket.socket, MeetingPoint]:
+    """Open the one port; returns its socket, and the point that the others dial."""
     host = address_of(config.link.interface)
-    place = parse(address or host or interfaces.outward(), may_be_here=True)
-    ports = [place.port] if place.port != PORT else link_ports(config.link) or [PORT]
+    if request.via:
+        point, ports = parse(request.via, "--via", may_be_here=True), [0]
+        host = "127.0.0.1"  # Only this machine's own processes dial it.
+    else:
+        point = parse(request.address or host or interfaces.outward(), may_be_here=True)
+        ports = [point.port] if point.port != PORT else list(link_ports(config.link) or [PORT])
+    if request.listen:
+        chosen, port = listen_at(request.listen)
+        host, ports = chosen or host, [port]
     try:
-        listener = dialling.listening(host, ports)
+        listener = sockets.listening(host, ports)
     except OSError as error:
+        why = sockets.reason(error)
         raise ConfigError(
-            f"port {ports[0]} can't be used ({dialling.reason(error)}); name another with "
-            "--link.ports"
+            f"port {ports[0]} can't be used ({why}); name another with --listen"
         ) from None
-    shown, port = f"[{place.host}]" if ":" in place.host else place.host, listener.getsockname()[1]
-    return listener, shown if port == PORT else f"{shown}:{port}"
+    if request.via or (request.listen and request.address and ":" in request.address):
+        return listener, point
+    return listener, MeetingPoint(point.host, listener.getsockname()[1])
 
 
 def _offer(config: Config, request: StartRequest) -> dict[str, Any]:
@@ -185,5 +330,6 @@ def _inputs(config: Config, request: StartRequest, scratch: Path) -> dict[str, A
 
 def _again(folder: Path, request: StartRequest) -> str:
     words = ["thinwire", "start", "--resume", str(folder), "--nodes", str(request.nodes)]
-    words += ["--address", request.address] if request.address else []
+    for name in ("address", "listen", "via"):
+        words += [f"--{name}", value] if (value := getattr(request, name)) else []
     return shell_line(*words, *(["--send", ",".join(request.sent)] if request.sent else []))

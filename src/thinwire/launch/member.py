@@ -7,7 +7,7 @@ import math
 import socket
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -19,8 +19,9 @@ from thinwire.launch.conversation import TICK_S, Conversation
 from thinwire.launch.messages import aborted_line, say
 from thinwire.launch.workers import SAME_S, Failure, Workers
 from thinwire.network import interfaces
-from thinwire.network.sealed.dialling import Address, Caller, WrongKey, spawn
+from thinwire.network.sealed.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.sealed.key import Key
+from thinwire.network.sealed.sockets import Address, spawn
 from thinwire.settings.config import Config, ConfigError
 
 _CLOCK_S = 60.0
@@ -36,16 +37,17 @@ class Member(Conversation, ABC):
     """This machine's side of the conversation with the hub.
 
     Args:
-        hub: The addresses of the hub.
+        hub: The address of the hub, or of its relay.
         key: The run's key, or None if it has none.
         source: The IP address to dial from, or "" for any.
 
     Attributes:
+        relay: On the hub's machine, the relay at which its ranks meet others, if there is one.
         stop_others: On the hub's machine, asks other machines to stop the run if this one's ranks
             are not training; it returns whether there are any.
     """
 
-    def __init__(self, hub: Sequence[Address], key: Key | None, source: str = "") -> None:
+    def __init__(self, hub: Address, key: Key | None, source: str = "") -> None:
         super().__init__()
         self._key, self._source, self._folder = key, source, Path()
         self._caller = Caller(self.link, hub, key or Key.public(), source)
@@ -53,8 +55,9 @@ class Member(Conversation, ABC):
         self._workers: Workers | None = None
         self._work: asyncio.Task[None] | None = None
         self._result: int | Failure | None = None  # of this machine's ranks
-        self._said, self._asked_others_at = list[str](), math.inf
+        self._said, self._asked_others_at = "", math.inf
         self._code: int | None = None
+        self.relay: Address | None = None
         self.stop_others: Callable[[int], bool] = lambda number: False
 
     @abstractmethod
@@ -113,8 +116,9 @@ class Member(Conversation, ABC):
         return f"{name} is {here} here and {there} on {offer['host']}"
 
     def _is_hub_gone(self) -> bool:
-        error = self._caller.error
-        return bool(self.link.ended) or isinstance(error, ConnectionRefusedError | WrongKey)
+        # A relay that refuses connections is only being restarted.
+        refusals = (RunEnded,) if self._caller.has_relay else (ConnectionRefusedError, WrongKey)
+        return bool(self.link.ended) or isinstance(self._caller.error, refusals)
 
     def _leave(self, code: int, why: str, is_mismatch: bool = False) -> None:
         if self._code is None:
@@ -142,9 +146,8 @@ class Member(Conversation, ABC):
         return 0 <= time.monotonic() - self._asked_others_at < SAME_S
 
     def on_say(self, line: str) -> None:
-        if line not in self._said and self._code is None:
-            # The addresses of a hub take turns, and the error of each is shown once.
-            self._said = [*self._said, line] if self._caller.error and not self._offer else [line]
+        if line != self._said and self._code is None:
+            self._said = line
             say(printable(line))
 
     def on_end(self, code: int, line: str) -> None:
@@ -154,10 +157,10 @@ class Member(Conversation, ABC):
 
     async def _run(self, workers: Workers, orders: Mapping[str, Any], **job: Any) -> None:
         """Run this machine's ranks, and tell the hub how they have ended."""
-        address = self._caller.address
-        host = self._host(str(orders["host"])) or interfaces.address_towards(address[0])
+        host = self._host(str(orders["host"])) or interfaces.address_towards(self._caller.reached)
         job["hub"] = {
-            "address": address,
+            "address": self._caller.address,
+            "relay": self.relay or self._caller.address,
             "key": self._key and self._key.text,  # the workers' folder is this user's alone
             "host": host,
             "source": self._source,

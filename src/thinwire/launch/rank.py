@@ -65,6 +65,7 @@ def run(job: dict[str, Any], scratch: Path, local_rank: int) -> int:
         stop=Stop(phase_writer(scratch) if keeps_phase else None, speaks=local_rank == 0),
         to_lower=task_of(config).to_lower,
         is_new=not job["resumed"],
+        leaves_summary=bool(offer) and rank < size and job["request"] is None,
     )
     threading.Thread(target=_listen, args=(start.stop,), daemon=True).start()
     # the starter passes an interrupt on; some supervisors send SIGTERM to all processes at once

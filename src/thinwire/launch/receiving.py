@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,11 +19,13 @@ from thinwire.console.bar import Bar
 from thinwire.console.screen import say
 from thinwire.console.words import counted
 from thinwire.disk import patiently
-from thinwire.launch.conversation import TICK_S, Conversation, arrived
+from thinwire.launch.conversation import TICK_S, Conversation, Wanted, arrived
 from thinwire.settings.config import ConfigError
+from thinwire.units import bytes_text
 
 DIGEST = ".xxh3"  # the ending of the file that has the digest of a tensor's file
-_SEAT = ".slot"
+_SLOT = ".slot"
+_HEADER = 1 << 16  # bytes that the file of a tensor may have beside its values
 _BLOCK = 1 << 22  # bytes that are hashed between two turns of the event loop
 
 
@@ -46,7 +49,7 @@ async def receive(
         async with _locked(folder):
             files = await _lacking(what, files, screen)
             for _ in range(2):
-                await _fetch(what, files, starter, screen)
+                await _fetch(what, files, folder, starter, screen)
                 files = await _lacking(what, files, screen)
         if files:
             raise OSError(f"{min(files)} has arrived damaged twice; has it changed there?")
@@ -72,7 +75,7 @@ async def _locked(folder: Path) -> AsyncIterator[None]:
 
 
 async def _fetch(
-    what: str, files: Mapping[str, Expected], starter: Conversation, screen: Console
+    what: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
 ) -> None:
     if damaged := [file.path for file in files.values() if file.path.exists()]:
         count = counted(len(damaged), "damaged file")
@@ -80,9 +83,11 @@ async def _fetch(
     paths = {}
     for name, file in files.items():
         if file.digest is None:
-            paths[name + DIGEST] = file.path.with_name(file.path.name + DIGEST)
-        paths[name] = file.path
+            paths[name + DIGEST] = Wanted(file.path.with_name(file.path.name + DIGEST), 64)
+        paths[name] = Wanted(file.path, file.size + _HEADER * (file.digest is None))
     total = sum(file.size - arrived(file.path) for file in files.values())
+    if files and total > (free := shutil.disk_usage(folder).free):
+        raise OSError(f"it has {bytes_text(total)}, and the disk has room for {bytes_text(free)}")
     with Bar(f"fetching {what}", total, screen) as bar:
         await starter.fetch(paths, bar.advance, resumes=True)
 
@@ -124,7 +129,7 @@ async def receive_stages(
     for name, size in sizes.items():
         if not re.fullmatch(r"[0-9a-f]{16}\.safetensors", name) or not isinstance(size, int):
             raise ConfigError(f"the starting machine offers {name!r}, which is no tensor's file")
-    for name, value in ((PARTIAL, partial), (_SEAT, slot)):
+    for name, value in ((PARTIAL, partial), (_SLOT, slot)):
         (temporary := folder / f".part-{os.getpid()}").write_text(json.dumps(value), "utf-8")
         patiently(temporary.replace, folder / name)
     files = {name: Expected(folder / name, size) for name, size in sizes.items()}
@@ -134,5 +139,5 @@ async def receive_stages(
 def last_slot(folder: Path) -> int:
     """Return the slot whose stages were fetched into ``folder`` most recently, or 0."""
     with contextlib.suppress(OSError, ValueError):
-        return int((folder / _SEAT).read_bytes())
+        return int((folder / _SLOT).read_bytes())
     return 0

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import collections
-import itertools
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -26,10 +25,12 @@ from thinwire.launch.hub import CAUSE_S, GONE_S, Hub
 from thinwire.launch.member import Member
 from thinwire.launch.quorum import Quorum
 from thinwire.launch.sending import Sender
-from thinwire.network.sealed import dialling
+from thinwire.launch.totals import Totals
+from thinwire.network.sealed import sockets
 from thinwire.settings.config import Config
 
 _TRIES = 3  # to start killed ranks again without a new checkpoint
+_KINDS = {"data": "data", "model": "model"}
 _NO_COPY = "note: for eval and export, copy the others' folders rank-… here"
 
 
@@ -44,9 +45,17 @@ class RecoveringHub(Hub):
     ) -> None:
         super().__init__(config, {n: x for n, x in offer.items() if n != "stages"}, own)
         self._folder, self._nodes, self._stages = folder, nodes, offer["stages"]
-        self._files = inputs.offered([inputs.Source(*source) for source in offer["sources"]])
+        sources = [inputs.Source(*source) for source in offer["sources"]]
+        self._files = inputs.offered(sources)
+        self._kinds = {
+            name: _KINDS.get(source.setting.partition(".")[0], "code")
+            for source in sources
+            for name in inputs.offered([source])
+        }
+        self.totals = Totals(run_folder.read(folder).get("sockets", {}) if offer["run"] else {})
+        self.has_result = False
         self._vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
-        self._relayed = set[frozenset[int]]()
+        self._paths: dict[tuple[int, int], bool] = {}  # by two slots, whether it is relayed
         self._tries = collections.Counter[tuple[str, int]]()
         self._copies = Copies(Path(config.checkpoint.dir or folder), config)
         self._copying: asyncio.Task[None] | None = None
@@ -62,7 +71,7 @@ class RecoveringHub(Hub):
         own.stop_others = self._stop_others
 
     def _welcome(self, guest: Guest) -> Mapping[str, Any]:
-        guest.offered = self._files
+        guest.offered, guest.kinds = self._files, self._kinds
         return self._offer
 
     def _tick(self) -> None:
@@ -71,8 +80,44 @@ class RecoveringHub(Hub):
         self._begin()
         if self._is_elastic:
             self._watch_replicas()
-        self._name_relayed()
+        self._name_paths()
         self._keep_copy()
+        self._count()
+
+    def _count(self) -> None:
+        for guest in self._guests.values():
+            self.totals.note(guest, not self._is_own(guest) and not 0 <= guest.rank < self._nproc)
+
+    def _awaited(self) -> Iterator[tuple[str, int]]:
+        machines = [g for g in self._guests.values() if g.host and g.link.connection]
+        for guest in (guest for guest in machines if guest.state is State.BUSY):
+            sent = sum(sent for sent, _ in guest.transferred.values())
+            yield f"waiting for {guest.host} to check its files and its device", sent
+        if not self._attempt and (lacking := self._nodes - len(machines)) > 0:
+            yield f"waiting for {counted(lacking, 'more machine')} to join", 0
+        ranks = self._ranks()
+        for slot, guest in self._slots.items():
+            if guest.state is State.RUNNING and not guest.is_named and not self._ranks([slot]):
+                yield f"waiting for the ranks on {guest.host} to start", guest.attempt
+        for replica in self._quorum.waiting():
+            what = "the next exchange" if self._quorum.members else "the others to load the model"
+            yield f"replica {replica} waits for {what}", self._quorum.generation
+        by_name = {guest.card[0]: rank for rank, guest in ranks.items()}
+        for rank, guest in ranks.items():
+            for name in guest.awaited.keys() & by_name.keys():
+                other = ranks[by_name[name]]
+                is_connected = guest.awaited[name]
+                if not is_connected and name in guest.paths:
+                    guest.awaited[name] = True
+                if not (other.link.silent > SILENT_S or guest.link.silent > SILENT_S):
+                    waiter, awaited = (
+                        self._slots[r // self._nproc].host for r in (rank, other.rank)
+                    )
+                    why = "which is busy" if is_connected else "to which it has no connection"
+                    line = (
+                        f"rank {rank} on {waiter} waits for rank {other.rank} on {awaited}, {why}"
+                    )
+                    yield line, -1
 
     def _fail(self, code: int, why: str) -> NoReturn:
         step, host = self._saved(), self._offer["host"]
@@ -132,7 +177,8 @@ class RecoveringHub(Hub):
                 self._halt(slot)
             elif is_chance and self._tries[tries] < _TRIES and not self._is_complete():
                 self._tries[tries] += 1
-                self._say(f"{why}; it is started again")
+                count = f" ({self._tries[tries]} of {_TRIES} times)" * (self._tries[tries] > 1)
+                self._say(f"{why}; it is started again{count}")
                 self._halt(slot)
             elif self._is_dispensable(slot):
                 self._vacate(slot, why)
@@ -173,7 +219,7 @@ class RecoveringHub(Hub):
             self._evicted[replica * span] = now
         for slot, since in [*self._evicted.items()]:
             if now > since + 2 * CAUSE_S:  # Its machines have reported no failure.
-                self._say(f"replica {slot // span} has not answered; it is started again")
+                self._say(f"replica {slot // span} has not answered; {self._return_of(slot)}")
                 self._halt(slot)
         running = {
             slot // span
@@ -190,6 +236,14 @@ class RecoveringHub(Hub):
                 quorum.found()
         if now > self._trained_at + self._config.pipeline.deadline:
             self._fail(1, "no replica that has the model is left")
+
+    def _return_of(self, slot: int) -> str:
+        """Say when the replica of a slot is started again, and where progress shows until then."""
+        if not self._lacks(slot)[0]:
+            return "it is started again"
+        hosts = [self._slots[k * self._span].host for k in self._quorum.members][:1]
+        shown = "".join(f". Until then, progress shows on {host}" for host in hosts if not slot)
+        return f"it lacks a machine, and rejoins once thinwire join is typed on one{shown}"
 
     def _stop_others(self, number: int) -> bool:
         for replica in [] if self._quorum.is_over else [*self._quorum.members][:1]:
@@ -240,7 +294,7 @@ class RecoveringHub(Hub):
         self._say(f"{self._name(slot)} has joined{more}")
         if self._stages:
             guest.state = State.BUSY
-            guest.sender = Sender(self._stages, slot, self._offer["settings"], guest.host)
+            guest.sender = Sender(self._stages, slot, self._offer["settings"])
             sizes, partial = guest.sender.sizes, self._stages["partial"]
             guest.tell("stages", slot=slot, sizes=sizes, partial=partial)
 
@@ -269,20 +323,30 @@ class RecoveringHub(Hub):
                 guest, needs_copy = self._slots[slot], not is_common and group.start == 0
                 has_step = self._copies.step in held
                 guest.offered = self._copies.files(slot) if needs_copy and not has_step else {}
+                sizes = {name: path.stat().st_size for name, path in guest.offered.items()}
                 follows = group.start > 0 or bool(self._quorum.members)
                 resumed = is_resumed or any(self._slots[k].parts for k in group)
-                self._go(slot, follows, copies=[*guest.offered], resumed=resumed)
+                self._go(slot, follows, copies=sizes, resumed=resumed)
 
-    def _name_relayed(self) -> None:
-        """Say once of two machines that their bytes go through this one."""
-        for (a, first), (b, second) in itertools.combinations(self._ranks().items(), 2):
-            pair = frozenset((a // self._nproc, b // self._nproc))
-            if second.card[0] in first.relayed and 0 not in pair and pair not in self._relayed:
-                self._relayed.add(pair)
+    def _name_paths(self) -> None:
+        """Say of two machines when their bytes go through a relay, and with ``--via`` when not."""
+        ranks, relay = self._ranks(), self._own.relay
+        slots = {guest.card[0]: rank // self._nproc for rank, guest in ranks.items()}
+        paths: dict[tuple[int, int], bool] = {}
+        for rank, guest in ranks.items():
+            for name, is_relayed in guest.paths.items():
+                if (own := rank // self._nproc) < (other := slots.get(name, -1)):
+                    paths[own, other] = paths.get((own, other), False) or is_relayed
+        for pair, is_relayed in paths.items() - self._paths.items():
+            both, self._paths[pair] = " and ".join(map(self._name, pair)), is_relayed
+            if relay is not None:
+                way = f"through the relay {relay[0]}" if is_relayed else "directly"
+                self._say(f"{both} are connected {way}")
+            elif is_relayed and pair[0]:
                 self._say(
-                    f"{' and '.join(map(self._name, sorted(pair)))} can't reach each other: their "
-                    f"bytes go in and out over the link of {self._offer['host']}, with the latency "
-                    "of both ways; to avoid it, open --link.ports on one of them"
+                    f"{both} can't reach each other: their bytes go in and out over the link of "
+                    f"{self._offer['host']}, with the latency of both ways; to avoid it, forward "
+                    "--link.ports to one of them"
                 )
 
     # Copies, and the end.
@@ -297,7 +361,7 @@ class RecoveringHub(Hub):
         )
         # The last checkpoint is left to the end of the run, which needs less of it.
         if is_due and self._copies.step < (step := self._saved()) < self._saved("steps"):
-            self._copying = dialling.spawn(self._copy(step))
+            self._copying = sockets.spawn(self._copy(step))
 
     async def _copy(self, step: int, shown: bool = False, is_result: bool = False) -> None:
         try:
@@ -315,18 +379,21 @@ class RecoveringHub(Hub):
 
     async def _conclude(self, result: Guest) -> None:
         code, machines = result.code, self._first_group()
+        self.has_result = not code and self._is_own(result)
         if self._copying is not None:
             self._copying.cancel()
             await asyncio.wait([self._copying])
         if not self._is_own(result):
             if code:
-                self._own.on_say(f"stopped; go on with: {self._offer['again']}")
+                where = f"the last checkpoint is on {result.host}, which has to join again"
+                self._own.on_say(f"stopped; {where}; go on with: {self._offer['again']}")
         elif self._makes_copies and len(machines) == self._span:
             last = (not code and self._saved("best")) or self._saved()
-            copying = dialling.spawn(self._copy(last, shown=True, is_result=not code))
+            copying = sockets.spawn(self._copy(last, shown=True, is_result=not code))
             links = [guest.link for guest in machines]
             while not copying.done() and not any(k.ended or k.silent > 2 * SILENT_S for k in links):
                 await asyncio.sleep(TICK_S)
+            self._count()
             if self._copies.step != last:
                 self._own.on_say(_NO_COPY)
             elif not code:

@@ -29,14 +29,14 @@ from thinwire.launch.messages import resume_command, resume_hint
 from thinwire.launch.requests import DoctorRequest, Request, as_json
 from thinwire.launch.workers import Failure, Workers
 from thinwire.network import interfaces
-from thinwire.network.sealed import dialling
+from thinwire.network.sealed import dialling, sockets
 from thinwire.network.sealed.key import Key
 from thinwire.settings import by_name
 from thinwire.settings.address import MeetingPoint, address_of, is_here, parse
 from thinwire.settings.config import Config, ConfigError, ResolvedConfig
 
 _COMING_S = 1.5  # for the machines that wait for this one to dial again
-_PATIENCE_S = 10.0  # until it is said which machines are still reading the data
+_MESSAGE_BYTES = 1 << 20  # from a machine, which anybody can pretend to be
 _GONE = "it was ended, or its network is down"
 
 
@@ -60,7 +60,7 @@ def run(
     offer["settings"] = shared | {"the command": type(request).__name__ if request else "train"}
     point, line = parse(str(config.address)), shell_line("thinwire", *words)
 
-    def member(hub: list[dialling.Address], is_first: bool) -> Member:
+    def member(hub: sockets.Address, is_first: bool) -> Member:
         return _Peer(hub, point, line, offer, _Job(config, folder, request, workers, is_first))
 
     return _meet(point, config, offer, line, member)
@@ -78,25 +78,25 @@ def _meet(
     config: Config,
     offer: Mapping[str, Any],
     line: str,
-    member: Callable[[list[dialling.Address], bool], Member],
+    member: Callable[[sockets.Address, bool], Member],
 ) -> int:
-    addresses = point.addresses("--address")
+    is_first = is_here(point.addresses("--address"))
     try:
-        listener = dialling.listening("", [point.port]) if is_here(addresses) else None
+        listener = sockets.listening("", [point.port]) if is_first else None
     except OSError as error:
         raise ConfigError(
-            f"port {point.port} of this machine can't be used ({dialling.reason(error)}); does the "
+            f"port {point.port} of this machine can't be used ({sockets.reason(error)}); does the "
             f"same line run here already? Another port: --address {point.host}:{point.port + 100}"
         ) from None
 
     async def attend() -> int:
         if listener is None:
-            return await member(addresses, False).attend()
-        own = member([("127.0.0.1", point.port)], True)
-        hub = _OpenHub(config, offer, own, line)
-        return (await asyncio.gather(own.attend(), hub.lead(listener, Key.public())))[0]
+            return await member((point.host, point.port), False).attend()
+        own = member(("127.0.0.1", point.port), True)
+        (hub := _OpenHub(config, offer, own, line)).open(listener, Key.public())
+        return (await asyncio.gather(own.attend(), hub.lead()))[0]
 
-    return dialling.run(attend())
+    return sockets.run(attend())
 
 
 class _OpenHub(Hub):
@@ -112,6 +112,7 @@ class _OpenHub(Hub):
         self._lost: dict[int, Failure] = {}
 
     def _welcome(self, guest: Guest) -> Mapping[str, Any]:
+        guest.link.most_bytes = _MESSAGE_BYTES
         is_twin = any(other.host == guest.host for other in self._machines() if other is not guest)
         guest.host += f" ({guest.address})" if is_twin else ""
         return self._offer
@@ -146,21 +147,23 @@ class _OpenHub(Hub):
                     why = farewell.why if guest.is_mismatch else f"{guest.host}: {farewell.why}"
                     self._fail(farewell.code if farewell.code < 128 else 1, why)
                 return
-        names, late = [g.host for g in machines], [g.host for g in machines if not g.since]
+        names = [guest.host for guest in machines]
         if not machines or not self._is_own(machines[0]):
             return
         if lacking := self._span - len(machines):
             verb = "waits" if len(names) == 1 else "wait"
             more = counted(lacking, "more machine")
             self._announce(f"{listed(names)} {verb} for {more}; type there: {self._line}", machines)
-        elif late and waited > _PATIENCE_S:
-            self._announce(f"waiting for {listed(late)} to read the data", machines)
-        elif not late:
+        elif all(guest.state is State.READY for guest in machines):
             self._slots, self._attempt = dict(enumerate(in_order(machines, self._nproc))), 1
             for slot, guest in self._slots.items():
                 self._go(slot)
                 if slot:
                     self._say(f"the output is on {self._slots[0].host}", [guest])
+
+    def _awaited(self) -> Iterator[tuple[str, int]]:
+        if late := [guest.host for guest in self._machines() if guest.state is State.BUSY]:
+            yield f"waiting for {listed(late)} to read the data", 0
 
     def _announce(self, news: str, machines: list[Guest]) -> None:
         if news != self._news:
@@ -237,7 +240,7 @@ class _Peer(Member):
 
     def __init__(
         self,
-        hub: list[dialling.Address],
+        hub: sockets.Address,
         point: MeetingPoint,
         line: str,
         offer: Mapping[str, Any],
@@ -309,7 +312,7 @@ class _Peer(Member):
     def on_go(self, attempt: int, slot: int, host: str, follows: bool) -> None:
         if self._work is not None and self._work.done() and self._result is None:
             orders = {"attempt": attempt, "slot": int(slot), "host": host, "follows": False}
-            self._work = dialling.spawn(self._go(orders))
+            self._work = sockets.spawn(self._go(orders))
 
     async def _go(self, orders: dict[str, Any]) -> None:
         from thinwire.checkpoint import run_folder
@@ -330,7 +333,7 @@ class _Peer(Member):
         super().on_end(code, line and f"{line}{hint}")
 
     def _watch_hub(self) -> None:
-        error, point, address = self._caller.error, self._point, self._caller.address[0]
+        error, point = self._caller.error, self._point
         if self._offer and (self.link.ended or self.link.silent > SILENT_S):
             is_waiting = self._work is not None and self._work.done()
             if isinstance(self._result, int):
@@ -347,11 +350,10 @@ class _Peer(Member):
             why = f"nothing listens at its port {point.port} yet, or a firewall refuses it."
             if not isinstance(error, ConnectionRefusedError):
                 why = (
-                    f"no answer from its port {point.port} ({dialling.reason(error)}); is this its "
+                    f"no answer from its port {point.port} ({sockets.reason(error)}); is this its "
                     "address, is it on, and is the port open there?"
                 )
-            where = point.host if point.host == address else f"{point.host} ({address})"
-            self.on_say(f"waiting for {where}: {why} Type there: {self._line}")
+            self.on_say(f"waiting for {point.host}: {why} Type there: {self._line}")
 
 
 def _mistake_of(reading: Background[Config]) -> str | None:
@@ -365,7 +367,7 @@ def _mistake_of(reading: Background[Config]) -> str | None:
 class _Mistaken(Member):
     """A machine that only tells the hub of its ``fault``, which it has shown already."""
 
-    def __init__(self, hub: list[dialling.Address], fault: str) -> None:
+    def __init__(self, hub: sockets.Address, fault: str) -> None:
         super().__init__(hub, None)
         self._fault = fault
 

@@ -46,6 +46,8 @@ class Start:
         fail: Reports why this process fails.
         to_lower: The settings to lower when memory runs out.
         is_new: Whether the run begins, although each machine has its folder already.
+        leaves_summary: Whether the starting process shows the summary, with all traffic, and
+            exports the model from its copy of the checkpoint.
         hub: The coordinator in elastic training, where ``rank`` counts within the replica.
     """
 
@@ -59,6 +61,7 @@ class Start:
     stop: Stop
     to_lower: str
     is_new: bool = False
+    leaves_summary: bool = False
     hub: Coordinator | None = None
 
 

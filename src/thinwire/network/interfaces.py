@@ -11,15 +11,17 @@ import ipaddress
 import socket
 from pathlib import Path
 
-import psutil
-
 GLOO = "GLOO_SOCKET_IFNAME"
-_ANYWHERE = "192.0.2.1"  # reserved for examples, so it has the default route; nothing is sent
+#: Reserved for examples, so they have the default route; nothing is sent.
+_ANYWHERE = "192.0.2.1", "2001:db8::1"
+_PRIVATE = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 100.64.0.0/10 169.254.0.0/16 fc00::/7 fe80::/10"
 _DISCARD = 9  # a port number that getaddrinfo needs; nothing is sent
 
 
 def addresses() -> list[tuple[str, str]]:
     """Return (interface, IP address), those of IPv4 first; empty if the system doesn't tell."""
+    import psutil  # which a relay can do without
+
     try:
         entries = psutil.net_if_addrs()
     except OSError:
@@ -66,8 +68,16 @@ def ports() -> str:
 
 def outward() -> str:
     """Return the address by which others most likely reach this machine."""
-    others = (a for _, a in addresses() if ":" not in a and not a.startswith("127."))
-    return address_towards(_ANYWHERE) or next(others, "127.0.0.1")
+    others = (a for _, a in addresses() if not a.startswith(("127.", "::1", "fe80")))
+    return next(filter(None, [*map(address_towards, _ANYWHERE), *others]), "127.0.0.1")
+
+
+def is_private(host: str) -> bool:
+    """Return whether ``host`` is an IP address that the internet does not route."""
+    with contextlib.suppress(ValueError):
+        address = ipaddress.ip_address(host)
+        return any(address in ipaddress.ip_network(network) for network in _PRIVATE.split())
+    return False
 
 
 def kind_of(interface: str, address: str) -> str:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import socket
 from dataclasses import dataclass
 
+from thinwire.console.errors import ConfigError
 from thinwire.network import interfaces
-from thinwire.settings.config import ConfigError
+from thinwire.network.sealed.sockets import is_loopback
 
 PORT = 29500  # as torchrun's
 
@@ -22,6 +22,12 @@ class MeetingPoint:
 
     def __str__(self) -> str:
         return f"{self.host} port {self.port}"
+
+    @property
+    def typed(self) -> str:
+        """The text that ``parse`` reads as this point."""
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return self.host if self.port == PORT else f"{host}:{self.port}"
 
     def addresses(self, option: str) -> list[tuple[str, int]]:
         """Return its IP addresses with the port, those of IPv4 first; raises ConfigError."""
@@ -51,7 +57,7 @@ def parse(address: str, option: str = "--address", may_be_here: bool = False) ->
         )
     if not port.isascii() or not port.isdecimal() or not 0 < int(port[:6]) < 2**16:
         raise ConfigError(f"{option} {address}: '{port}' is not a port; write {host}:{PORT}")
-    if not may_be_here and (_is_loopback(host) or host == "localhost"):
+    if not may_be_here and (is_loopback(host) or host == "localhost"):
         raise ConfigError(
             f"--address {host} is each machine itself; write the name or the IP address by which "
             "the others reach one of them"
@@ -59,12 +65,11 @@ def parse(address: str, option: str = "--address", may_be_here: bool = False) ->
     return MeetingPoint(host, int(port))
 
 
-def _is_loopback(host: str) -> bool:
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return address.is_loopback or address.is_unspecified
+def listen_at(text: str) -> tuple[str, int]:
+    """Return the IP address, or "" for all, and the port of ``--listen``. Raises ConfigError."""
+    whole = f"0.0.0.0:{text.strip().removeprefix(':')}" if text.strip(" :").isdecimal() else text
+    point = parse(whole, "--listen", may_be_here=True)
+    return "" if point.host in ("0.0.0.0", "::") else point.host, point.port
 
 
 def address_of(interface: str | None, setting: str = "--link.interface") -> str:

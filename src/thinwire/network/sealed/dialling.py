@@ -1,123 +1,159 @@
-"""Connections for links: dialled directly, or by both ends to a relay that joins them.
+"""Makes the connections of links: directly, through a hole in two routers, or through a relay.
 
-Whoever dials first sends a ticket in the clear: the link's name, tagged with the key. TLS begins
-after the answer, from end to end, so a relay only copies bytes.
+Two ends that can't listen both dial a third machine, which tells each the other's outer address.
+They dial that at the same time, from the port that they have just used, so that each router takes
+the other's packet for an answer (TCP simultaneous open). If that fails, the third machine copies
+their bytes. TLS runs from end to end on every path.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
-import errno
-import hmac
-import itertools
-import logging
-import os
+import secrets
 import socket
-import struct
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any
 
+from thinwire.network.sealed import sockets, tickets
 from thinwire.network.sealed.key import Key
 from thinwire.network.sealed.link import Connection, Link
+from thinwire.network.sealed.sockets import ANSWER_S, Address, Socket, exactly, spawn
+from thinwire.network.sealed.tickets import NAME_BYTES, Reply, Ticket, Way
 
-Address = tuple[str, int]
-#: The other end is to be the listener itself; or a third one, and this end calls or answers.
-DIRECT, CALLING, ANSWERING = range(3)
-_TICKET = struct.Struct("<9sB16s16s")
-_MAGIC, _YES, _NO = b"thinwire1", b"\x01", b"\x02"
-ANSWER_S = 4.0
-_STRANGERS = 256  # connections without a ticket yet; the oldest gives way
-_WINSOCK = 10_000  # the first number of its errors
-_TASKS: set[asyncio.Task[Any]] = set()
-
-# asyncio warns of each write to a connection that has just broken, which is routine here
-logging.getLogger("asyncio").addFilter(
-    lambda record: (
-        not str(record.msg).startswith(("socket.send() raised", "SSL connection is closed"))
-    )
-)
+_PUNCH_S = 1.5
+_BEAT_S = 1.0  # between two heartbeats of a hub to its relay
 
 
 class WrongKey(OSError):
-    """The listener has another key, or is no thinwire."""
+    """The listener has another key or token, or is no thinwire."""
 
 
-def new_loop() -> asyncio.AbstractEventLoop:
-    """Return an event loop of the same kind on every system. The default one of Windows ties each
-    socket to a completion port, which then refuses the duplicates that ``Door`` hands on."""
-    return asyncio.SelectorEventLoop()
+class NoRun(OSError):
+    """A relay does not know the run, whose hub may be on its way."""
 
 
-def run(work: Coroutine[Any, Any, int]) -> int:
-    """Like ``asyncio.run``, but in a loop that can carry links."""
-    with asyncio.Runner(loop_factory=new_loop) as runner:
-        return runner.run(work)
+class RunEnded(NoRun):
+    """The hub of the run has closed its connection to the relay."""
 
 
-def spawn(work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-    """Start a task that nobody awaits; the loop alone would not keep it."""
-    _TASKS.add(task := asyncio.create_task(work))
-    task.add_done_callback(_TASKS.discard)
-    return task
+_REFUSALS: dict[bytes, Callable[[], OSError]] = {
+    Reply.NO: lambda: WrongKey("it has another key, or another release of thinwire"),
+    Reply.NO_RUN: lambda: NoRun("this relay knows no run with that key"),
+    Reply.ENDED: lambda: RunEnded("the run has left this relay"),
+    Reply.FULL: lambda: OSError("it has reached its limit of runs or connections"),
+}
 
 
-def listening(host: str, ports: Iterable[int]) -> socket.socket:
-    """Return a socket on the first free one of ``ports``; "": of all addresses. Raises OSError."""
-    both = not host and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
-    error = OSError(errno.EADDRINUSE, "no port is left")
-    for port in ports:
-        try:
-            return _prepared(socket.create_server((host, port), family=family, dualstack_ipv6=both))
-        except OSError as refusal:
-            error = refusal
-    raise error
+async def _expect(plain: Socket, *replies: Reply) -> bytes:
+    if (reply := await exactly(plain, 1)) not in replies:
+        raise _REFUSALS.get(reply, lambda: WrongKey("that is no thinwire"))()
+    return reply
 
 
-def _prepared(connection: socket.socket) -> socket.socket:
-    connection.setblocking(False)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return connection
+async def _greet(plain: Socket) -> tuple[bool, bytes]:
+    """Return whether the listener is a relay, and its challenge."""
+    plain.send(tickets.GREETING)
+    is_relay = await _expect(plain, Reply.DOOR, Reply.RELAY) == Reply.RELAY
+    return is_relay, await exactly(plain, NAME_BYTES)
 
 
 async def dial(
-    address: Address, key: Key, name: bytes, way: int, source: str = "", seconds: float = ANSWER_S
-) -> socket.socket:
-    """Return a connection whose ticket is accepted, from the address ``source``. Raises OSError."""
-    loop = asyncio.get_running_loop()
+    address: Address,
+    key: Key,
+    name: bytes,
+    way: int,
+    source: str = "",
+    seconds: float = ANSWER_S,
+    *,
+    wanted: bytes = bytes(NAME_BYTES),
+    link: Link | None = None,
+) -> Socket:
+    """Return a connection whose ticket is accepted. At a relay, ``DIRECT`` leads to the run's hub.
+
+    Args:
+        address: The name or IP address, and the port of the listener.
+        key: The run's key.
+        name: The name of the link.
+        way: A member of ``Way``.
+        source: The IP address to dial from, or "" for any.
+        seconds: The timeout until the listener accepts the ticket.
+        wanted: The name of the listener, if it is a rank.
+        link: The link itself, whose earlier connections show which path to try.
+
+    Raises:
+        OSError: If no connection was made; ``WrongKey`` and ``NoRun`` are refusals.
+    """
+    # A connection may have broken because the path drops large packets without a word.
+    is_careful = way != Way.DIRECT or bool(link and link.breaks)
+    ticket, secret = Ticket(way, name, wanted), key.secret
     with contextlib.ExitStack() as unless_accepted:
-        family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
-        connection = _prepared(unless_accepted.enter_context(socket.socket(family)))
-        if source:
-            connection.bind((source, 0))
         async with asyncio.timeout(seconds):
-            await loop.sock_connect(connection, address)
-            await loop.sock_sendall(connection, _TICKET.pack(_MAGIC, way, name, key.tag(name)))
-            answer = await _exactly(connection, 1)
-        if answer != _YES:
-            raise WrongKey("its run has another key" if answer == _NO else "that is no thinwire")
+            plain = await sockets.connect(address, (source, 0), is_careful)
+            is_relay, challenge = await _greet(unless_accepted.enter_context(plain))
+            if is_relay and way == Way.DIRECT:
+                ticket = Ticket(Way.HUB, secrets.token_bytes(NAME_BYTES), wanted)
+            if is_relay:
+                ticket, secret = ticket._replace(wanted=key.run), key.relay_secret
+            plain.send(ticket.signed(secret, challenge))
+            await _expect(plain, Reply.YES)
+        async with asyncio.timeout(2 * ANSWER_S):
+            if ticket.way != Way.DIRECT:
+                may_punch = not (link and link.connections and link.is_relayed)
+                plain = unless_accepted.enter_context(await _met(plain, may_punch))
+            if ticket.way == Way.HUB:
+                plain.send(Ticket(way, name, wanted).signed(key.secret, (await _greet(plain))[1]))
+                await _expect(plain, Reply.YES)
         unless_accepted.pop_all()
-    return connection
+    return plain
 
 
-async def _exactly(connection: socket.socket, size: int) -> bytes:
-    data = b""
-    while len(data) < size:
-        if not (more := await asyncio.get_running_loop().sock_recv(connection, size - len(data))):
-            raise ConnectionResetError(errno.ECONNRESET, "closed")
-        data += more
-    return data
+async def _met(relayed: Socket, may_punch: bool) -> Socket:
+    """Return a direct connection to the other caller if both ends get one, else ``relayed``."""
+    other = tickets.place_in(await exactly(relayed, tickets.PLACE.size))
+    theirs, direct = asyncio.create_task(exactly(relayed, 1)), None
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(lambda: theirs.cancel() or theirs.exception())
+        if may_punch and not sockets.is_loopback(other[0]):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_PUNCH_S) as timeout:
+                    theirs.add_done_callback(give_up := lambda _: _give_up(theirs, timeout))
+                    try:
+                        direct = cleanup.enter_context(await _punched(other, relayed))
+                    finally:
+                        theirs.remove_done_callback(give_up)
+        relayed.send(Reply.YES if direct else Reply.NO)
+        if await theirs == Reply.YES and direct is not None:
+            relayed.close()
+            plain = Socket.taking(direct)
+        else:
+            plain = relayed
+    plain.has_met, plain.is_relayed = True, plain is relayed
+    return plain
+
+
+def _give_up(theirs: asyncio.Task[bytes], timeout: asyncio.Timeout) -> None:
+    """Stop punching as soon as the other end has said that it has no direct connection."""
+    if theirs.cancelled() or theirs.exception() or theirs.result() != Reply.YES:
+        with contextlib.suppress(RuntimeError):  # It has just ended.
+            timeout.reschedule(0)
+
+
+async def _punched(other: Address, relayed: Socket) -> Socket:
+    while True:
+        with contextlib.suppress(OSError):  # A router may refuse the first packets.
+            return await sockets.connect(other, relayed.getsockname()[:2], is_careful=True)
+        await asyncio.sleep(0.05)
 
 
 async def carry(
     plain: socket.socket, key: Key, name: bytes, calls: bool, find: Callable[[], Link]
 ) -> None:
-    """Seal a connection, and let it carry a link until it breaks."""
-    loop, connection = asyncio.get_running_loop(), Connection(name, calls, find)
-    options: dict[str, Any] = {"sock": plain, "ssl_handshake_timeout": 2 * ANSWER_S}
-    with contextlib.suppress(OSError):
+    """Encrypt a connection, and let it carry a link until it breaks."""
+    loop, options = asyncio.get_running_loop(), dict[str, Any](ssl_handshake_timeout=ANSWER_S)
+    with contextlib.suppress(OSError), Socket.taking(plain) as own:
+        connection = Connection(name, calls, find, own)
+        options["sock"] = Socket.taking(own)  # From here on, its transport closes it.
         if calls:
             await loop.create_connection(
                 lambda: connection, ssl=key.caller, server_hostname="", **options
@@ -127,130 +163,103 @@ async def carry(
         await connection.closed.wait()
 
 
+async def keep(link: Link, connect: Callable[[], Awaitable[None]]) -> None:
+    """Give a link as many connections as it wants; ``connect`` makes one, and carries the link."""
+
+    async def keep_one(number: int) -> None:
+        failures = 0
+        while not link.ended:
+            if max(number, len(link.connections)) >= link.wanted:
+                await link.changed()
+                continue
+            with contextlib.suppress(OSError):
+                await connect()
+                link.breaks, failures = link.breaks + 1, -1
+            failures += 1
+            # Hardly any pause after a cut, and a longer one in an outage.
+            await asyncio.sleep(
+                min(0.005 + link.down / 4 + 0.1 * failures * bool(link.connections), 0.5)
+            )
+
+    count = 0
+    while not link.ended:
+        for number in range(count, count := max(count, link.wanted)):
+            spawn(keep_one(number))
+        await link.changed()
+
+
 class Caller:
-    """Keeps a link connected to a listener, at the first of its ``addresses`` that answers.
+    """Keeps a link connected to the listener at ``address``, or to the hub behind a relay there.
 
     Attributes:
-        address: The address that was dialled last.
         error: Why the last attempt failed, if it did.
+        reached: The IP address of the listener or the relay, once it has answered.
+        has_relay: Whether ``address`` has turned out to be a relay's.
     """
 
-    def __init__(
-        self, link: Link, addresses: Sequence[Address], key: Key, source: str = ""
-    ) -> None:
-        self.address = addresses[0]
+    def __init__(self, link: Link, address: Address, key: Key, source: str = "") -> None:
         self.error: OSError | None = None
-        spawn(self._call(link, itertools.cycle(addresses), key, source))
+        self.address, self.reached, self.has_relay = address, address[0], False
 
-    async def _call(self, link: Link, addresses: Iterator[Address], key: Key, source: str) -> None:
-        self.address = next(addresses)
-        while not link.ended:
+        async def connect() -> None:
             try:
-                plain, self.error = await dial(self.address, key, link.name, DIRECT, source), None
-                await carry(plain, key, link.name, True, lambda: link)
+                plain = await dial(address, key, link.name, Way.DIRECT, source, link=link)
             except OSError as error:
-                self.error = error
-                if not link.received:
-                    self.address = next(addresses)
-            await pause(link)
+                self.error, self.has_relay = error, self.has_relay or isinstance(error, NoRun)
+                raise
+            self.error, self.has_relay, self.reached = None, plain.has_met, plain.getpeername()[0]
+            await carry(plain, key, link.name, True, lambda: link)
+
+        spawn(keep(link, connect))
 
 
-def reason(error: OSError) -> str:
-    """Return the system's reason for a failed connection."""
-    if error.errno is None:
-        return f"nothing came within {ANSWER_S:g} s"
-    # the C library of Windows has no texts for the errors of sockets
-    describe = (
-        getattr(ctypes, "FormatError", os.strerror) if error.errno >= _WINSOCK else os.strerror
-    )
-    return str(describe(error.errno)).lower().rstrip(".")
+async def register(relay: Address, token: str, key: Key) -> Socket:
+    """Return the connection over which a relay announces the callers of a run. Raises OSError."""
+    with contextlib.ExitStack() as unless_accepted:
+        async with asyncio.timeout(ANSWER_S):
+            plain = unless_accepted.enter_context(await sockets.connect(relay))
+            is_relay, challenge = await _greet(plain)
+            if not is_relay:
+                raise WrongKey("that is a run, not a relay")
+            secret = tickets.masked(key.relay_secret, token.encode(), key.run)
+            plain.send(Ticket(Way.REGISTER, secret, key.run).signed(token.encode(), challenge))
+            if (reply := await exactly(plain, 1)) != Reply.YES:
+                raise _REFUSALS[Reply.FULL]() if reply == Reply.FULL else WrongKey("wrong token")
+        unless_accepted.pop_all()
+    return plain
 
 
-async def pause(link: Link) -> None:
-    """Wait before the next attempt: hardly after a cut, longer in an outage."""
-    await asyncio.sleep(min(0.005 + link.down / 4, 0.5))
+async def listen_via(
+    relay: Address,
+    token: str,
+    key: Key,
+    accept: Callable[[Socket], object],
+    report: Callable[[OSError | None], object],
+) -> None:
+    """Stay registered at a relay, and give ``accept`` a connection to each caller of the run.
 
+    ``report`` is given the error of each failed registration, and None for each successful one.
+    """
 
-class Door:
-    """Accepts connections: relays those of others, and hands its own to ``enter``."""
+    async def answer(name: bytes) -> None:
+        with contextlib.suppress(OSError):
+            accept(await dial(relay, key, name, Way.ANSWERING))
 
-    def __init__(
-        self, listener: socket.socket, key: Key, enter: Callable[[socket.socket, bytes], object]
-    ) -> None:
-        self._key, self._enter = key, enter
-        self._waiting: dict[tuple[bytes, int], socket.socket] = {}
-        self._strangers: dict[socket.socket, asyncio.Task[None]] = {}
-        spawn(self._accept(listener))
+    async def beat(plain: Socket) -> None:
+        with contextlib.suppress(OSError):
+            while plain.send(Reply.YES):
+                await asyncio.sleep(_BEAT_S)
 
-    async def _accept(self, listener: socket.socket) -> None:
-        with listener:
-            while True:
-                try:
-                    plain, _ = await asyncio.get_running_loop().sock_accept(listener)
-                except OSError:  # as when there are too many files
-                    await asyncio.sleep(0.1)
-                    continue
-                self._strangers[plain] = spawn(self._examine(plain))
-                await asyncio.sleep(0)
-                if len(self._strangers) > _STRANGERS:
-                    self._strangers.pop(next(iter(self._strangers))).cancel()
-
-    async def _examine(self, plain: socket.socket) -> None:
+    while True:
+        try:
+            plain = await register(relay, token, key)
+        except OSError as error:
+            report(error)
+            await asyncio.sleep(0.5)
+            continue
+        report(None)
         with contextlib.suppress(OSError), plain:
-            try:
-                async with asyncio.timeout(ANSWER_S):
-                    magic, way, name, tag = _TICKET.unpack(
-                        await _exactly(_prepared(plain), _TICKET.size)
-                    )
-            finally:
-                self._strangers.pop(plain, None)
-            if (
-                magic != _MAGIC
-                or way > ANSWERING
-                or not hmac.compare_digest(tag, self._key.tag(name))
-            ):
-                plain.send(_NO)
-            elif way == DIRECT:
-                plain.send(_YES)
-                self._enter(plain.dup(), name)
-            elif other := self._waiting.pop((name, CALLING + ANSWERING - way), None):
-                with other:
-                    await _relay(plain, other)
-            else:
-                if earlier := self._waiting.get((name, way)):
-                    earlier.close()
-                self._waiting[name, way] = plain.dup()
-
-
-class _Relayed(asyncio.Protocol):
-    """One of two connections, each of which is given what the other receives."""
-
-    other: _Relayed
-
-    def connection_made(self, transport: Any) -> None:
-        self.transport: asyncio.Transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        if hasattr(self, "other"):
-            self.other.transport.write(data)
-
-    def pause_writing(self) -> None:
-        self.other.transport.pause_reading()
-
-    def resume_writing(self) -> None:
-        self.other.transport.resume_reading()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if hasattr(self, "other"):
-            self.other.transport.close()
-
-
-async def _relay(*both: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    first, second = [(await loop.connect_accepted_socket(_Relayed, s.dup()))[1] for s in both]
-    first.other, second.other = second, first
-    for end in (first, second):
-        if end.other.transport.is_closing():
-            end.transport.close()
-        else:
-            end.transport.write(_YES)
+            spawn(beat(plain))
+            while True:
+                if any(name := await asyncio.wait_for(exactly(plain, NAME_BYTES), ANSWER_S)):
+                    spawn(answer(name))

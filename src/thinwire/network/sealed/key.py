@@ -11,15 +11,25 @@ import ssl
 import tempfile
 from pathlib import Path
 
+from thinwire.network.sealed.tickets import derived
+
 _LETTERS = 24  # of five bits each
+_DISTINCT = 10  # letters at least; a random key has fewer once in millions
 
 
 class Key:
-    """A new key, or the one in ``text``; raises ValueError if that is none."""
+    """A new key, or the one in ``text``; raises ValueError if that is none.
+
+    Attributes:
+        secret: The secret with which tickets are signed.
+        run: The name under which a relay knows the run.
+        relay_secret: The secret with which tickets for a relay are signed.
+    """
 
     def __init__(self, text: str | None = None) -> None:
-        if text is None:
+        while text is None:
             text = base64.b32encode(secrets.token_bytes(5 * _LETTERS // 8)).decode()
+            text = None if is_weak(text) else text
         self.text = re.sub(r"""[\s'"-]""", "", text).lower()
         if not re.fullmatch(f"[a-z2-7]{{{_LETTERS}}}", self.text):
             raise ValueError(f"a key has {_LETTERS} letters and digits, as thinwire start shows it")
@@ -34,15 +44,14 @@ class Key:
         return key
 
     def _derive(self) -> None:
+        self.secret, self.run, self.relay_secret = (
+            derived(self.text.encode(), purpose) for purpose in (b"ticket", b"run", b"relay")
+        )
         with tempfile.TemporaryDirectory() as private:  # ssl reads keys from files only
             (file := Path(private, "key.pem")).write_bytes(self._certificate())
             self.caller = _context(ssl.PROTOCOL_TLS_CLIENT, file)
             self.answerer = _context(ssl.PROTOCOL_TLS_SERVER, file)
         self.answerer.num_tickets = 0
-
-    def tag(self, name: bytes) -> bytes:
-        """Return 16 bytes that only a holder of the key can make of ``name``."""
-        return hmac.digest(self.text.encode(), b"tag" + name, "sha256")[:16]
 
     def _certificate(self) -> bytes:
         from cryptography import x509
@@ -60,6 +69,12 @@ class Key:
         return signed.public_bytes(forms.Encoding.PEM) + secret.private_bytes(
             forms.Encoding.PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption()
         )
+
+
+def is_weak(text: str) -> bool:
+    """Return whether a key or a token has few different characters, or repeats itself."""
+    pieces = [text[start : start + 4] for start in range(len(text) - 3)]
+    return len({*text}) < _DISTINCT or len({*pieces}) < 0.75 * len(pieces)
 
 
 def _context(side: int, file: Path) -> ssl.SSLContext:

@@ -8,37 +8,45 @@ import contextlib
 import functools
 import hashlib
 import secrets
-import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, NamedTuple
 
-from thinwire.network.sealed import dialling
-from thinwire.network.sealed.dialling import Address, spawn
+from thinwire.network.sealed import dialling, sockets
+from thinwire.network.sealed.door import Door
 from thinwire.network.sealed.key import Key
 from thinwire.network.sealed.link import MOST_BYTES, Link
+from thinwire.network.sealed.sockets import Address, Socket, spawn
+from thinwire.network.sealed.tickets import Way
 from thinwire.network.transport import ConnectionLost, TransportError
 
 _DIRECT_S = 2.0  # for another node to answer, before the relay is tried
 _LOOK_S = 0.05  # between two looks at a link that is waited for
 _LINGER_S = 8.0
+QUIET_S = 10.0  # without progress, after which a wait is reported
 #: Where a message is put when it comes.
 Slot = list[bytearray]
 
 
 class Card(NamedTuple):
-    """A node's name, and where it listens; port 0: nowhere."""
+    """A node's name, and where it listens; port 0: nowhere.
+
+    ``outer`` is the IP address of its router, which may forward the port.
+    """
 
     name: str
     host: str
     port: int
+    outer: str = ""
 
 
 class Node:
     """Listens at ``host`` on one of ``ports``, and meets at ``relay`` whom it can't reach.
 
-    ``on_relay`` is told of each node that is reached through the relay.
+    Attributes:
+        on_waiting: Is called, in the waiting thread, with the name of a node from which no part of
+            a message has come for 10 s.
     """
 
     def __init__(
@@ -46,22 +54,24 @@ class Node:
     ) -> None:
         self._key, self._relay, self._source = key, relay, source
         self.links: dict[str, Link] = {}
-        self.on_relay: Callable[[str], None] = lambda name: None
+        self.on_waiting: Callable[[str], None] = lambda name: None
+        self._met: set[str] = set()  # the nodes that were last found at the relay
         self.groups = collections.Counter[str]()
         # of each node and channel, slots that either all wait for messages or all for receivers
         self._slots: dict[tuple[str, int], collections.deque[Slot]] = {}
         self._unclaimed_bytes = 0
         self._changed = threading.Condition()
-        self._loop = dialling.new_loop()
+        self._loop = sockets.new_loop()
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="thinwire-links", daemon=True
         )
         self._thread.start()
         self.card = Card(secrets.token_hex(8), host, 0)
         with contextlib.suppress(OSError):  # then it only dials
-            listener = dialling.listening(host, ports)
+            listener = sockets.listening(host, ports)
             self.card = self.card._replace(port=listener.getsockname()[1])
-            self._loop.call_soon_threadsafe(dialling.Door, listener, key, self._enter)
+            name = self.card.name.encode()
+            self._loop.call_soon_threadsafe(Door, listener, key, self._enter, name)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Do something in the links' thread, and wait for it."""
@@ -76,34 +86,34 @@ class Node:
                     hashlib.sha256(both).digest()[:16], functools.partial(self._put, card.name)
                 )
                 self.links[card.name] = link
-                spawn(self._connect(card, link))
+                spawn(dialling.keep(link, functools.partial(self._connect, card, link)))
 
     async def _connect(self, card: Card, link: Link) -> None:
-        calls, is_relayed = self.card.name > card.name, False
-        way = dialling.CALLING if calls else dialling.ANSWERING
-        while not link.ended:
-            if link.connection:
-                await link.connection.closed.wait()
-                continue
-            plain = None
+        """Dial a node, or else meet it at the relay, and carry their link. Raises OSError."""
+        calls, plain, count = self.card.name > card.name, None, len(link.connections)
+        dial = functools.partial(dialling.dial, key=self._key, name=link.name, link=link)
+        if card.port and card.name not in self._met:
+            direct = functools.partial(
+                dial, way=Way.DIRECT, seconds=_DIRECT_S, wanted=card.name.encode()
+            )
+            hosts = dict.fromkeys(filter(None, (card.host, card.outer)))
             with contextlib.suppress(OSError):
-                if card.port and not is_relayed:
-                    plain = await dialling.dial(
-                        card[1:], self._key, link.name, dialling.DIRECT, self._source, _DIRECT_S
-                    )
-            is_relayed = False
-            with contextlib.suppress(OSError):
-                if plain is None and not link.connection:
-                    plain = await dialling.dial(
-                        self._relay, self._key, link.name, way, self._source
-                    )
-                    is_relayed = True
-                    self.on_relay(card.name)
-            if plain is not None:
-                await dialling.carry(plain, self._key, link.name, calls, lambda: link)
-            await dialling.pause(link)
+                plain = await sockets.first_of(
+                    [direct((host, card.port), source=self._source) for host in hosts]
+                )
+        if plain is None and len(link.connections) > count:  # The other node has got through.
+            raise ConnectionError
+        if plain is None:
+            try:
+                way = Way.CALLING if calls else Way.ANSWERING
+                plain = await dial(self._relay, way=way, source=self._source)
+                self._met.add(card.name)
+            except OSError:
+                self._met.discard(card.name)
+                raise
+        await dialling.carry(plain, self._key, link.name, calls, lambda: link)
 
-    def _enter(self, plain: socket.socket, name: bytes) -> None:
+    def _enter(self, plain: Socket, name: bytes) -> None:
         other = next((other for other, link in self.links.items() if link.name == name), None)
         if other is None:  # its card is still on the way
             plain.close()
@@ -136,10 +146,15 @@ class Node:
 
     def wait(self, source: str, slot: Slot, timeout: float, what: str) -> bytearray:
         """Return the message of a slot; raises TransportError, which begins with ``what``."""
-        end = time.monotonic() + timeout
+        end, seen, quiet_since = time.monotonic() + timeout, -1, 0.0
         with self._changed:
             while not slot:
                 self.check(source, what)
+                if seen != (seen := self.links[source].received):
+                    quiet_since = time.monotonic()
+                elif time.monotonic() > quiet_since + QUIET_S:
+                    quiet_since = time.monotonic()
+                    self.on_waiting(source)
                 if (left := end - time.monotonic()) <= 0:
                     raise TransportError(f"{what} within {timeout:g} s")
                 self._changed.wait(min(left, _LOOK_S))
@@ -156,6 +171,10 @@ class Node:
         """Raise ConnectionLost, which begins with ``what``, if a node is gone."""
         if why := self.gone(name):
             raise ConnectionLost(f"{what} (the connection is gone: {why})")
+
+    def call(self, function: Callable[[], object]) -> None:
+        """Have the links' thread call a function, without waiting for it."""
+        self._loop.call_soon_threadsafe(function)
 
     def send(self, target: str, channel: int, data: bytes) -> None:
         """Send a message; never waits."""

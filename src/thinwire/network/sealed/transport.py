@@ -7,11 +7,10 @@ from collections.abc import Sequence
 
 import xxhash
 
-from thinwire.network.sealed.link import HEAD
+from thinwire.network.sealed.link import HEAD, TLS_BYTES
 from thinwire.network.sealed.node import Node, Slot
 from thinwire.network.transport import Handle, Message, Transport, TransportError
 
-_TLS_BYTES = 22  # of a record of up to 16 kB
 _UNDERWAY_BYTES = 1 << 26  # that a flush leaves to a link: to wait for all would cost a round trip
 
 
@@ -25,7 +24,7 @@ class SealedTransport(Transport):
     Transports of the same nodes and ``purpose`` belong together in the order of their making.
     """
 
-    overhead_bytes = HEAD.size + _TLS_BYTES
+    overhead_bytes = HEAD.size + TLS_BYTES
 
     def __init__(self, node: Node, names: Sequence[str], purpose: str = "") -> None:
         super().__init__()

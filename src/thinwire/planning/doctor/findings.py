@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 _HIGH_LATENCY_S = 0.005  # above this, TCP's windows and slow start matter
 _LANES_GAIN = 1.3  # if several connections are this much faster, a single one is limited by TCP
 _JITTER_SHARE = 0.5
+_LOSS = 0.002  # of all packets; a full line alone makes cubic lose fewer
 _CLOCK_OFFSET_S = 2.0
 _RATE_RATIO = 1.5
 _SLOW_DISK = 50.0  # MB/s
@@ -98,6 +99,13 @@ def _network(
             and not link["emulated"]
             for link in links
         )
+        loss, congestion = rank["tcp"].get("loss") or 0.0, rank["tcp"].get("congestion")
+        if far and loss > _LOSS and congestion != "bbr":
+            yield Finding(
+                f"{rank['host']} loses {100 * loss:.1f} % of its packets, and has no BBR",
+                "modprobe tcp_bbr; sysctl -w net.ipv4.tcp_congestion_control=bbr. Without it, only "
+                "thinwire start and join make up for losses, with several connections",
+            )
         if far and rank["tcp"]["slow_start_after_idle"] == "1":
             yield Finding(
                 f"connections of {rank['host']} begin slowly after each pause",

@@ -49,6 +49,20 @@ def machine(folder: Path) -> dict[str, Any]:
     }
 
 
+def packets() -> tuple[int, int]:
+    """Return how many TCP packets with data this machine has sent, and how many it has repeated.
+
+    Both are zero on systems other than Linux.
+    """
+    counters: dict[str, str] = {}
+    for name in ("snmp", "netstat"):
+        with contextlib.suppress(OSError):
+            lines = Path("/proc/net", name).read_text(encoding="ascii").splitlines()
+            rows = [line.split() for line in lines if line.startswith("Tcp")]
+            counters |= dict(zip(*rows[:2], strict=False))
+    return int(counters.get("TCPOrigDataSent", 0)), int(counters.get("RetransSegs", 0))
+
+
 def _host_address() -> str | None:
     """Resolve this machine's own host name."""
     with contextlib.suppress(OSError):

@@ -23,6 +23,7 @@ from thinwire.report.page.report import page
 
 _PORT = 8600
 _FRESH_S = 1.0  # Responses are cached for this long.
+CONNECTIONS = 32
 _LOCAL = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?")
 
 
@@ -31,10 +32,19 @@ class _Server(ThreadingHTTPServer):
 
     def __init__(self, runs: Runs, host: str | None, port: int) -> None:
         self._runs, self._lock = runs, threading.Lock()
+        self._open: list[socket.socket] = []
         self._content, self._read = runs.content(), time.monotonic()
         self.root = "/" if host is None else f"/{secrets.token_urlsafe(16)}/"
         self.address_family = socket.AF_INET6 if ":" in (host or "") else socket.AF_INET
         super().__init__((host or "127.0.0.1", port), _Handler)
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        """Serve a connection in a thread; the oldest one gives way if there are too many."""
+        self._open = [other for other in self._open if other.fileno() >= 0] + [request]
+        if len(self._open) > CONNECTIONS:
+            with contextlib.suppress(OSError):
+                self._open.pop(0).shutdown(socket.SHUT_RDWR)
+        super().process_request(request, client_address)
 
     def content(self) -> list[dict[str, Any]]:
         with self._lock:

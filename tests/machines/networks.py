@@ -1,0 +1,142 @@
+"""``start`` and ``join`` behind routers and on faulty lines: make test-networks.
+
+SLEEPS=20 lets the replica of the last test sleep twenty times.
+"""
+
+import json
+import os
+import re
+import signal
+import time
+
+import pytest
+
+from tests.chaos import KEY
+from tests.distributed.runs import TINY, digests, run, text_in
+from tests.network.nets import Net
+from thinwire.checkpoint.metrics import read_metrics
+
+TOKEN = "a-token-of-this-test"
+THREE = ["--nodes=3", "--model.layers=3"]
+
+
+@pytest.fixture
+def net(tmp_path):
+    with Net(tmp_path) as made:
+        yield made
+
+
+def start(site, *words, steps=12, **environment):
+    words = [*TINY, f"--data.path={text_in(site.net.folder)}", f"--steps={steps}", *words]
+    return site.typed("start", *words, "--out=run", THINWIRE_KEY=KEY, **environment)
+
+
+def step_of(site):
+    return max((record["step"] for record in read_metrics(site.folder / "run")), default=0)
+
+
+def relay_on(site):
+    return site.typed("relay", f"--address={site.outer}:4000", THINWIRE_RELAY_TOKEN=TOKEN)
+
+
+@pytest.mark.parametrize(
+    ("symmetric", "path"),
+    [(False, "directly"), (True, "through the relay")],
+    ids=["cone", "symmetric"],
+)
+def test_two_homes_train_as_one_network_does_though_the_relay_restarts(net, pool, symmetric, path):
+    public, one, other = (
+        net.public("public"),
+        net.home("one", symmetric),
+        net.home("other", symmetric),
+    )
+    relay = relay_on(public)
+    first = start(one, f"--via={public.outer}:4000", steps=200, THINWIRE_RELAY_TOKEN=TOKEN)
+    second = other.joins(one)
+    for home in (one, other):
+        home.shows(f"are connected {path}")
+    net.until(lambda: step_of(one) > 10)
+    relay.kill()
+    time.sleep(6)
+    relay_on(public)
+    net.completes(first, second)
+    words = [*TINY, f"--data.path={text_in(net.folder)}", "--steps=200"]
+    pool.run(run, words, str(net.folder / "plain"), world_size=2)
+    assert digests(one.folder / "run", ("model",)) == digests(net.folder / "plain", ("model",))
+
+
+def test_three_homes_reach_each_other_directly(net):
+    public, homes = net.public("public"), [net.home(name) for name in ("one", "two", "three")]
+    relay_on(public)
+    first = start(
+        homes[0], *THREE, f"--via={public.outer}:4000", steps=60, THINWIRE_RELAY_TOKEN=TOKEN
+    )
+    net.completes(first, *(home.joins(homes[0]) for home in homes[1:]))
+    assert len(re.findall("are connected directly", homes[0].shown)) == 3, net.shown
+
+
+def test_without_a_relay_two_homes_are_told_why(net):
+    one, other = net.home("one"), net.home("other")
+    start(one)
+    one.shows("192.168.1.2 is a private address.*--via")
+    other.joins(one)
+    other.shows("That address is private.*--via", 15)
+
+
+def test_an_outer_port_may_differ_from_the_inner_one(net):
+    pod, home = net.home("pod"), net.home("home")
+    pod.forward(41234, 29500)
+    net.completes(start(pod, f"--address={pod.outer}:41234", "--listen=29500"), home.joins(pod))
+
+
+@pytest.mark.parametrize("is_forwarded", [False, True])
+def test_two_homes_with_the_same_private_address_and_port(net, is_forwarded):
+    cloud, homes = net.public("cloud"), [net.home("one", True), net.home("other", True)]
+    if is_forwarded:
+        homes[0].forward(29500, 29500)
+    first = start(cloud, *THREE, steps=150)
+    net.completes(first, *(home.joins(cloud, "--link.ports=29500") for home in homes))
+    assert ("can't reach each other" in cloud.shown) != is_forwarded, net.shown
+
+
+def test_large_packets_vanish(net):
+    cloud, home = net.public("cloud"), net.home("home")
+    home.drop("meta length gt 1400")
+    net.completes(start(cloud), home.joins(cloud))
+
+
+def test_a_name_has_a_dead_address_and_one_of_ipv6(net):
+    office, six = net.public("office", ipv6=True), net.public("six", ipv6=True)
+    first = start(office)
+    office.shows(f"thinwire join {office.outer} ")
+    six.knows(f"{net.home('carrier').outer} there", f"{office.outer} there")
+    net.completes(first, six.typed("join", "there", f"--key={KEY}"))
+
+
+def test_a_name_moves(net):
+    one, other = net.home("one"), net.home("other")
+    one.forward(29500, 29500)
+    other.knows(f"{one.outer} office")
+    machines = start(one, "--address=office", steps=300), other.joins(one)
+    net.until(lambda: step_of(one) > 10)
+    one.renumber()
+    other.knows(f"{one.outer} office")
+    net.completes(*machines)
+    assert json.loads((one.folder / "run/summary.json").read_text())["steps"] == 300
+
+
+@pytest.mark.timeout(900)
+def test_a_replica_that_has_slept_rejoins(net):
+    cloud, one, other = net.public("cloud"), net.home("one"), net.home("other")
+    words = ["--nodes=3", "--parallel.data=3", "--train.batch=12", "--parallel.sync-every=20"]
+    first = start(cloud, *words, "--pipeline.microbatches=1", steps=1_000_000)
+    machines = first, one.joins(cloud), other.joins(cloud)
+    net.until(lambda: step_of(cloud) > 45)
+    for count in range(1, 1 + int(os.environ.get("SLEEPS", "1"))):
+        with one.asleep():
+            net.until(lambda n=count: cloud.shown.count("2 of 3 replicas") == n, 15)
+            time.sleep(count % 5)
+        net.until(lambda n=count: cloud.shown.count("3 of 3 replicas") == n, 30)
+    first.send_signal(signal.SIGINT)
+    assert [machine.wait(60) for machine in machines] == [130] * 3, net.shown
+    assert not re.search(r"one \(rank \d\) is silent", one.shown)
