@@ -99,6 +99,17 @@ def test_two_homes_with_the_same_private_address_and_port(net, is_forwarded):
     assert ("can't reach each other" in cloud.shown) != is_forwarded, net.shown
 
 
+def test_the_doctor_reports_loss_and_congestion_control(net):
+    cloud, home = net.public("cloud"), net.home("home")
+    home.lose(2)
+    environment = {"THINWIRE_KEY": KEY, "THINWIRE_CONGESTION": "reno"}
+    first = cloud.typed("start", "doctor", *TINY, "--json", **environment)
+    net.completes(first, home.typed("join", cloud.outer, **environment))
+    for rank in json.loads(first.out.read_text())["ranks"]:
+        assert rank["tcp"]["congestion"] == "reno"
+        assert 0.005 < rank["tcp"]["loss"] < 0.06
+
+
 def test_large_packets_vanish(net):
     cloud, home = net.public("cloud"), net.home("home")
     home.drop("meta length gt 1400")

@@ -43,9 +43,11 @@ def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> di
         facts["tcp"]["congestion"] = next(filter(None, used), None)
     ranks.barrier()
     facts |= {"time": time.time(), "thinwire": tw.__version__}
-    before, links = doctor.packets(), _measure_links(config, place, screen)
-    sent, repeated = (now - then for now, then in zip(doctor.packets(), before, strict=True))
-    facts["tcp"]["loss"] = repeated / sent if sent else None
+    pairs, transport = _pairs(config, place.world_size), transport_of()
+    peers = [sum(pair) - place.rank for pair in pairs if place.rank in pair]
+    facts["tcp"]["loss"] = doctor.packet_loss(transport, peers)
+    transport.close()
+    links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
     model = task_of(config).model(config, data)
     facts |= {"speed": doctor.speed(place.device), "stages": _measure_stages(config, model, place)}

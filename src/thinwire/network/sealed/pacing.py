@@ -9,6 +9,7 @@ MOST_LANES = 16
 _TRIAL_S, _SETTLED_S = 1.0, 60.0  # of sending, with one number of connections
 _CONNECTING_S = 10.0  # of sending, for more connections to be made
 _GAIN = 1.15  # of the bandwidth, for more connections to be kept
+_HELD_BACK = 2.0  # times the bandwidth of one connection
 _QUEUE_S = 0.005  # the delay that background traffic may add
 PIECE = 8 << 10  # bytes of a record in the background
 
@@ -27,6 +28,7 @@ class Lanes:
 
     def __init__(self) -> None:
         self.width, self.rate = 1, 0.0
+        self._single_rate = math.inf
         self._best = 0  # the best width of these trials
         self._bytes, self._seconds, self._due_s, self._waited_s = 0, 0.0, _TRIAL_S, 0.0
 
@@ -43,7 +45,10 @@ class Lanes:
         if was_settled:  # Fewer may do by now.
             self.width, self._best, self.rate = max(1, self.width // 2), 0, rate
             return
-        if not self._best or rate > _GAIN * self.rate:
+        self._single_rate = rate if self.width == 1 else self._single_rate
+        # Where losses clearly hold one connection back, too many cost less than too few.
+        gain = 1 / _GAIN if rate > _HELD_BACK * self._single_rate else _GAIN
+        if not self._best or rate > gain * self.rate:
             self._best, self.rate = self.width, rate
         # One trial may fail by chance, so the next is made too.
         if self.width == MOST_LANES or self.width >= max(8, 4 * self._best):

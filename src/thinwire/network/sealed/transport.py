@@ -33,6 +33,11 @@ class SealedTransport(Transport):
         node.groups[group := " ".join([purpose, *names])] += 1
         self._first = xxhash.xxh3_64_intdigest(group.encode(), node.groups[group]) >> 1
 
+    def adapts(self, target: int) -> bool:
+        """Return whether the link to ``target`` may gain connections while it is busy."""
+        connection = self.node.links[self.names[target]].connection
+        return connection is not None and connection.may_need_lanes
+
     def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
         handle = _SealedHandle(source, channel, max_bytes)
         handle.slot = self.node.expect(self.names[source], self._first + channel)

@@ -3,8 +3,14 @@
 from thinwire.planning.doctor.coding import CodingCost, coding
 from thinwire.planning.doctor.compute import speed, stage_seconds
 from thinwire.planning.doctor.findings import findings
-from thinwire.planning.doctor.link import PROBES, MeasuredLink, measure_link, probe_link
-from thinwire.planning.doctor.machine import machine, packets
+from thinwire.planning.doctor.link import (
+    PROBES,
+    MeasuredLink,
+    measure_link,
+    packet_loss,
+    probe_link,
+)
+from thinwire.planning.doctor.machine import machine
 
 __all__ = [
     "PROBES",
@@ -14,7 +20,7 @@ __all__ = [
     "findings",
     "machine",
     "measure_link",
-    "packets",
+    "packet_loss",
     "probe_link",
     "speed",
     "stage_seconds",

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 _HIGH_LATENCY_S = 0.005  # above this, TCP's windows and slow start matter
 _LANES_GAIN = 1.3  # if several connections are this much faster, a single one is limited by TCP
 _JITTER_SHARE = 0.5
-_LOSS = 0.002  # of all packets; a full line alone makes cubic lose fewer
+_LOSS = 0.003  # of all packets
 _CLOCK_OFFSET_S = 2.0
 _RATE_RATIO = 1.5
 _SLOW_DISK = 50.0  # MB/s

@@ -16,12 +16,16 @@ from dataclasses import dataclass
 
 from thinwire.counters import Tally
 from thinwire.network import Handle, Transport
+from thinwire.network.sealed.transport import SealedTransport
+from thinwire.planning.doctor.machine import packets
 
 _SMALL = 64
 _PINGS, _WARM_PINGS = 20, 3
 _SMALL_MESSAGES = 200
+_TRICKLE, _TRICKLE_S = 1500, 0.0005  # messages, and the pause after each
 _TRIAL_MESSAGES = 16, 32 << 10  # messages, bytes
 _FILL_S = 0.4  # to stream in each direction, plus some latencies for TCP to reach its full rate
+_LONG_S, _WARM_UP_S = 0.004, 6.0  # the latency of a link that is warmed up, and for how long
 _LATENCIES = 30
 _MESSAGES = 32
 _SMALLEST, _LARGEST = 16 << 10, 2 << 20
@@ -75,11 +79,17 @@ def measure_link(transports: Sequence[Transport], peer: int) -> MeasuredLink:
     """Measure the link to ``peer``, which has to call this too.
 
     Uses the first of ``transports``, each of which has its own connections, and then all of them at
-    once. Raises TransportError if the peer is silent for a minute.
+    once. A long link that adapts its number of connections gets some seconds for that
+    first. Raises TransportError if the peer is silent for a minute.
     """
     end = _End(transports, peer)
     begins = transports[0].address < peer
     latency, jitter = end.trips(begins)
+    if isinstance(first := transports[0], SealedTransport) and latency > _LONG_S:
+        adapts = first.adapts(peer)
+        needs = {True: adapts, False: end.swap(adapts)[0]}
+        for sends in filter(needs.get, (begins, not begins)):
+            end.warm_up(sends, latency)
     counted_share = 1 - 1 / _SKIPPED
     message = end.fill(begins, _SMALL_MESSAGES, _SMALL) / (_SMALL_MESSAGES * counted_share)
     trial = end.fill(begins, *_TRIAL_MESSAGES) / (_TRIAL_MESSAGES[0] * counted_share)
@@ -107,6 +117,29 @@ def measure_link(transports: Sequence[Transport], peer: int) -> MeasuredLink:
     return MeasuredLink(
         latency, jitter, message, outgoing, incoming, *rates_both, *bursts, end.sending, lanes_rate
     )
+
+
+def packet_loss(transport: Transport, peers: Sequence[int]) -> float | None:
+    """Return the share of this machine's packets that are lost, or None if the system does not say.
+
+    All ``peers`` have to call this too. It sends a trickle, since a full line loses packets anyway.
+    """
+    handles = [
+        transport.post_receive(peer, _PROBE_CHANNEL, _SMALL)
+        for _ in range(_TRICKLE)
+        for peer in peers
+    ]
+    before = packets()
+    for _ in range(_TRICKLE):
+        for peer in peers:
+            transport.send(peer, _PROBE_CHANNEL, [bytes(_SMALL)])
+        time.sleep(_TRICKLE_S)
+    for handle in handles:
+        transport.wait(handle, _TIMEOUT_S)
+        transport.release(handle)
+    transport.flush(_TIMEOUT_S)
+    sent, repeated = (now - then for now, then in zip(packets(), before, strict=True))
+    return repeated / sent if sent else None
 
 
 def probe_link(transport: Transport, peer: int, size: int, latency: float) -> tuple[float, float]:
@@ -209,6 +242,14 @@ class _End:
         seconds = self.stream(count * begins, count * (not begins), size)
         (peer_seconds,) = self.swap(seconds)
         return max(seconds, peer_seconds)
+
+    def warm_up(self, sends: bool, latency: float) -> None:
+        """Keep one direction busy for a few seconds."""
+        spent, size = 0.0, _SMALLEST
+        while spent < _WARM_UP_S:
+            seconds = _SKIPPED * self.fill(sends, _TRIAL_MESSAGES[0], size)
+            spent += seconds + 2 * latency
+            size = min(size * (2 if seconds < 1 else 1), _LARGEST)
 
     def stream(self, out: int, into: int, size: int, lanes: int = 1) -> float:
         """Send ``out`` and receive ``into`` messages, back to back; returns the seconds in which
