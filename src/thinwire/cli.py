@@ -8,7 +8,7 @@ reads stdout any more, as behind ``| head``, a run goes on; all else ends with e
 from __future__ import annotations
 
 import contextlib
-import importlib
+import importlib.util
 import io
 import os
 import signal
@@ -41,6 +41,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return _UNREAD
         except ConfigError as error:
             print(f"thinwire: error: {error}", file=sys.stderr)
+            return 2
+        except ModuleNotFoundError as error:
+            if importlib.util.find_spec("torch"):
+                raise
+            line = f"{error.name} is not installed; without its dependencies, thinwire only relays"
+            print(f"thinwire: error: {line}", file=sys.stderr)
             return 2
         except KeyboardInterrupt:
             print("thinwire: stopped", file=sys.stderr)

@@ -73,6 +73,8 @@ def test_a_relay_keeps_its_limits():
         with await dialling.register(address, TOKEN, key):
             with pytest.raises(OSError, match="limit of runs"):
                 await dialling.register(address, TOKEN, Key())
+            with pytest.raises(dialling.Busy, match="same key"):
+                await dialling.register(address, TOKEN, key, Way.TRIAL)
             one, other = await pair(address, b"first")
             with one, other:
                 one.send(b"bytes")
@@ -133,3 +135,21 @@ def test_a_weak_key_is_refused(text, tmp_path):
         (line,) = process.communicate(30)[1].splitlines()
         assert (process.returncode, "easy to guess" in line) == (2, True)
     assert not is_weak(KEY)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["relay", "--address=4000"],
+        ["relay", "--address=::1:43100"],
+        ["relay", "--address=localhost..:4000"],
+        ["relay", "--address=localhost", "--listen=4000-4005"],
+        ["start"],
+    ],
+    ids=" ".join,
+)
+def test_a_mistake_on_a_host_without_torch_is_one_line(words):
+    alone = {"PYTHONPATH": str(Path(thinwire.__file__).parents[1])}
+    line = [sys.executable, "-S", "-m", "thinwire", *words]
+    done = subprocess.run(line, env=alone, capture_output=True, text=True, timeout=30, check=False)
+    assert (done.returncode, len(done.stderr.splitlines())) == (2, 1), done.stderr

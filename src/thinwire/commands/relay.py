@@ -12,12 +12,14 @@ from collections.abc import Sequence
 
 from thinwire.console.errors import ConfigError
 from thinwire.console.parser import Parser, within
+from thinwire.console.words import counted
 from thinwire.network.sealed import door, relay, sockets
 from thinwire.network.sealed.key import is_weak
 from thinwire.settings.address import PORT, is_here, listen_at, parse
 
 TOKEN = "THINWIRE_RELAY_TOKEN"
-_TOKEN_LETTERS = 16
+_LEAST_LETTERS, _ENOUGH_LETTERS = 8, 16
+_WEAK = f"{TOKEN} is easy to guess; use {_ENOUGH_LETTERS} random characters, or leave it out"
 _SPARE_FILES = 32
 _EPILOG = f"""examples:
   thinwire relay --address relay.example.org        on a host whose port {PORT} is open
@@ -47,11 +49,8 @@ def run(arguments: Sequence[str]) -> int:
         add(f"--max-{name}", type=kind, default=default, help=f"the most {what} ({default:g})")
     options = parser.read(arguments)
     point, given = parse(options.address, may_be_here=True), given_token()
-    if given and (len(given) < _TOKEN_LETTERS or is_weak(given)):
-        raise ConfigError(
-            f"{TOKEN} is easy to guess; use {_TOKEN_LETTERS} random characters or more, or leave "
-            "it out to get a new one"
-        )
+    if 0 < len(given) < _LEAST_LETTERS:
+        raise ConfigError(_WEAK)
     token = given or secrets.token_urlsafe(18).replace("-", "x")
     is_literal = not point.host.strip("0123456789.") or ":" in point.host
     host = point.host if is_literal and is_here([(point.host, 0)]) else ""
@@ -59,7 +58,8 @@ def run(arguments: Sequence[str]) -> int:
     try:
         listener = sockets.listening(host, [port])
     except OSError as error:
-        raise ConfigError(f"can't listen at port {port}: {sockets.reason(error)}") from None
+        place = f"port {port}{f' of {host}' if host else ''}"
+        raise ConfigError(f"can't listen at {place}: {sockets.reason(error)}") from None
     connections = _room_for(options.max_connections, door.STRANGERS + options.max_runs)
 
     def say(line: str) -> None:
@@ -69,11 +69,14 @@ def run(arguments: Sequence[str]) -> int:
     async def serve() -> int:
         relay.Relay(listener, token, say, options.max_runs, connections, options.max_idle)
         say(
-            f"relaying at port {port}, for at most {options.max_runs} runs and {connections} "
-            f"connections; a connection may be idle for {options.max_idle:g} s"
+            f"relaying at port {port}, for at most {counted(options.max_runs, 'run')} and "
+            f"{connections} connections; a connection may be idle for {options.max_idle:g} s"
         )
-        shown = "…" if given else token
-        say(f"start a run with: {TOKEN}={shown} thinwire start … --via {shlex.quote(point.typed)}")
+        shown, via = "…" if given else token, shlex.quote(point.typed)
+        via = f"THIS-HOST:{point.port}" if point.host in ("0.0.0.0", "::") else via
+        say(f"start a run with: {TOKEN}={shown} thinwire start … --via {via}")
+        if len(token) < _ENOUGH_LETTERS or is_weak(token):
+            say(f"note: {_WEAK}")
         return await asyncio.Future[int]()
 
     return sockets.run(serve())

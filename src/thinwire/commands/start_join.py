@@ -61,8 +61,10 @@ def start(arguments: Sequence[str]) -> int:
     via, token = own.get("via"), relay.given_token()
     if via is not None and (values.get("address") or "listen" in own):
         raise ConfigError("with --via, the others dial the relay; leave --address and --listen out")
-    if via is not None and not (via and token):
-        raise ConfigError(f"--via needs the relay's HOST:PORT, and its token in {relay.TOKEN}")
+    if via is not None and not via.strip():
+        raise ConfigError("--via needs the relay's HOST:PORT")
+    if via is not None and not token:
+        raise ConfigError(f"--via needs the relay's token; type {relay.TOKEN}=… before the command")
     request = meeting.StartRequest(
         int(nodes),
         values.get("address"),

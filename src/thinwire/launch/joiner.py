@@ -49,11 +49,12 @@ class Joiner(Member):
     ) -> None:
         super().__init__(hub, key, "" if folder else address_of(own.get("link.interface")))
         self._own, self._starts, self._folder = own, folder is not None, folder or Path()
-        self._began = time.monotonic()
+        self._began, self._reasons = time.monotonic(), set[str]()
         self._stages: Path | None = None  # the folder that receives this machine's stages
 
     def _command(self, folder: Path) -> str:
-        return f"{self._offer['again']}{'' if self._starts else '  # on ' + self._offer['host']}"
+        where = "" if self._starts else f"  # on {self._offer['host']}; then join again here"
+        return f"{self._offer['again']}{where}"
 
     def _stops_all(self, number: int) -> bool:
         if self._starts or not self._config.parallel.elastic:
@@ -61,24 +62,24 @@ class Joiner(Member):
         return False
 
     def _watch_hub(self) -> None:
-        link, error, where = (
-            self.link,
-            self._caller.error,
-            "{} port {}".format(*self._caller.address),
-        )
+        link, error = self.link, self._caller.error
+        where = "{} port {}".format(*self._caller.address)
         if not self._offer and isinstance(error, WrongKey):
             self._leave(2, f"{where}: {error}; type the line that thinwire start has shown")
         elif not self._offer:
             if link.down > self._config.pipeline.first_deadline:
                 self._leave(1, f"{where} has not answered for {link.down:.0f} s")
-            elif error is not None:
+            elif error is not None and reason(error) not in self._reasons:
+                self._reasons.add(reason(error))
                 self.on_say(f"waiting for {where} ({reason(error)}): {self._advice(error)}")
-            elif time.monotonic() > self._began + QUIET_S:
+            elif error is None and time.monotonic() > self._began + QUIET_S:
                 self.on_say(f"waiting for {where}, which answers, to send the run's settings")
         elif link.ended or link.silent > SILENT_S:
             host, deadline = self._offer["host"], self._config.pipeline.deadline
-            again = f"type there: {self._offer['again']}, then its new line here"
-            if self._is_hub_gone() or link.silent > deadline:
+            again = f"type there: {self._offer['again']}, then join again here"
+            if isinstance(self._result, int) and self._result and link.silent > 2 * SILENT_S:
+                self.on_end(self._result, "")  # The ranks have stopped, and have said so.
+            elif self._is_hub_gone() or link.silent > deadline:
                 self._leave(
                     1,
                     f"{host}, which started the run, is gone or has given this machine up; "

@@ -26,6 +26,7 @@ from thinwire.launch.messages import say
 from thinwire.network import interfaces
 from thinwire.network.sealed import dialling, sockets
 from thinwire.network.sealed.key import Key, is_weak
+from thinwire.network.sealed.tickets import Way
 from thinwire.resolving import consistency, device
 from thinwire.resolving.resolve import Launcher, resolve
 from thinwire.settings import by_name
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 
 KEY = "THINWIRE_KEY"
 _KEY_FILE = "key"  # in the run folder
-_RELAY_S = 8.0  # for a relay to come up
+_RELAY_S = 9.0  # for a relay to come up, or to forget this run's earlier hub
 
 
 @dataclasses.dataclass(frozen=True)
@@ -155,7 +156,7 @@ async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:
     end = time.monotonic() + _RELAY_S
     while True:
         try:
-            (await dialling.register((point.host, point.port), token, key)).close()
+            (await dialling.register((point.host, point.port), token, key, Way.TRIAL)).close()
             return 0
         except OSError as error:
             if isinstance(error, dialling.WrongKey) or time.monotonic() > end:
@@ -164,9 +165,11 @@ async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:
 
 
 def _relay_fault(point: MeetingPoint, error: OSError) -> str:
-    advice = "does thinwire relay run there, and is the port open?"
+    advice = "check that thinwire relay runs there and that the port is open"
     if isinstance(error, dialling.WrongKey):
         advice = "name a relay, and set THINWIRE_RELAY_TOKEN to its token"
+    elif isinstance(error, dialling.Busy):
+        advice = "wait for another run to end"
     return f"the relay at {point} does not take this run ({sockets.reason(error)}); {advice}"
 
 
@@ -180,7 +183,7 @@ def _relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None]:
             say("the relay is back")
         elif error is not None and (not shown or shown[-1] is not type(error) is dialling.WrongKey):
             shown.append(type(error))
-            say(f"{_relay_fault(point, error)} Trying again.")
+            say(f"{_relay_fault(point, error)}; trying again")
 
     return report
 
@@ -210,8 +213,9 @@ def _own_key(resumed: Path | None) -> Key:
     if text is not None and is_weak(_key(text).text):
         raise ConfigError(f"{KEY} is easy to guess; leave it out to get a random key")
     if text is None and resumed is not None:
-        with contextlib.suppress(OSError, ValueError):  # Earlier releases have kept none.
+        with contextlib.suppress(OSError, ValueError):
             return Key((resumed / _KEY_FILE).read_text("ascii"))
+        say(f"note: there is no key in {resumed / _KEY_FILE}, so the run gets a new one")
     return _key(text)
 
 
@@ -269,9 +273,8 @@ def _listening(config: Config, request: StartRequest) -> tuple[socket.socket, Me
         listener = sockets.listening(host, ports)
     except OSError as error:
         why = sockets.reason(error)
-        raise ConfigError(
-            f"port {ports[0]} can't be used ({why}); name another with --listen"
-        ) from None
+        place = f"port {ports[0]}{f' of {host}' if host else ''}"
+        raise ConfigError(f"{place} can't be used ({why}); name another with --listen") from None
     if request.via or (request.listen and request.address and ":" in request.address):
         return listener, point
     return listener, MeetingPoint(point.host, listener.getsockname()[1])

@@ -136,11 +136,10 @@ class Member(Conversation, ABC):
 
     def _stops_all(self, number: int) -> bool:
         """Return whether a signal makes the run save a checkpoint and stop."""
-        if self._workers is not None and self._workers.take(number):
+        workers = self._workers
+        if workers and (self._result is None or workers.signal) and workers.take(number):
             return True
-        is_first = self._asked_others_at == math.inf and not (
-            self._workers and self._workers.signal
-        )
+        is_first = self._asked_others_at == math.inf and not (workers and workers.signal)
         if is_first and self.stop_others(number):
             self._asked_others_at = time.monotonic()
         return 0 <= time.monotonic() - self._asked_others_at < SAME_S

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
+import re
 import socket
 from dataclasses import dataclass
 
@@ -44,14 +46,14 @@ class MeetingPoint:
 def parse(address: str, option: str = "--address", may_be_here: bool = False) -> MeetingPoint:
     """``office``, ``office:29600``, ``192.168.1.5``, ``fd00::5`` or ``[fd00::5]:29600``. Raises
     ConfigError."""
-    text = address.strip()
+    text = address.strip().removesuffix("/")
     host, port = text, str(PORT)
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         port = rest.removeprefix(":") or port
     elif text.count(":") == 1:
         host, _, port = text.partition(":")
-    if not host or any(c.isspace() or c in "/@" for c in host) or len(host) > 253:
+    if not _is_host(host) or text.count("[") != text.count("]"):
         raise ConfigError(
             f"{option} '{address}' is not an address; write office or 192.168.1.5:29600"
         )
@@ -65,10 +67,19 @@ def parse(address: str, option: str = "--address", may_be_here: bool = False) ->
     return MeetingPoint(host, int(port))
 
 
+def _is_host(text: str) -> bool:
+    """Return whether ``text`` is an IP address, or could be a name."""
+    with contextlib.suppress(ValueError):
+        return bool(ipaddress.ip_address(text))
+    is_name = re.fullmatch(r"[\w-]+(\.[\w-]+)*\.?", text) and len(text) <= 253
+    return bool(is_name and text.strip("0123456789.-"))
+
+
 def listen_at(text: str) -> tuple[str, int]:
     """Return the IP address, or "" for all, and the port of ``--listen``. Raises ConfigError."""
-    whole = f"0.0.0.0:{text.strip().removeprefix(':')}" if text.strip(" :").isdecimal() else text
-    point = parse(whole, "--listen", may_be_here=True)
+    if not (found := re.fullmatch(r"(?:\*?:|(\[.+\]|[^:]+):)?(\d+)", text.strip())):
+        raise ConfigError(f"--listen '{text}' is not a port; write 29600 or 192.168.1.5:29600")
+    point = parse(f"{found[1] or '0.0.0.0'}:{found[2]}", "--listen", may_be_here=True)
     return "" if point.host in ("0.0.0.0", "::") else point.host, point.port
 
 

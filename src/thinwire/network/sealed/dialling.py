@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import secrets
 import socket
 from collections.abc import Awaitable, Callable
@@ -29,6 +30,10 @@ class WrongKey(OSError):
     """The listener has another key or token, or is no thinwire."""
 
 
+class Busy(OSError):
+    """A relay has no room for this run or connection."""
+
+
 class NoRun(OSError):
     """A relay does not know the run, whose hub may be on its way."""
 
@@ -41,7 +46,8 @@ _REFUSALS: dict[bytes, Callable[[], OSError]] = {
     Reply.NO: lambda: WrongKey("it has another key, or another release of thinwire"),
     Reply.NO_RUN: lambda: NoRun("this relay knows no run with that key"),
     Reply.ENDED: lambda: RunEnded("the run has left this relay"),
-    Reply.FULL: lambda: OSError("it has reached its limit of runs or connections"),
+    Reply.FULL: lambda: Busy("it has reached its limit of runs or connections"),
+    Reply.TAKEN: lambda: Busy("another run with the same key is there"),
 }
 
 
@@ -213,7 +219,7 @@ class Caller:
         spawn(keep(link, connect))
 
 
-async def register(relay: Address, token: str, key: Key) -> Socket:
+async def register(relay: Address, token: str, key: Key, way: Way = Way.REGISTER) -> Socket:
     """Return the connection over which a relay announces the callers of a run. Raises OSError."""
     with contextlib.ExitStack() as unless_accepted:
         async with asyncio.timeout(ANSWER_S):
@@ -221,10 +227,11 @@ async def register(relay: Address, token: str, key: Key) -> Socket:
             is_relay, challenge = await _greet(plain)
             if not is_relay:
                 raise WrongKey("that is a run, not a relay")
-            secret = tickets.masked(key.relay_secret, token.encode(), key.run)
-            plain.send(Ticket(Way.REGISTER, secret, key.run).signed(token.encode(), challenge))
+            secret = tickets.masked(key.relay_secret, os.fsencode(token), key.run)
+            plain.send(Ticket(way, secret, key.run).signed(os.fsencode(token), challenge))
             if (reply := await exactly(plain, 1)) != Reply.YES:
-                raise _REFUSALS[Reply.FULL]() if reply == Reply.FULL else WrongKey("wrong token")
+                is_busy = reply in (Reply.FULL, Reply.TAKEN)
+                raise _REFUSALS[reply]() if is_busy else WrongKey("wrong token")
         unless_accepted.pop_all()
     return plain
 

@@ -8,6 +8,7 @@ read or forge the TLS that it carries.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import Callable
 from typing import NamedTuple
@@ -44,13 +45,13 @@ class Relay(Port):
         idle_s: float = IDLE_S,
     ) -> None:
         super().__init__(listener, connections, idle_s)
-        self._token, self._say, self._most_runs = token.encode(), say, runs
+        self._token, self._say, self._most_runs = os.fsencode(token), say, runs
         self._runs: dict[bytes, _Run] = {}
         self._ended: list[bytes] = []
 
     async def _serve(self, plain: Socket, claim: Claim) -> None:
         ticket, run = claim.ticket, self._runs.get(claim.ticket.wanted)
-        if ticket.way == Way.REGISTER and claim.is_proven(self._token):
+        if ticket.way in (Way.REGISTER, Way.TRIAL) and claim.is_proven(self._token):
             await self._register(plain, ticket)
         elif ticket.way not in (Way.HUB, Way.CALLING, Way.ANSWERING):
             plain.send(Reply.NO)
@@ -69,6 +70,9 @@ class Relay(Port):
         name, label = ticket.wanted, f"run {ticket.wanted.hex()[:8]}"
         if name not in self._runs and len(self._runs) >= self._most_runs:
             hub.send(Reply.FULL)
+            return
+        if ticket.way == Way.TRIAL:
+            hub.send(Reply.TAKEN if name in self._runs else Reply.YES)
             return
         self._runs[name] = run = _Run(tickets.masked(ticket.name, self._token, name), hub)
         self._ended = [other for other in self._ended[-_REMEMBERED:] if other != name]

@@ -196,6 +196,8 @@ async def exactly(connection: socket.socket, size: int) -> bytes:
 
 def reason(error: OSError) -> str:
     """Return the system's reason for a failed connection."""
+    if isinstance(error, socket.gaierror):
+        return "that name is not known"
     if error.errno is None:
         return str(error) or f"nothing came within {ANSWER_S:g} s"
     # the C library of Windows has no texts for the errors of sockets

@@ -34,6 +34,7 @@ class Way(enum.IntEnum):
     ANSWERING = 2
     HUB = 3  # at a relay: the hub of a run, which is then asked to answer
     REGISTER = 4  # at a relay: nobody, since the caller is the hub of a run
+    TRIAL = 5  # the same, but it only asks whether it could register
 
 
 class Reply(bytes, enum.Enum):
@@ -46,6 +47,7 @@ class Reply(bytes, enum.Enum):
     NO_RUN = b"\x05"
     ENDED = b"\x06"
     FULL = b"\x07"
+    TAKEN = b"\x08"
 
 
 class Ticket(NamedTuple):
