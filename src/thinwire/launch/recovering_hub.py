@@ -219,7 +219,8 @@ class RecoveringHub(Hub):
             self._evicted[replica * span] = now
         for slot, since in [*self._evicted.items()]:
             if now > since + 2 * CAUSE_S:  # Its machines have reported no failure.
-                self._say(f"replica {slot // span} has not answered; {self._return_of(slot)}")
+                line = f"replica {slot // span} has not answered; {self._return_of(slot)}"
+                self._say(line, [guest for guest in self._slots.values() if not guest.is_named])
                 self._halt(slot)
         running = {
             slot // span
@@ -243,7 +244,7 @@ class RecoveringHub(Hub):
             return "it is started again"
         hosts = [self._slots[k * self._span].host for k in self._quorum.members][:1]
         shown = "".join(f". Until then, progress shows on {host}" for host in hosts if not slot)
-        return f"it lacks a machine, and rejoins once thinwire join is typed on one{shown}"
+        return f"it rejoins when its lost machine is back, or another runs thinwire join{shown}"
 
     def _stop_others(self, number: int) -> bool:
         for replica in [] if self._quorum.is_over else [*self._quorum.members][:1]:
