@@ -102,7 +102,7 @@ def test_a_function_is_an_optimizer_too_and_what_no_string_can_give_is_refused()
         (["--train.optimizer=adamw(betas=2/3)"], "Invalid beta parameter at index 0: 2.0"),
         (
             ["--train.optimizer=onebit-adam(warmup=3)", "--parallel.data=2", "--gradients=int8"],
-            "averages over replicas by itself; leave either out",
+            "averages over all replicas by itself, in every step; leave either out",
         ),
         (["--forward=powersgd:4"], "powersgd:4 is neither a codec nor a scheme"),
         (["--parallel.data=2", "--gradients=dgc:0.1"], "--train.optimizer 'sgd(momentum=0)'"),

@@ -283,8 +283,8 @@ def test_rows_that_are_trained_on_are_not_validated_on(hub, path, validation):
 )
 def test_a_machine_that_is_sent_the_data_reads_the_same_rows(hub, tmp_path, monkeypatch, path):
     class Starter:
-        async def fetch(self, lacking, _, resumes):
-            for name, place in lacking.items():
+        async def fetch(self, lacking, advance, resumes):
+            for name, (place, *_) in lacking.items():
                 place.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(tmp_path / offered[name], place)
 

@@ -121,7 +121,8 @@ def test_prediction_tables_that_exceed_the_ram_are_refused(tmp_path, monkeypatch
     storage.checked_tables(config, model, 0, local_ranks=2)
     with pytest.raises(ConfigError, match=r"prediction tables take up to 131 kB .* --forward tile"):
         storage.checked_tables(config, model, 0, local_ranks=3)
-    plain = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward="tile"))
+    plan = dataclasses.replace(config.plan, forward="tile")
+    plain = dataclasses.replace(config.draft(), plan=plan)
     storage.checked_tables(plain, model, 0, local_ranks=3)
 
 
