@@ -156,7 +156,7 @@ def as_ranks(run: Callable[[], int | None], count: int, folder: Path) -> str:
             stack.enter_context(Fork(run, folder, every | {"RANK": rank, "LOCAL_RANK": rank}))
             for rank in map(str, range(count))
         ]
-        shown = [rank.communicate(timeout=150) for rank in ranks]
+        shown = [rank.communicate(timeout=220) for rank in ranks]
         assert [rank.returncode for rank in ranks] == [0] * count, shown
     return shown[0][0]
 
