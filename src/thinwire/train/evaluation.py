@@ -17,7 +17,8 @@ from thinwire.train.build import Run
 def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     """Evaluate ``samples`` with the plan's codecs on the links or without.
 
-    Replicas that exchange in every step share the samples, unless they are elastic.
+    Replicas that exchange in every step share the samples, unless one may be lost: the stages of a
+    pipeline may notice that at different steps, and would then take different shares.
     Raises ConfigError if there are no samples.
     """
     if not len(samples):
@@ -26,7 +27,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
             "--data.path, or take --split test if the data has that split"
         )
     config, replicas = run.config, run.replicas
-    shares = replicas.reducer is not None and run.place.hub is None
+    shares = replicas.reducer is not None and not config.parallel.is_tolerant
     if run.slices is not None:
         run.slices.begin(None, codec)
     if replicas.are_in_step:
@@ -36,8 +37,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     sums: list[float] = [0.0, 0]  # the loss and what it counts, then what is right, if that is told
     batches = evaluation_batches(samples, config.replica_batch, config.pipeline.microbatches)
     if shares:
-        present = replicas.members
-        batches = itertools.islice(batches, present.index(run.place.replica), None, len(present))
+        batches = itertools.islice(batches, run.place.replica, None, run.place.replicas)
     rows = config.train.batch if shares else config.replica_batch
     for batch in tracked("validating", batches, len(samples) / rows):
         part = run.sized(batch, samples)
