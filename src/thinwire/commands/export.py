@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import re
+import shlex
 import shutil
 import signal
 import threading
@@ -31,6 +33,7 @@ from thinwire.report import loggers
 from thinwire.settings import by_name, resumed_settings, spelling
 from thinwire.settings.config import KINDS, VISION, Config, ConfigError
 from thinwire.settings.plans import OFF, forward_text
+from thinwire.tasks.pretrained import exporting, gguf
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
 
@@ -42,9 +45,13 @@ def export(config: Config, folder: Path, form: str, out: Path, dtype: str | None
 
     Raises ConfigError if it can't be exported; nothing is written then.
     """
-    if dtype is not None and form != "hf":
+    if dtype is not None and form not in ("hf", *gguf.FORMS):
         raise ConfigError(f"--to {form} writes the weights as they were trained; leave --dtype out")
+    if dtype == "q8_0" and form == "hf":
+        raise ConfigError("--dtype q8_0 is a type of GGUF; add --to gguf")
     plugins.load(config.plugin)
+    if form in gguf.FORMS:
+        exporting.check_gguf(config, form, folder)
     parts = first_replica(folder)
     check_targets(config)
     _write(config, folder, lambda _: read(parts), parts[0].manifest["step"], form, out, dtype)
@@ -149,15 +156,18 @@ def _write(
         layout = layout_of(weights := fetch(scratch))
         if form == "safetensors":
             write_tensors(layout, weights.items(), temporary / MODEL_FILE)
+        elif form in gguf.FORMS:
+            short = next((own for own, long in gguf.DTYPES.items() if dtype in (own, long)), "f16")
+            exporting.export_gguf(config, weights, form, folder, temporary, short)
         else:
-            stored_as = getattr(torch, dtype) if dtype else None
+            stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
             task_of(config).export(config, weights, form, folder, temporary, stored_as)
             publish.move_base(temporary, out)
         shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
         publish.write_card(as_trained, form, step, temporary)
     values = sum(tensor.numel() for tensor in layout.values())
-    merged = ", merged into their base" if form == "hf" and config.lora.rank else ""
+    merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     say(
         screen,
         f"step {step} of {folder}: {values:,} values in {len(weights)} tensors{merged}, in {out}",
@@ -174,6 +184,17 @@ def _write(
         )
     if config.push is not None:
         say(screen, f"uploaded to {publish.push(out, config.push)}", whole=True)
+    if form in gguf.FORMS:
+        say(screen, _for_ollama(form, folder, out), whole=True)
+
+
+def _for_ollama(form: str, folder: Path, out: Path) -> str:
+    """Return how to import a GGUF export into Ollama, under the name of its run."""
+    name = "-".join(re.findall(r"[a-z0-9]+", folder.resolve().name.lower()))[:80] or "tuned"
+    command = shlex.join(["ollama", "create", name, "-f", str(out / gguf.MODELFILE)])
+    if form == gguf.ADAPTER:
+        return f"for Ollama, put a GGUF of the base at {out / gguf.BASE}, and run: {command}"
+    return f"for Ollama, run: {command}"
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from thinwire.console.words import one_line, printable
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
 from thinwire.settings.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.settings.plans import forward_text
+from thinwire.tasks.pretrained import gguf
 from thinwire.tasks.pretrained.base_files import INPUTS, is_among
 
 _PIPELINES = {
@@ -37,14 +38,15 @@ def write_card(config: Config, form: str, step: int, folder: Path) -> None:
     base = _on_hub(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train, lora = config.train, config.lora
     is_shrunk = (folder / SHRUNK).exists()
+    is_adapter = form in ("adapter", gguf.ADAPTER)
     head = {
         "base_model": base,
-        "base_model_relation": base and ("adapter" if form == "adapter" else "finetune"),
+        "base_model_relation": base and ("adapter" if is_adapter else "finetune"),
         "library_name": {"adapter": "peft", "hf": "thinwire" if is_shrunk else "transformers"}.get(
             form
         ),
         "pipeline_tag": _PIPELINES.get(config.model.kind),
-        "tags": ["thinwire", *(["lora"] if lora.rank else [])],
+        "tags": ["thinwire", *(["lora"] if lora.rank else []), *(["gguf"] * (form in gguf.FORMS))],
     }
     facts = {
         "Steps": f"{step} of {train.batch} samples",
@@ -114,7 +116,8 @@ def push(folder: Path, repository: str) -> str:
         api = HfApi()
         address = api.create_repo(repository, private=True, exist_ok=True)
         others = (name for name in api.list_repo_files(repository) if name not in files)
-        stale = [name for name in others if is_among(name, _OF_MODELS)]
+        replaced = () if gguf.MODELFILE in files else _OF_MODELS  # GGUF files stand beside a model.
+        stale = [name for name in others if is_among(name, replaced)]
         operations: list[CommitOperationAdd | CommitOperationDelete] = [
             *(CommitOperationDelete(name) for name in stale),
             *(CommitOperationAdd(n, _portable(path, repository)) for n, path in files.items()),

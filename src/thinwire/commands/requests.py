@@ -15,6 +15,7 @@ from thinwire.console.parser import Parser, within
 from thinwire.launch.requests import AS_TRAINED, OFF, EvalRequest, GenerateRequest
 from thinwire.settings import by_name, resumed_settings, spelling
 from thinwire.settings.config import PLUGIN_HELP, PUSH_HELP, Config, ConfigError
+from thinwire.tasks.pretrained import gguf
 
 SPLITS = ("val", "test")
 _SAMPLES = 2048  # for estimating running statistics
@@ -45,8 +46,13 @@ _PROMPTS = """examples:
 _EXPORTS = """examples:
   thinwire export runs/one                        a folder for from_pretrained
   thinwire export runs/one --to adapter --out lora
+  thinwire export runs/one --to gguf              for llama.cpp and Ollama
 """
-FORMS = ("hf", "adapter", "safetensors")
+_REPAIRS = """examples:
+  thinwire compensate runs/one                    for use without a codec
+  thinwire compensate runs/one --to int4 --out repaired
+"""
+FORMS = ("hf", "adapter", "safetensors", *gguf.FORMS)
 
 
 def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
@@ -151,13 +157,16 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
         choices=FORMS,
         default=FORMS[0],
         help="hf: a folder of the transformers library, adapters merged; adapter: PEFT's alone; "
-        "safetensors: the weights by their names here (default hf)",
+        "safetensors: the weights by their names here; gguf: a file for llama.cpp and Ollama, "
+        "adapters merged; gguf-adapter: the adapter alone as such a file (default hf)",
     )
     parser.add_argument("--out", help="a new folder (default: inside the run's folder)")
     parser.add_argument(
         "--dtype",
-        choices=("float32", "bfloat16", "float16"),
-        help="the type of the weights with --to hf (default: float32 for a merge, else as trained)",
+        choices=[*dict.fromkeys([*gguf.DTYPES, *gguf.DTYPES.values()])],
+        metavar="TYPE",
+        help="the type of the weights: float32 (f32), bfloat16 (bf16), float16 (f16) or, for GGUF, "
+        "q8_0 (default: f16 for GGUF; with --to hf, float32 for a merge, else as trained)",
     )
     parser.add_argument("--model.path", dest="model", help=_settings_by_name()["model.path"].help)
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
@@ -180,6 +189,7 @@ def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Na
         "thinwire compensate",
         "Repair a run for use with another codec than it was trained with, or with none.\n"
         "The result is a run folder of its own, for eval, generate and export.",
+        epilog=_REPAIRS,
     )
     add = parser.add_argument
     add("run", metavar="RUN", help="the folder of a run")

@@ -59,7 +59,16 @@ def is_among(name: str, patterns: Iterable[str]) -> bool:
 
 def copy_inputs(source: str, out: Path) -> None:
     """Copy the tokenizer, processor, generation and licence files of a model to ``out``."""
-    files, patterns = Files(source), (*INPUTS, *_LICENCES)
+    _copy(source, out, (*INPUTS, *_LICENCES))
+
+
+def copy_licences(source: str, out: Path) -> None:
+    """Copy the licence files of a model to ``out``."""
+    _copy(source, out, _LICENCES)
+
+
+def _copy(source: str, out: Path, patterns: tuple[str, ...]) -> None:
+    files = Files(source)
     if not Path(source).is_dir():
         with contextlib.suppress(HubError):  # the cache has the files that the run has read
             for name in _listing(files) or [name for name in patterns if "*" not in name]:

@@ -1,9 +1,10 @@
-"""Writes a fine-tuned model as transformers and PEFT read it."""
+"""Writes a fine-tuned model as transformers, PEFT and llama.cpp read it."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.util
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -22,7 +23,7 @@ from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import check_space, write_tensors
 from thinwire.settings.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.settings.resumed_settings import KEPT
-from thinwire.tasks.pretrained import base_files
+from thinwire.tasks.pretrained import base_files, gguf
 from thinwire.tasks.pretrained.adapters import is_within, new_layers
 from thinwire.tasks.pretrained.model import Pretrained, bare, configured, dropouts, untie
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -48,10 +49,7 @@ def export(
     """
     if form == "adapter" and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
-    if config.model.dtype in QUANTIZED:  # adapters are merged into the weights of the source
-        config = dataclasses.replace(
-            config, model=dataclasses.replace(config.model, dtype="float32")
-        )
+    config = _unquantized(config)
     out.mkdir(parents=True, exist_ok=True)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
@@ -59,6 +57,59 @@ def export(
         _write_adapter(config, weights, folder, out)
     else:
         _write_model(config, weights, folder, out, dtype)
+
+
+def check_gguf(config: Config, form: str, folder: Path) -> None:
+    """Raise ConfigError if the settings or the family of a run rule out a GGUF export."""
+    if KINDS[config.model.kind] != CAUSAL:
+        raise ConfigError(
+            f"--to {form} takes pretrained causal language models, but {folder} has trained a "
+            f"{config.model.kind}"
+        )
+    found = configured(config, source=kept_source(config, folder))
+    if not gguf.can_export(found.model_type):
+        raise ConfigError(
+            f"--to {form} does not support {found.model_type} models, only "
+            f"{', '.join(gguf.ARCHITECTURES)}; use --to hf"
+        )
+    if getattr(found, LAYOUT, None):
+        raise ConfigError(f"llama.cpp can't run the shrunk model of {folder}; use --to hf")
+    if form == gguf.ADAPTER and config.lora.rank is None:
+        raise ConfigError(f"{folder} has trained all weights, no adapter; use --to gguf")
+    if form == gguf.ADAPTER and config.lora.modules_to_save:
+        raise ConfigError(
+            f"{folder} has trained {config.lora.modules_to_save} whole, which an adapter of "
+            "llama.cpp can't hold; use --to gguf"
+        )
+    if importlib.util.find_spec("gguf") is None:
+        raise ConfigError(f"--to {form} needs the gguf package; pip install 'thinwire[models]'")
+
+
+def export_gguf(
+    config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path, dtype: str
+) -> None:
+    """Write the run in ``folder``, which has passed ``check_gguf``, to ``out`` for llama.cpp.
+
+    Raises:
+        ConfigError: llama.cpp can't run the model, or the base that it is merged into is gone.
+    """
+    from thinwire.tasks.pretrained.gguf.folder import write_folder
+
+    config, source, data = _unquantized(config), _files_source(config, folder), config.data
+    if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
+        weights = dict(weights)
+    trained = TrainedModel(_restored(config, weights, folder), weights)
+    tokenizer = Tokenizer(source, data.chat_template, data.rules, data.date)
+    alpha = float(config.lora.alpha) if form == gguf.ADAPTER else None
+    for note in write_folder(trained, tokenizer, source, out, dtype, alpha):
+        _note(note)
+
+
+def _unquantized(config: Config) -> Config:
+    """Return the settings with which adapters are merged into the weights of the source."""
+    if config.model.dtype not in QUANTIZED:
+        return config
+    return dataclasses.replace(config, model=dataclasses.replace(config.model, dtype="float32"))
 
 
 def _write_model(

@@ -102,6 +102,29 @@ class TrainedModel:
             for name, x in self._tensors.items()
         }
 
+    def factors(self) -> Iterator[tuple[str, Tensor, Tensor, float]]:
+        """Yield ``(name, a, b, scale)`` for each tensor of ``skeleton`` that has an adapter.
+
+        A merge adds ``scale * b @ a`` to that tensor. The factors are float32, and those of fused
+        experts have the experts as their first dimension.
+        """
+        layer: Any
+        for path, layer in self._adapted.named_modules():
+            if not hasattr(layer, "lora_A"):
+                continue
+            pattern = (
+                "{}.lora_{}.default.weight" if layer.lora_A else "{}.lora_embedding_{}.default"
+            )
+            a, b = (self._value(pattern.format(path, factor)).float() for factor in "AB")
+            is_transposed = not layer.lora_A
+            if (experts := getattr(layer, "num_experts", 1)) > 1:
+                a, b = a.unflatten(0, (experts, -1)), b.unflatten(1, (-1, experts)).permute(2, 0, 1)
+                is_transposed = not getattr(layer, "_did_swap_in_out_features", False)
+            if is_transposed:
+                a, b = b.mT, a.mT
+            name = f"{path}.{getattr(layer, 'parameter_name', 'weight')}"
+            yield plain_name(name), a, b, layer.scaling["default"]
+
     @functools.cached_property
     def _wrapped(self) -> dict[str, str]:
         """The name among PEFT's layers of each tensor of ``skeleton``."""

@@ -1,0 +1,31 @@
+"""Exports a language model or its adapter as a GGUF file, which llama.cpp and Ollama read.
+
+This module imports neither torch nor transformers.
+"""
+
+from __future__ import annotations
+
+MERGED, ADAPTER = FORMS = ("gguf", "gguf-adapter")
+MODELFILE, BASE = "Modelfile", "base.gguf"  # The Modelfile of an adapter expects that base.
+#: The types of the weights, with the names that torch has for them.
+DTYPES = {"f16": "float16", "bf16": "bfloat16", "f32": "float32", "q8_0": "q8_0"}
+#: The architecture of llama.cpp for each ``model_type`` of transformers.
+ARCHITECTURES = {
+    "llama": "llama",
+    "smollm3": "smollm3",
+    "mistral": "llama",
+    "mixtral": "llama",
+    "qwen2": "qwen2",
+    "qwen2_moe": "qwen2moe",
+    "qwen3": "qwen3",
+    "qwen3_moe": "qwen3moe",
+    "gemma": "gemma",
+    "gemma2": "gemma2",
+    "gemma3_text": "gemma3",
+    "gemma3": "gemma3",
+}
+
+
+def can_export(model_type: str) -> bool:
+    """Return whether causal language models of this ``model_type`` can be exported as GGUF."""
+    return model_type in ARCHITECTURES

@@ -1,0 +1,102 @@
+"""Writes the folder of a GGUF export: the model or its adapter, a Modelfile and the licence."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from thinwire.models.files import Files
+from thinwire.models.tensor_files import layout_of
+from thinwire.tasks.pretrained import base_files
+from thinwire.tasks.pretrained.gguf.architecture import Architecture
+from thinwire.tasks.pretrained.gguf.modelfile import write_modelfile
+from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
+from thinwire.tasks.pretrained.gguf.writing import write_gguf
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.tasks.pretrained.trained import TrainedModel
+
+
+def write_folder(
+    trained: TrainedModel,
+    tokenizer: Tokenizer,
+    source: str,
+    out: Path,
+    dtype: str,
+    alpha: float | None = None,
+) -> list[str]:
+    """Write a model as GGUF into the folder ``out``, and return notes for the user.
+
+    Args:
+        trained: The model.
+        tokenizer: Its tokenizer, with the run's chat template.
+        source: The folder or id that has its generation and licence files.
+        out: The folder to write to.
+        dtype: The type of the matrices, which is f16, bf16, f32 or q8_0.
+        alpha: LoRA's alpha, with which only the adapter is written. Default: the merged model.
+
+    Raises:
+        ConfigError: llama.cpp can't run the model, which is found before a weight is read.
+    """
+    config = trained.skeleton.config
+    model = Architecture(config)
+    parts = {name: dict(model.tensors(name, x)) for name, x in trained.layout.items()}
+    stops = [tokenizer.end_of_turn, *_stop_tokens(source, config)]
+    vocabulary = Vocabulary(tokenizer.own, config.get_text_config().vocab_size, stops)
+    templates = _templates(tokenizer.own.chat_template)
+    if alpha is None:
+        path = out / f"model-{dtype}.gguf"
+        metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
+        layout = model.constants | {name: x for own in parts.values() for name, x in own.items()}
+        tensors = _merged(trained, model, [name for name in parts if parts[name]])
+    else:
+        path = out / f"adapter-{dtype}.gguf"
+        metadata = {"general.type": "adapter", "adapter.type": "lora", "adapter.lora.alpha": alpha}
+        layout = layout_of(factors := dict(_adapter(trained, model, alpha)))
+        tensors = iter(factors.items())
+        if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
+            (out / "chat_template.jinja").write_bytes(default.encode())
+    template = tokenizer.template if templates else None
+    notes = [*model.notes, *vocabulary.notes]
+    notes += write_modelfile(path, alpha is not None, template, vocabulary.bos, vocabulary.stops)
+    base_files.copy_licences(source, out)
+    return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype)
+
+
+def _merged(
+    trained: TrainedModel, model: Architecture, names: list[str]
+) -> Iterator[tuple[str, Tensor]]:
+    yield from model.constants.items()
+    for name, tensor in trained.tensors(names):
+        yield from model.tensors(name, tensor)
+        del tensor  # It is freed before the next one is computed.
+
+
+def _adapter(
+    trained: TrainedModel, model: Architecture, alpha: float
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield the factors of each adapted matrix, whose product llama.cpp scales by alpha / rank."""
+    for name, a, b, scale in trained.factors():
+        b = b * (scale * b.shape[-1] / alpha if alpha else scale)
+        for own, rows in model.tensors(name, b):
+            # For an embedding, llama.cpp looks tokens up in the rows of its first factor.
+            pair = (rows, a.mT) if own == "token_embd.weight" else (a, rows)
+            yield from zip((f"{own}.lora_a", f"{own}.lora_b"), pair, strict=True)
+
+
+def _stop_tokens(source: str, config: Any) -> list[int | None]:
+    """Return the tokens at which ``generate`` of transformers stops."""
+    if path := Files(source).find("generation_config.json"):
+        ends = json.loads(path.read_bytes()).get("eos_token_id")
+    else:
+        ends = getattr(config, "eos_token_id", None) or config.get_text_config().eos_token_id
+    return ends if isinstance(ends, list) else [ends]
+
+
+def _templates(template: str | dict[str, str] | None) -> dict[str, Any]:
+    """Return a tokenizer's chat template, or its named templates, by their GGUF keys."""
+    named = template if isinstance(template, dict) else {"default": template} if template else {}
+    return {f"tokenizer.chat_template.{n}".removesuffix(".default"): t for n, t in named.items()}

@@ -1,0 +1,98 @@
+"""Writes the Modelfile with which Ollama imports a GGUF file.
+
+Ollama takes chat templates in Go's syntax. For a Jinja template it guesses a similar one of its
+own, which lacks a default system prompt for example, so the model's template is translated here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError
+from thinwire.tasks.pretrained.gguf import BASE, MODELFILE
+
+_MARK = "Xq7Zj"  # No template writes this text by itself.
+
+
+def write_modelfile(
+    path: Path, is_adapter: bool, template: ChatTemplate | None, bos: str, stops: Sequence[str]
+) -> list[str]:
+    """Write a Modelfile beside the GGUF file ``path``, and return notes for the user.
+
+    Args:
+        path: The GGUF file.
+        is_adapter: Whether that file holds an adapter, for a base in the file ``BASE``.
+        template: The model's chat template, if it has one.
+        bos: The text of the token that Ollama itself puts before a prompt, or an empty text.
+        stops: The texts that end an answer.
+    """
+    lines, notes = [f"FROM ./{path.name}"], []
+    if is_adapter:
+        remark = "# FROM names a GGUF file of the base model, or that model's name in Ollama."
+        lines = [remark, f"FROM ./{BASE}", f"ADAPTER ./{path.name}"]
+    if template is not None:
+        try:
+            lines.append(f'TEMPLATE """{_translated(template, bos, notes)}"""')
+            stops = [*stops, template.end_of_turn or ""]  # It may consist of several tokens.
+        except TemplateError as error:
+            notes.append(f"the Modelfile needs a TEMPLATE, which you have to add; {error}")
+    for stop in filter(None, dict.fromkeys(stops)):
+        quote = '"""' if re.search(r'["\n]', stop) else '"'
+        lines.append(f"PARAMETER stop {quote}{stop}{quote}")
+    path.with_name(MODELFILE).write_bytes("\n".join([*lines, ""]).encode())
+    return notes
+
+
+def _translated(template: ChatTemplate, bos: str, notes: list[str]) -> str:
+    """Return a Go template that writes the same texts around system, user and assistant messages.
+
+    Raises:
+        TemplateError: These texts depend on more than the roles of neighbouring messages.
+    """
+    turn = ("user", "assistant")
+    start, to_answer, to_question, prompt = _around(template, *turn, "user")
+    turns = [to_answer, to_question, to_answer, to_question, prompt]
+    if _around(template, *turn, *turn, "user") != [start, *turns] or (
+        _around(template, "user") != [start, prompt]
+    ):
+        raise TemplateError("the chat template writes each turn in another way")
+    before, after = start, "\n\n"  # Without a system role, the text opens the first question.
+    with contextlib.suppress(TemplateError):
+        before, after, _ = _around(template, "system", "user")
+        if _around(template, "system", *turn, *turn, "user") != [before, after, *turns]:
+            notes.append("Ollama writes the system prompt only at the beginning of a long chat")
+    if not start.startswith(bos):
+        notes.append(
+            f"llama.cpp and Ollama begin a chat with {bos}, and the chat template does not"
+        )
+    return (
+        f"{{{{ if .System }}}}{_literal(before.removeprefix(bos))}"
+        f"{{{{ .System }}}}{_literal(after)}"
+        f"{{{{ else }}}}{_literal(start.removeprefix(bos))}{{{{ end }}}}\n"
+        "{{- range $i, $_ := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}\n"
+        '{{- if eq .Role "user" }}{{ .Content }}'
+        f"{{{{ if $last }}}}{_literal(prompt)}{{{{ else }}}}{_literal(to_answer)}{{{{ end }}}}\n"
+        '{{- else if eq .Role "assistant" }}{{ .Content }}'
+        f"{{{{ if not $last }}}}{_literal(to_question)}{{{{ end }}}}\n"
+        "{{- end }}{{ end }}"
+    )
+
+
+def _around(template: ChatTemplate, *roles: str) -> list[str]:
+    """Return the texts before, between and after messages of these roles in a prompt."""
+    messages = [{"role": role, "content": _MARK} for role in roles]
+    texts = template.text(messages, prompt=True).split(_MARK)
+    if len(texts) != len(roles) + 1:
+        raise TemplateError("the chat template does not write each message once")
+    return texts
+
+
+def _literal(text: str) -> str:
+    """Return a text as it is written in a Go template, in quotes if it could be misread."""
+    if not re.search(r'[{}"\r]', text):
+        return text
+    return "{{ " + json.dumps(text, ensure_ascii=False).replace('\\"', r"\x22") + " }}"

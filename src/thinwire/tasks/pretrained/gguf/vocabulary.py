@@ -1,0 +1,180 @@
+"""Describes a tokenizer in llama.cpp's terms: its tokens, its splitting rules and its stop tokens.
+
+The description comes from the tokenizer that transformers has built, since a run trains with that
+one, whether its files are ``tokenizer.json`` or SentencePiece's ``tokenizer.model``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from gguf import TokenType
+
+from thinwire.settings.config import ConfigError
+
+_SPACE = "▁"  # SentencePiece writes this for a space.
+_CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
+_LEAD, _BLANKS = r"[^\r\n\p{L}\p{N}]?", r"|\s*[\r\n]+|\s+(?!\S)|\s+"
+_WORDS, _SIGNS = rf"{_CONTRACTIONS}|{_LEAD}\p{{L}}+|", r"| ?[^\s\p{L}\p{N}]+"
+_UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
+_CASED = (f"{_LEAD}{_UPPER}*{_LOWER}+", f"{_LEAD}{_UPPER}+{_LOWER}*")
+_GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
+_DIGIT, _DIGITS = r"\p{N}", r"\p{N}{1,3}"
+#: The pre-tokenizers of llama.cpp, by the regular expressions that split a text one after another.
+_PRE_TOKENIZERS = {
+    (_GPT2,): "gpt-2",
+    (_DIGIT, _GPT2): "smollm",
+    (rf"{_WORDS}{_DIGITS}{_SIGNS}[\r\n]*{_BLANKS}",): "llama-bpe",
+    (rf"{_WORDS}{_DIGIT}{_SIGNS}[\r\n]*{_BLANKS}",): "qwen2",
+    (rf"{'|'.join(_CASED)}|{_DIGIT}{_SIGNS}[\r\n/]*{_BLANKS}",): "tekken",
+    (
+        "".join(f"{word}{_CONTRACTIONS}?|" for word in _CASED)
+        + rf"{_DIGITS}{_SIGNS}[\r\n/]*{_BLANKS}",
+    ): "gpt-4o",
+}
+#: llama.cpp has no list of stop tokens, but it ends an answer at the token in each of these roles.
+_STOP_ROLES = ("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
+
+
+class Vocabulary:
+    """A tokenizer as llama.cpp applies it.
+
+    Args:
+        tokenizer: A tokenizer of the transformers library.
+        size: The number of rows of the model's embedding. The tokens are padded or cut to it.
+        stops: The tokens that end an answer, besides the tokenizer's EOS token.
+
+    Attributes:
+        metadata: The description by its GGUF keys.
+        stops: The texts of all stop tokens.
+        bos: The text of the token that is put before every prompt, or an empty text.
+        notes: The ways in which llama.cpp will differ from transformers.
+
+    Raises:
+        ConfigError: llama.cpp has no such tokenizer.
+    """
+
+    def __init__(self, tokenizer: Any, size: int, stops: Sequence[int | None]) -> None:
+        self.notes: list[str] = []
+        backend = getattr(tokenizer, "backend_tokenizer", None)
+        self._rules = json.loads(backend.to_str()) if backend else {}
+        if (kind := self._rules.get("model", {}).get("type", type(tokenizer).__name__)) != "BPE":
+            raise _refusal(f"is of the type {kind}, not BPE")
+        self._normalizers = _steps(self._rules["normalizer"], "normalizers")
+        self._splitters = _steps(self._rules["pre_tokenizer"], "pretokenizers")
+        self._is_byte_level = any(step["type"] == "ByteLevel" for step in self._splitters)
+        tokens, types = self._tokens(size, tokenizer.unk_token_id)
+        values: dict[str, Any] = {"tokens": tokens, "token_type": types}
+        values |= self._byte_level() if self._is_byte_level else self._sentencepiece(tokens)
+        values |= self._special(tokenizer, size, stops)
+        self.stops: list[str] = [tokenizer.decode([stop]) for stop in values["eos_token_ids"]]
+        self.bos = tokens[values["bos_token_id"]] if values["add_bos_token"] else ""
+        self.metadata = {f"tokenizer.ggml.{key}": value for key, value in values.items()}
+        for step in self._normalizers:
+            # Most text is in NFC already, and the other two steps write SentencePiece's spaces.
+            if step["type"] != "NFC" and _SPACE not in (step.get("prepend"), step.get("content")):
+                self.notes.append(f"llama.cpp leaves out the tokenizer's {step['type']} normalizer")
+
+    def _tokens(self, size: int, unknown: int | None) -> tuple[list[str], list[int]]:
+        found = {i: (text, TokenType.NORMAL) for text, i in self._rules["model"]["vocab"].items()}
+        for index, (text, _) in found.items():
+            if not self._is_byte_level and re.fullmatch(r"<0x[0-9A-F]{2}>", text):
+                found[index] = text, TokenType.BYTE
+        for added in self._rules["added_tokens"]:
+            text = added["content"]
+            kind = TokenType.CONTROL if added["special"] else TokenType.USER_DEFINED
+            if not self._is_byte_level and not added["special"] and _SPACE in text:
+                # llama.cpp finds and prints user-defined tokens literally, such as Gemma's indents.
+                if added["normalized"] and self._normalizers:
+                    text = text.replace(_SPACE, " ")
+                else:
+                    kind = TokenType.NORMAL
+            found[added["id"]] = text, kind
+        if not self._is_byte_level and unknown in found:
+            found[unknown] = found[unknown][0], TokenType.UNKNOWN
+        rows = [found.get(index, (f"[PAD{index}]", TokenType.UNUSED)) for index in range(size)]
+        return [text for text, _ in rows], [int(kind) for _, kind in rows]
+
+    def _merges(self) -> list[list[str]]:
+        merges = self._rules["model"]["merges"]
+        return [merge.split(" ") if isinstance(merge, str) else merge for merge in merges]
+
+    def _byte_level(self) -> dict[str, Any]:
+        patterns = tuple(filter(None, map(_pattern, self._splitters)))
+        if (name := _PRE_TOKENIZERS.get(patterns)) is None:
+            raise _refusal(f"has a pre-tokenizer that is not known here, {json.dumps(patterns)}")
+        if name == "llama-bpe" and not self._rules["model"].get("ignore_merges"):
+            name = "smaug-bpe"  # It splits in the same way, but always follows the merges.
+        if any(step.get("add_prefix_space") for step in self._splitters):
+            self.notes.append("the tokenizer puts a space before a text, and llama.cpp does not")
+        if not (merges := [" ".join(merge) for merge in self._merges()]):
+            raise _refusal("has no merges")
+        return {"model": "gpt2", "pre": name, "merges": merges}
+
+    def _sentencepiece(self, tokens: Sequence[str]) -> dict[str, Any]:
+        steps = [*self._normalizers, *self._splitters]
+        if not any(_SPACE in (step.get("replacement"), step.get("content")) for step in steps):
+            raise _refusal("is neither byte-level nor SentencePiece's")
+        for step in self._splitters:  # Gemma splits at spaces after it has replaced them all.
+            if step["type"] != "Metaspace" and step.get("pattern") != {"String": " "}:
+                raise _refusal(f"has a pre-tokenizer that is not known here, {step['type']}")
+        if "<0xFF>" not in tokens:
+            self.notes.append("the tokenizer has no byte tokens, so llama.cpp fails on new letters")
+        # llama.cpp first joins the pair whose token has the highest score.
+        merges, ranks = self._merges(), dict[str, int]()
+        for rank, merge in enumerate(merges):
+            ranks.setdefault("".join(merge), rank)
+        scores = [-float(ranks.get(token, len(merges))) for token in tokens]
+        schemes = {step.get("prepend_scheme", step["type"]) for step in steps}
+        if "first" in schemes:
+            self.notes.append(
+                "llama.cpp puts a space after each special token, and the tokenizer does not; for "
+                "chats, start it with --override-kv tokenizer.ggml.add_space_prefix=bool:false"
+            )
+        prefix = bool(schemes & {"Prepend", "first", "always"})
+        return {"model": "llama", "pre": "default", "scores": scores, "add_space_prefix": prefix}
+
+    def _special(self, tokenizer: Any, size: int, stops: Sequence[int | None]) -> dict[str, Any]:
+        ends = [i for i in dict.fromkeys([tokenizer.eos_token_id, *stops]) if i in range(size)]
+        if len(ends) > len(_STOP_ROLES):
+            self.notes.append(f"llama.cpp takes only the first {len(_STOP_ROLES)} stop tokens")
+        marked = tokenizer("a", return_special_tokens_mask=True)
+        begins = bool(marked["special_tokens_mask"][0])
+        bos = marked["input_ids"][0] if begins else tokenizer.bos_token_id
+        roles = {
+            "bos": tokenizer.eos_token_id if bos is None else bos,  # The default is any token.
+            "unknown": tokenizer.unk_token_id,
+            "padding": tokenizer.pad_token_id,
+            **dict(zip(_STOP_ROLES, ends, strict=False)),
+        }
+        return {f"{role}_token_id": i for role, i in roles.items() if i in range(size)} | {
+            "eos_token_ids": ends,  # Ollama's own engine reads this list.
+            "add_bos_token": begins,
+            "add_eos_token": False,  # It would end a prompt before the answer.
+        }
+
+
+def _refusal(reason: str) -> ConfigError:
+    return ConfigError(f"the tokenizer can't be written as GGUF, since it {reason}; use --to hf")
+
+
+def _steps(rule: Any, key: str) -> list[Any]:
+    """Return the steps of a normalizer or a pre-tokenizer, which may be a nested sequence."""
+    if rule is None:
+        return []
+    return [step for part in rule[key] for step in _steps(part, key)] if key in rule else [rule]
+
+
+def _pattern(step: Any) -> str | None:
+    """Return the regular expression whose matches a step isolates, or else the step's type."""
+    if step["type"] == "ByteLevel":
+        return _GPT2 if step.get("use_regex", True) else None
+    if step["type"] == "Digits" and step["individual_digits"]:
+        return _DIGIT
+    if (step.get("behavior"), step.get("invert")) in (("Isolated", False), ("Removed", True)):
+        pattern: str = step["pattern"].get("Regex", step["type"])
+        return pattern.replace("\r", r"\r").replace("\n", r"\n")
+    return str(step["type"])
