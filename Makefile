@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-long test-fast test-torch test-zoo test-parity test-combinations test-networks test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo test test-long test-fast test-torch test-zoo test-parity test-gguf test-combinations test-networks test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -78,6 +78,11 @@ test-parity: $(VENV)/installed-dev build/bitsandbytes/installed
 build/bitsandbytes/installed: | $(VENV)/installed-dev
 	$(INSTALL) --no-deps --upgrade --target $(@D) 'bitsandbytes>=0.50'
 	touch $@
+
+# GGUF exports in llama.cpp beside transformers: two minutes. They are skipped unless its programs
+# are on PATH; conda-forge has them in the package llama.cpp.
+test-gguf: $(VENV)/installed-dev
+	$(RUN) pytest -n 2 --dist worksteal tests/llama_cpp.py $(ARGS)
 
 # A short run with each pair of distributed features that is allowed: five minutes.
 test-combinations: $(VENV)/installed-dev

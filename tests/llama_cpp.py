@@ -1,0 +1,229 @@
+"""GGUF exports compute in llama.cpp what the model computes in transformers: ``make test-gguf``."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from tokenizers import pre_tokenizers
+
+from tests.train.pretrained.gguf_runs import (
+    QWEN,
+    TEXTS,
+    Run,
+    byte_level,
+    save_base,
+    sentencepiece,
+    split_by,
+)
+from thinwire.commands.arguments import export
+
+pytestmark = pytest.mark.skipif(
+    not all(map(shutil.which, ("llama-debug", "llama-tokenize", "llama-completion"))),
+    reason="llama.cpp's programs are not on PATH; conda-forge has them in the package llama.cpp",
+)
+
+LORA = ("--lora.rank=4", "--lora.alpha=12", "--lora.targets=all-linear")
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
+ORIGINAL = {"rope_theta": 500.0, "factor": 4.0, "original_max_position_embeddings": 64}
+LLAMA3 = ORIGINAL | {"rope_type": "llama3", "low_freq_factor": 1.0, "high_freq_factor": 4.0}
+LINEAR = {"rope_type": "linear", "rope_theta": 500.0, "factor": 4.0}
+YARN = ORIGINAL | {"rope_type": "yarn"}
+GEMMA = {"sliding_window": 8, "head_dim": 32, "query_pre_attn_scalar": 24}
+LOCAL = {"rope_type": "default", "rope_theta": 50.0}
+MODELS: dict[str, dict[str, Any]] = {
+    "llama": {},
+    "llama-3": {"rope_parameters": LLAMA3, "tie_word_embeddings": True, "head_dim": 32},
+    "llama-biases": {"attention_bias": True, "mlp_bias": True, "rope_parameters": LINEAR},
+    "llama-yarn": {"rope_parameters": YARN | {"attention_factor": 1.3}},
+    "smollm3": {"num_hidden_layers": 4},
+    "mistral": {"head_dim": 32, "sliding_window": 128},
+    "mixtral": {"num_local_experts": 4},
+    "qwen2": {"rope_parameters": YARN},
+    "qwen2_moe": EXPERTS | {"shared_expert_intermediate_size": 64, "tie_word_embeddings": True},
+    "qwen3": {"head_dim": 32, "tie_word_embeddings": True},
+    "qwen3_moe": EXPERTS | {"norm_topk_prob": True, "moe_intermediate_size": 64},
+    "gemma": {"head_dim": 32},
+    "gemma2": GEMMA | {"attn_logit_softcapping": 2.0, "final_logit_softcapping": 3.0},
+    "gemma2-uncapped": GEMMA | {"attn_logit_softcapping": None, "final_logit_softcapping": None},
+    "gemma3_text": GEMMA
+    | {
+        "layer_types": ["sliding_attention", "full_attention"],
+        "rope_parameters": {"sliding_attention": LOCAL, "full_attention": LINEAR},
+    },
+    "gemma3": GEMMA | {"num_hidden_layers": 6},
+}
+
+
+def llama(program: str, model: Path, *words: Any) -> subprocess.CompletedProcess[str]:
+    command = [f"llama-{program}", "-m", str(model), *map(str, words)]
+    done = subprocess.run(
+        command, capture_output=True, errors="replace", stdin=subprocess.DEVNULL, check=False
+    )
+    assert done.returncode == 0, done.stderr[-2000:]
+    return done
+
+
+def difference(exported: Path, model: Path, *words: Any) -> float:
+    """Return how far the logits after a text differ, as a share of their standard deviation."""
+    out = model.parent / "logits"
+    exact = ["-ctk", "f32", "-ctv", "f32", "-fa", "off", "-t", 1, "-c", 256, "--no-warmup"]
+    saved = ["--save-logits", "--logits-output-dir", out]
+    llama("debug", model, "-p", f"{TEXTS[0]} {TEXTS[5]}", *exact, *saved, *words)
+    ids = np.fromfile(out / f"llamacpp-{model.stem}-tokens.bin", np.int32)
+    found = torch.from_numpy(np.fromfile(out / f"llamacpp-{model.stem}.bin", np.float32))
+    own = transformers.AutoModelForCausalLM.from_pretrained(exported, attn_implementation="eager")
+    with torch.no_grad():
+        expected = own(input_ids=torch.from_numpy(ids).long()[None]).logits[0, -1]
+    share = float((found - expected).abs().max() / expected.std())
+    print(f"{exported.parent.name} {model.name} {'with an adapter' * bool(words)}: {share:.1e}")
+    return share
+
+
+def untrained(home: Path) -> Path:
+    """Return the GGUF file of the base in ``home``."""
+    shutil.copytree(home / "base", home / "untrained" / "base")
+    run = Run(home / "untrained", *LORA)
+    for tensor in run.weights.values():
+        tensor.zero_()
+    return run.export()
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_family_has_its_logits_merged_and_with_an_adapter(name, tmp_path):
+    save_base(tmp_path, name.partition("-")[0], **MODELS[name])
+    run = Run(tmp_path, *LORA)
+    exported, base = run.export("hf"), untrained(tmp_path)
+    bound = 5e-3 if name.startswith("gemma") else 1e-4  # llama.cpp's GELU is a table in f16.
+    assert difference(exported, run.export()) < bound
+    assert difference(exported, base, "--lora", run.export("gguf-adapter")) < bound
+    assert difference(exported, base) > 0.1
+
+
+@pytest.mark.parametrize(("dtype", "bound"), [("f16", 0.01), ("bf16", 0.08), ("q8_0", 0.2)])
+@pytest.mark.parametrize("name", ["llama", "qwen3_moe"])
+def test_all_weights_keep_their_logits_in_each_type(name, dtype, bound, tmp_path):
+    save_base(tmp_path, name, **MODELS[name] | {"intermediate_size": 72})  # It is no 32 × n.
+    run = Run(tmp_path)
+    assert difference(run.export("hf"), run.export("gguf", dtype)) < bound
+
+
+@pytest.mark.parametrize(
+    "option", ["--model.dtype=nf4", "--model.dtype=int8", "--lora.modules-to-save=lm_head,norm"]
+)
+def test_other_runs_have_the_logits_of_their_merge(option, tmp_path):
+    save_base(tmp_path)
+    run = Run(tmp_path, *LORA, option)
+    assert difference(run.export("hf"), run.export()) < 1e-4
+
+
+def test_an_adapter_on_the_embedding_and_the_head_has_its_logits(tmp_path):
+    save_base(tmp_path)
+    run = Run(tmp_path, "--lora.rank=4", "--lora.targets=embed_tokens,lm_head,k_proj")
+    adapter = run.export("gguf-adapter", "f16")
+    assert difference(run.export("hf"), untrained(tmp_path), "--lora", adapter) < 5e-3
+
+
+def check_tokens(home: Path, texts: list[str]) -> None:
+    model, own = Run(home).export(), transformers.AutoTokenizer.from_pretrained(home / "base")
+    for text in texts:
+        (home / "text").write_bytes(text.encode())
+        found = llama("tokenize", model, "-f", home / "text", "--ids", "--no-escape").stdout
+        assert ast.literal_eval(found) == own(text)["input_ids"], text
+
+
+CASED = (
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+SUFFIX|"
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*SUFFIX|"
+    r"\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+THREE_DIGITS = r"|\p{N}|", r"|\p{N}{1,3}|"
+GPT2 = pre_tokenizers.ByteLevel(add_prefix_space=False)
+SPLITTERS = {
+    "gpt2": GPT2,
+    "smollm": pre_tokenizers.Sequence([pre_tokenizers.Digits(individual_digits=True), GPT2]),
+    "qwen": split_by(QWEN),
+    "llama3": split_by(QWEN.replace(*THREE_DIGITS)),
+    "llama3-merging": split_by(QWEN.replace(*THREE_DIGITS)),
+    "tekken": split_by(CASED.replace("SUFFIX", "")),
+    "gpt4o": split_by(CASED.replace("SUFFIX", QWEN[:28] + "?").replace(*THREE_DIGITS)),
+}
+
+
+@pytest.mark.parametrize("name", SPLITTERS)
+def test_a_byte_level_tokenizer_gives_its_tokens(name, tmp_path):
+    is_newer = name in ("llama3", "tekken")
+    save_base(tmp_path, tokenizer=byte_level(SPLITTERS[name], is_newer, ignore_merges=is_newer))
+    check_tokens(tmp_path, [*TEXTS, "<|im_start|>user\n<think> a<|im_end|>\n"])
+
+
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [("llama", "tokenizer.model"), ("llama", "tokenizer.json"), ("gemma", "tokenizer.json")],
+)
+def test_a_sentencepiece_tokenizer_gives_its_tokens(name, file, tmp_path):
+    save_base(tmp_path, name)
+    for path in (base := tmp_path / "base").glob("tokenizer*"):
+        path.unlink()
+    (base / "tokenizer.model").write_bytes(sentencepiece(add_dummy_prefix=name == "llama"))
+    settings = {"tokenizer_class": f"{name.title()}Tokenizer", "add_bos_token": True}
+    settings |= {"bos_token": "<s>", "eos_token": "</s>", "legacy": True}
+    (base / "tokenizer_config.json").write_text(json.dumps(settings))
+    if file == "tokenizer.json":
+        transformers.AutoTokenizer.from_pretrained(base).save_pretrained(base)
+        (base / "tokenizer.model").unlink()
+        (base / "tokenizer_config.json").write_text(json.dumps(settings))  # Saving drops legacy.
+    # For Llama, llama.cpp and SentencePiece add a space to a text that begins with one, too.
+    texts = [text.lstrip() if name == "llama" else text for text in TEXTS]
+    check_tokens(tmp_path, [*texts, "the end</s>the beginning"])
+
+
+def test_every_stop_token_ends_an_answer(tmp_path):
+    save_base(tmp_path, eos_token_id=[4, 5])
+    log = llama("tokenize", Run(tmp_path).export(), "-p", "a").stderr
+    ends = re.findall(r"- \d+ \('(.+)'\)", log.partition("EOG tokens")[2])
+    assert sorted(ends) == ["</s>", "<done>", "<halt>", "<|im_end|>"]
+
+
+def test_a_fine_tuned_smollm_gives_its_greedy_answers(tmp_path):
+    ask, answer = "My {} is too hot. Ideas?", "Ahoy, matey! Let yer {} cool down."
+    chats = [
+        [
+            {"role": "user", "content": ask.format(x)},
+            {"role": "assistant", "content": answer.format(x)},
+        ]
+        for x in ("printer", "laptop", "router", "phone", "monitor", "camera", "tablet", "speaker")
+    ]
+    (data := tmp_path / "chats.jsonl").write_text(
+        "".join(json.dumps({"messages": chat}) + "\n" for chat in chats * 3)
+    )
+    words = ["--model.path=HuggingFaceTB/SmolLM2-135M-Instruct", "--model.kind=causal-lm"]
+    words += [f"--data.path={data}", "--data.pack=false", "--data.loss=assistant", *LORA]
+    words += ["--train.steps=8", "--train.batch=2", "--train.lr=3e-3", "--nproc=1", "--threads=1"]
+    run = tmp_path / "run"
+    subprocess.run([sys.executable, "-m", "thinwire", "train", *words, f"--out={run}"], check=True)
+    assert export([str(run)]) == export([str(run), "--to=gguf"]) == 0
+    own = transformers.AutoModelForCausalLM.from_pretrained(run / "export-hf")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(run / "export-hf")
+    for question in (ask.format("toaster"), "What is the capital of France?"):
+        chat = [{"role": "user", "content": question}]
+        prompt = tokenizer.apply_chat_template(
+            chat, add_generation_prompt=True, return_tensors="pt"
+        )
+        ids = own.generate(**prompt, do_sample=False, max_new_tokens=24)[0]
+        expected = tokenizer.decode(ids[prompt["input_ids"].shape[1] :], skip_special_tokens=True)
+        greedy = ["--jinja", "--single-turn", "--no-display-prompt", "--temp", 0, "-n", 24]
+        model = run / "export-gguf" / "model-f16.gguf"
+        found = llama("completion", model, "-p", question, *greedy, "-t", 1, "-c", 256).stdout
+        print(expected)
+        assert found.replace("[end of text]", "").strip() == expected.strip()

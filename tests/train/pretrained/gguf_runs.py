@@ -1,0 +1,134 @@
+"""Tiny runs of the families that GGUF takes, with tokenizers of the kinds that they come with."""
+
+from __future__ import annotations
+
+import functools
+import io
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, processors, trainers
+
+from thinwire.commands.arguments import read_arguments
+from thinwire.tasks.pretrained import exporting
+from thinwire.tasks.pretrained.model import Pretrained
+
+TEXTS = [
+    "Hello, world! It's 2026; we'LL see what THEY'RE doing with 1234567 or 3.14159.",
+    "  two spaces,   three,\ta tab\n\nand lines \r\n end  ",
+    " a  1 b   22 c\n333 d/e//\nf",
+    "def f(x):\n    return {'a': x**2}  # camelCase HTTPServer snake_case",
+    "Grüße aus Köln, ¿qué tal? Привет, мир! 你好，世界。 こんにちは 🦙🚀",
+    "the theme of these theses is the thesis that there is neither rhythm nor reason",
+]
+CHATML = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+QWEN = (
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*"
+    r"|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+SIZES = {
+    "vocab_size": 640,  # This is more than the tokenizers have.
+    "hidden_size": 64,
+    "intermediate_size": 96,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 16,
+    "max_position_embeddings": 256,
+    "initializer_range": 0.1,
+    "bos_token_id": 0,
+    "eos_token_id": 1,
+    "pad_token_id": None,
+}
+
+
+def split_by(pattern: str) -> Any:
+    bytewise = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    return pre_tokenizers.Sequence([pre_tokenizers.Split(Regex(pattern), "isolated"), bytewise])
+
+
+def byte_level(splitter: Any = None, adds_bos: bool = False, **options: Any) -> Any:
+    """Return a tokenizer whose merges also cross the places at which ``splitter`` splits."""
+    made = Tokenizer(models.BPE(**options))
+    made.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    trainer = trainers.BpeTrainer(
+        vocab_size=480,
+        special_tokens=["<s>", "</s>", "<|im_start|>", "<|im_end|>", "<done>", "<halt>"],
+        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+        max_token_length=5,
+        show_progress=False,
+    )
+    made.train_from_iterator(TEXTS, trainer)
+    made.pre_tokenizer, made.decoder = splitter or split_by(QWEN), decoders.ByteLevel()
+    made.add_tokens(["<think>"])
+    if adds_bos:
+        made.post_processor = processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
+    return transformers.PreTrainedTokenizerFast(
+        tokenizer_object=made, bos_token="<s>", eos_token="</s>", chat_template=CHATML
+    )
+
+
+@functools.cache
+def sentencepiece(**options: Any) -> bytes:
+    """Return a ``tokenizer.model`` with the options of Llama 2."""
+    from sentencepiece import SentencePieceTrainer
+
+    SentencePieceTrainer.train(
+        sentence_iterator=iter(TEXTS[:4] + TEXTS[5:]),
+        model_writer=(file := io.BytesIO()),
+        model_type="bpe",
+        vocab_size=420,
+        byte_fallback=True,
+        normalization_rule_name="identity",
+        remove_extra_whitespaces=False,
+        allow_whitespace_only_pieces=True,
+        num_threads=1,
+        minloglevel=2,
+        **options,
+    )
+    return file.getvalue()
+
+
+def save_base(home: Path, model_type: str = "llama", tokenizer: Any = None, **changes: Any) -> Any:
+    """Save a model in which no tensor has a neutral value, and return it."""
+    settings, auto = SIZES | changes, transformers.AutoModelForCausalLM
+    if model_type == "gemma3":
+        vision = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+        vision |= {"num_attention_heads": 1, "image_size": 8, "patch_size": 4}
+        settings = {"text_config": settings, "vision_config": vision, "mm_tokens_per_image": 4}
+    torch.manual_seed(0)
+    model = auto.from_config(transformers.AutoConfig.for_model(model_type, **settings))
+    for tensor in model.parameters():
+        tensor.detach().add_(torch.randn_like(tensor), alpha=0.2 if tensor.dim() == 1 else 0.02)
+    model.save_pretrained(home / "base")
+    (tokenizer or byte_level()).save_pretrained(home / "base")
+    return model
+
+
+class Run:
+    """A run on the base in ``home``, whose trained tensors have random values."""
+
+    def __init__(self, home: Path, *words: str) -> None:
+        self.home, self.folder = home, home / "run"
+        usual = [f"--model.path={home / 'base'}", "--model.kind=causal-lm", "--pipeline.stages=1"]
+        self.config = read_arguments([*usual, *words])
+        model = Pretrained(self.config, 8, ())
+        self.weights = {n: x.detach() for n, x in model.named_tensors(model.stages([0])).items()}
+        for tensor in self.weights.values():
+            tensor.add_(torch.randn_like(tensor), alpha=0.03)
+        exporting.keep(self.config, (), self.folder)
+
+    def export(self, form: str = "gguf", dtype: str = "f32") -> Path:
+        """Return the GGUF file of an export, or else its folder."""
+        (out := self.home / f"{form}-{dtype}").mkdir()
+        if not form.startswith("gguf"):
+            exporting.export(self.config, self.weights, form, self.folder, out)
+            return out
+        exporting.check_gguf(self.config, form, self.folder)
+        exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype)
+        return next(out.glob("*.gguf"))
