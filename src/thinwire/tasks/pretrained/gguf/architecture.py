@@ -121,7 +121,8 @@ class Architecture:
     def _converted(self, layer: str, tensor: Tensor) -> Tensor:
         if self.name in ("llama", "smollm3") and layer in ("attn_q", "attn_k"):
             # RoPE rotates neighbouring rows there, and the two halves of a head in transformers.
-            return tensor.unflatten(0, (-1, 2, self._head_dim // 2)).transpose(1, 2).flatten(0, 2)
+            halves = torch.unflatten(tensor, 0, (-1, 2, self._head_dim // 2))
+            return halves.transpose(1, 2).flatten(0, 2)
         if self._is_gemma and layer.endswith("norm"):
             tensor = tensor.float() + 1  # Gemma stores the difference from 1.
         if (self.name, layer) in (("gemma2", "attn_q"), ("gemma3", "attn_q_norm")):

@@ -30,7 +30,8 @@ def write_modelfile(
         bos: The text of the token that Ollama itself puts before a prompt, or an empty text.
         stops: The texts that end an answer.
     """
-    lines, notes = [f"FROM ./{path.name}"], []
+    lines = [f"FROM ./{path.name}"]
+    notes: list[str] = []
     if is_adapter:
         remark = "# FROM names a GGUF file of the base model, or that model's name in Ollama."
         lines = [remark, f"FROM ./{BASE}", f"ADAPTER ./{path.name}"]
