@@ -14,9 +14,9 @@ from tests.forks import thinwire
 from thinwire.cli import main
 
 
-def test_help_lists_every_section_and_exits_with_0(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_all_lists_every_section_and_exits_with_0(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
-        main(["train", "--help"])
+        main(["train", "--help-all"])
     shown = capsys.readouterr().out
     assert caught.value.code == 0
     for part in ("--nproc", "--link.rate", "--forward", "--pipeline.schedule", "torchrun"):

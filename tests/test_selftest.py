@@ -10,7 +10,7 @@ import sys
 import pytest
 import torch
 
-from thinwire import selftest
+from thinwire import selftest_bytes as selftest
 from thinwire.cli import main
 from thinwire.native import library
 
@@ -103,10 +103,10 @@ def test_what_keeps_triton_from_being_tested_is_shown(
 def test_triton_gives_the_recorded_hashes_under_its_interpreter() -> None:
     pytest.importorskip("triton")
     code = (
-        "from thinwire import selftest as s; s.levels = lambda: ['triton'];"
+        "from thinwire import selftest, selftest_bytes as s; s.levels = lambda: ['triton'];"
         "s.CODECS = {spec: s.CODECS[spec] for spec in ['int4', 'int8:symmetric']};"
         "s.SCHEMES = {spec: s.SCHEMES[spec] for spec in ['delta(int4)']};"
-        "raise SystemExit(s.run([]))"
+        "raise SystemExit(selftest.run([]))"
     )
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", code],

@@ -130,7 +130,7 @@ _TRIED = {
 _UNTRIED = "this system is untested; see docs/machines.md"
 _EXAMPLES = """
 examples:
-  thinwire train                                    the embedded text, two processes, 100 Mbit/s
+  thinwire train                                    the embedded text on two processes
   thinwire train --quick --compare                  also uncompressed and in bf16
   thinwire train --help                             its options and more examples
 """
@@ -157,10 +157,10 @@ def _about(options: Sequence[str]) -> int:
     """Show what ``thinwire`` says of itself."""
     from thinwire.console.parser import Parser
 
-    described = "\n".join(f"  {name:<12}{command.does}" for name, command in COMMANDS.items())
+    described = "\n".join(f"  {name}  {command.does}" for name, command in COMMANDS.items())
     parser = Parser(
         prog="thinwire",
-        usage="thinwire COMMAND …",
+        usage="thinwire COMMAND [options]",
         description=f"Train PyTorch models over slow networks.\n\ncommands:\n{described}",
         epilog=_EXAMPLES,
     )

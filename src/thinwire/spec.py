@@ -28,6 +28,7 @@ from thinwire.errors import SpecError
 
 Kind = Literal["codec", "scheme", "exchange", "optimizer"]
 T = TypeVar("T")
+_LISTED = 500  # characters of known names in an error, which a command cuts at 600
 
 _WORD = re.compile(r"[A-Za-z0-9_.+\-/]+")
 _NAME = re.compile(r"[a-z][a-z0-9_\-]*")
@@ -307,12 +308,17 @@ def simplest(name: str) -> str:
 
 
 def nearest(word: str, known: Iterable[str]) -> str:
-    """``"; did you mean 'x'?"`` for the closest known word, else the list of known ones."""
+    """``"; did you mean 'x'?"`` for the closest known word, else the list of known ones.
+
+    A list that is too long for an error's line ends with the number of the others.
+    """
     known = sorted(known)
     close = difflib.get_close_matches(word.lower(), known, n=1, cutoff=0.5)
     if close:
         return f"; did you mean '{close[0]}'?"
-    return f"; known: {', '.join(known)}" if known else ""
+    count = len(known) if len(", ".join(known)) <= _LISTED else 12
+    others = f" and {len(known) - count} more" if known[count:] else ""
+    return f"; known: {', '.join(known[:count])}{others}" if known else ""
 
 
 def parse(text: str, kind: Literal["optimizer"] | None = None) -> Any:

@@ -56,7 +56,8 @@ def help_of(command):
     from thinwire import cli
 
     with contextlib.redirect_stdout(shown := io.StringIO()), contextlib.suppress(SystemExit):
-        cli.main([*command.split(), "--help"])
+        cli.main([*command.split(), "--help-all"])
+        cli.main([*command.split(), "--help"])  # Older releases refuse the first.
     return shown.getvalue()
 
 

@@ -132,7 +132,7 @@ BAD_OPTIONS = [
     (["--modle.dim", "3"], "unknown section 'modle' in --modle.dim; did you mean 'model'?"),
     (["--model.dimm", "3"], "unknown field 'dimm' in --model.dimm; did you mean 'dim'?"),
     (["--dim", "3"], "unknown option --dim; did you mean '--model.dim'?"),
-    (["--stepps", "3"], "unknown option --stepps; did you mean 'steps'?"),
+    (["--stepps", "3"], "unknown option --stepps; did you mean '--steps'?"),
     (["--model.dim", "x"], "--model.dim: 'x' is not a whole number"),
     (["--model.dim", "none"], "--model.dim: 'none' is not a whole number"),
     (["--steps", "x"], "--train.steps: 'x' is not a whole number or none"),

@@ -42,15 +42,15 @@ from thinwire.settings.config import (
     Typed,
 )
 from thinwire.settings.traffic import spelled_out
-from thinwire.spec import nearest
 
 _EXAMPLES = """examples:
-  thinwire train                                    the embedded text, two processes, 100 Mbit/s
+  thinwire train                                    the embedded text on two processes
   thinwire train --quick                            the same in some seconds
   thinwire train --compare                          also uncompressed and in bf16
+  thinwire train --model.path Qwen/Qwen2.5-0.5B --data.path chats.jsonl --lora.rank 8
   thinwire train run.toml --forward 'delta(int2)' --link.rate 30mbit
   thinwire train --model.kind resnet8 --data.path mnist/ --pipeline.cuts layer1,layer2
-  thinwire train --resume runs/one                  go on with a run that was stopped or killed
+  thinwire train --resume runs/one                  go on with a run that was stopped
   torchrun --nproc-per-node 2 -m thinwire train run.toml
 """
 _DOCTOR_EXAMPLES = """examples:
@@ -68,6 +68,28 @@ _SHRINK_EXAMPLES = """examples:
   thinwire shrink distilbert/distilgpt2 --data.path texts/ --budget 0.7 --out small
   thinwire train small/train.toml                   fine-tune it, with the settings given here
 """
+_CONVERT_EXAMPLES = """examples:
+  thinwire convert qlora.yml > run.toml             for thinwire train run.toml
+  thinwire convert sft.yaml --json                  the same as JSON
+"""
+_INSPECT_EXAMPLES = """examples:
+  thinwire inspect runs/one                         its progress, checkpoints and traffic
+  thinwire inspect runs/one --json                  the same as JSON
+"""
+#: The settings that ``--help`` shows, unless a command names others.
+COMMON = (
+    *("model.path", "data.path", "out", "train.epochs", "train.steps", "train.batch", "train.lr"),
+    *("lora.rank", "model.context", "device", "nproc", "plan.forward", "link.rate", "train.quick"),
+)
+_COMMON_OF_DOCTOR = (
+    *("model.path", "data.path", "train.batch", "device", "nproc", "address", "machines"),
+    *("link.interface", "json"),
+)
+_COMMON_OF_DATA = (
+    *("model.path", "model.context", "data.format", "data.text", "data.label", "data.loss"),
+    *("data.pack", "data.validation", "data.chat_template", "json"),
+)
+_COMMON_OF_SHRINK = ("data.path", "out", "train.batch", "model.context", "device", "json")
 _SHRINK = {
     "budget": "the share of the FLOPs to keep (default 0.5)",
     "method": "both, prune or decompose (default both)",
@@ -140,10 +162,11 @@ def _loading() -> AbstractContextManager[None]:
 
 
 def export(arguments: Sequence[str]) -> int:
+    request = read_export(arguments)
     with _loading():
         from thinwire.commands.export import export
 
-    return export(*read_export(arguments))
+    return export(*request)
 
 
 def compensate(arguments: Sequence[str]) -> int:
@@ -156,7 +179,9 @@ def compensate(arguments: Sequence[str]) -> int:
 
 def shrink(arguments: Sequence[str]) -> int:
     described = "Prune and decompose a model to a share of its FLOPs, for thinwire train."
-    source, values, own = read_settings(arguments, "shrink", described, _SHRINK_EXAMPLES, _SHRINK)
+    source, values, own = read_settings(
+        arguments, "shrink", described, _SHRINK_EXAMPLES, _SHRINK, common=_COMMON_OF_SHRINK
+    )
     if source is None:
         raise ConfigError("name a run's folder or a pretrained model, as thinwire shrink runs/one")
     try:
@@ -172,9 +197,11 @@ def shrink(arguments: Sequence[str]) -> int:
 
 def convert(arguments: Sequence[str]) -> int:
     parser = Parser(
-        "thinwire convert", "Print the YAML file of axolotl or TRL as settings, in TOML."
+        "thinwire convert",
+        "Print the YAML file of axolotl or TRL as settings, in TOML.",
+        epilog=_CONVERT_EXAMPLES,
     )
-    parser.add_argument("config", metavar="CONFIG.yml", type=Path)
+    parser.add_argument("config", metavar="CONFIG.yml", type=Path, help="the file to convert")
     parser.add_json()
     options = parser.read(arguments)
     values, left = _converted(options.config)
@@ -208,6 +235,7 @@ def inspect(arguments: Sequence[str]) -> int:
     parser = Parser(
         prog="thinwire inspect",
         description="Show the state of a run from its folder, during or after training.",
+        epilog=_INSPECT_EXAMPLES,
     )
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
@@ -258,7 +286,9 @@ def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
 def read_doctor(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire doctor``; links are emulated only on request."""
     described = "Measure machines, links and stages as a run would use them, and report problems."
-    path, values, _ = read_settings(arguments, "doctor", described, _DOCTOR_EXAMPLES)
+    path, values, _ = read_settings(
+        arguments, "doctor", described, _DOCTOR_EXAMPLES, common=_COMMON_OF_DOCTOR
+    )
     return by_name.build(in_file(path, values) | {"link.rate": values.get("link.rate", "none")})
 
 
@@ -268,17 +298,40 @@ def read_settings(
     description: str,
     examples: str,
     others: Mapping[str, str] | None = None,
+    *,
+    common: Collection[str] = COMMON,
+    usage: str | None = None,
 ) -> tuple[str | None, dict[str, Any], dict[str, str]]:
     """Parse the arguments of a command that takes the settings of a run.
 
-    ``others`` maps the command's own options to their help. Returns the path of the TOML file, the
-    settings on the command line, and the values of ``others``. Raises ConfigError.
+    Args:
+        arguments: The words after the command.
+        command: The name of the command.
+        description: The sentences below the usage line.
+        examples: The examples with which the help begins; see ``Parser``.
+        others: The help of the command's own options, by their names.
+        common: The dotted names of the settings that ``--help`` shows, the most needed first. A
+            mapping also replaces their help where its value is not empty, as for other defaults.
+        usage: The usage line, such as ``thinwire finetune MODEL DATA [options]``. The
+            description then has to explain its positional arguments.
+
+    Returns:
+        The path of the TOML file, the settings on the command line, and the values of ``others``.
+
+    Raises:
+        ConfigError: An option is unknown, or its value is invalid.
     """
     setting_of, others = {entry.name: entry for entry in by_name.settings()}, others or {}
-    parser = _settings_parser(setting_of, command, description, examples, others)
-    options, unknown = parser.parse_known_args(_joined(arguments, setting_of, others))
-    if unknown:
-        raise ConfigError(_unknown(unknown[0], setting_of))
+    helps = common if isinstance(common, Mapping) else dict.fromkeys(common, "")
+    parser = _SettingsParser(
+        f"thinwire {command}",
+        description,
+        epilog=examples,
+        usage=usage,
+        argument_default=argparse.SUPPRESS,
+    )
+    _add_options(parser, setting_of, command, others, helps)
+    options = parser.read(_joined(arguments, setting_of, others))
     given = vars(options)
     own = {name: given.pop(name) for name in others if name in given}
     path = given.pop("config", given.pop("file", None))
@@ -296,7 +349,11 @@ def read_settings(
 def read_data(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire data``: a path to data, or a settings file with one."""
     path, values, _ = read_settings(
-        arguments, "data", "Preview the training data and how it is read.", _DATA_EXAMPLES
+        arguments,
+        "data",
+        "Preview the training data and how it is read.",
+        _DATA_EXAMPLES,
+        common=_COMMON_OF_DATA,
     )
     if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
         path, values = None, {"data.path": path, **values}
@@ -317,22 +374,25 @@ def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
     return {**read, **values}
 
 
-def _settings_parser(
+class _SettingsParser(Parser):
+    def is_needless(self, option: str) -> bool:
+        name = option.lstrip("-").replace("-", "_")
+        return name == "train" or ("." not in name and foreign.is_harmless(f"{name}: True"))
+
+
+def _add_options(
+    parser: Parser,
     known: dict[str, Setting],
     command: str,
-    description: str,
-    examples: str,
     others: Mapping[str, str],
-) -> Parser:
-    parser = Parser(
-        prog=f"thinwire {command}",
-        description=description,
-        epilog=examples,
-        argument_default=argparse.SUPPRESS,
+    common: Mapping[str, str],
+) -> None:
+    first = "MODEL" if command == "shrink" else "FILE"
+    about = argparse.SUPPRESS if parser.usage else _FIRST_WORD.get(command, _FILE)
+    parser.add_argument("config", nargs="?", metavar=first, help=about)
+    parser.add_argument(
+        "--config", dest="file", help="a TOML file, or a YAML file of axolotl or TRL"
     )
-    first = "MODEL" if command == "shrink" else None
-    parser.add_argument("config", nargs="?", metavar=first, help=_FIRST_WORD.get(command, _FILE))
-    parser.add_argument("--config", dest="file", help="the same, or a YAML file of axolotl or TRL")
     for name, what in others.items():
         parser.add_argument(f"--{name}", metavar=name.upper(), help=what)
     short = {name: alias for alias, name in by_name.ALIASES.items()}
@@ -348,20 +408,40 @@ def _settings_parser(
             dest=name,
             action="append" if entry.repeated else "store",
             metavar="VALUE" if bool not in entry.alternatives else "true|false",
-            help=_help(entry)
+            help=(common.get(name) or _help(entry)).replace("%", "%%")
             if command != "shrink" or name.startswith(_OF_SHRINK)
             else argparse.SUPPRESS,
         )
-    return parser
+    for name, what in common.items():
+        entry = known[name]
+        value = " VALUE" if bool not in entry.alternatives else " true|false" * bool(entry.default)
+        parser.common.append((f"--{short.get(name, name)}{value}", what or _short_help(entry)))
 
 
 def _help(entry: Setting) -> str:
-    default = typed(entry.default)
-    choices = f"; one of {', '.join(entry.choices)}" if entry.choices else ""
-    others = [f", with {_NAMES.get(n, n)} {typed(v)}" for n, v in entry.otherwise.items()]
-    shown = "" if entry.default in (None, ()) else f" (default {default}{''.join(others)})"
     only = "" if entry.tasks is None else f"{', '.join(_NAMES[task] for task in entry.tasks)}: "
-    return f"{only}{entry.help}{choices}{shown}".replace("%", "%%")
+    return f"{only}{entry.help}{_choices(entry)}{_default(entry)}"
+
+
+def _short_help(entry: Setting) -> str:
+    """Return the first sentence of a setting's help, and its default if that is short."""
+    first, *later = entry.help.split(". ")
+    text = ". ".join([first, *(one for one in later if one.startswith("Default:"))])
+    if len(entry.otherwise) > 1:
+        return f"{text} (the default depends on the model)"
+    is_telling = typed(entry.default) not in ("false", "default")
+    return f"{text}{_choices(entry)}{_default(entry) * is_telling}"
+
+
+def _choices(entry: Setting) -> str:
+    return f"; one of {', '.join(entry.choices)}" if entry.choices else ""
+
+
+def _default(entry: Setting) -> str:
+    if entry.default in (None, ()):
+        return ""
+    others = [f", with {_NAMES.get(n, n)} {typed(v)}" for n, v in entry.otherwise.items()]
+    return f" (default {typed(entry.default)}{''.join(others)})"
 
 
 def _joined(
@@ -403,20 +483,3 @@ def _is_flag_value(word: str) -> bool:
         and not any(c in word for c in "./\\")
         and not (Path(word).exists())
     )
-
-
-def _unknown(word: str, known: dict[str, Setting]) -> str:
-    if not word.startswith("--"):
-        return f"unexpected argument '{word}'; one config file, then --section.field value"
-    name = word[2:].partition("=")[0]
-    section, dot, field = name.rpartition(".")
-    sections = {known_name.rpartition(".")[0] for known_name in known} - {""}
-    if dot and section not in sections:
-        return f"unknown section '{section}' in --{name}{nearest(section, sections)}"
-    if dot:
-        fields = [n.rpartition(".")[2] for n in known if n.startswith(section + ".")]
-        return f"unknown field '{field}' in --{name}{nearest(field, fields)}"
-    fields_anywhere = {n.rpartition(".")[2]: n for n in known}
-    if name in fields_anywhere:
-        return f"unknown option --{name}; did you mean '--{fields_anywhere[name]}'?"
-    return f"unknown option --{name}{nearest(name, [*known, *by_name.ALIASES])}"

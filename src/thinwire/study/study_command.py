@@ -16,7 +16,6 @@ from thinwire.console.parser import Parser
 from thinwire.console.screen import console, waiting
 from thinwire.console.words import one_line
 from thinwire.settings.config import PLUGIN_HELP
-from thinwire.store.lock import FolderInUseError, FolderLock
 from thinwire.study import tables
 from thinwire.study.grid import Grid, StudyPlan, read
 from thinwire.study.results import Result, load
@@ -51,6 +50,7 @@ def run(arguments: Sequence[str]) -> int:
     """Run and report a study; returns the exit code. Raises ConfigError."""
     options = read_options(arguments)
     from thinwire.launch.messages import say, stopped_by
+    from thinwire.store.lock import FolderInUseError, FolderLock
     from thinwire.study.runner import Runner, StudyStopped  # torch takes seconds
 
     folder = options.folder

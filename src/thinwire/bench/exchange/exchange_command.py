@@ -32,6 +32,11 @@ _OPTIONS = {
     "--layers": f"matrices of {WIDTH} x {WIDTH} (default 16: 4.2 million parameters)",
     "--rounds": "rounds, in each of which a row is timed once (default 5)",
 }
+_EXAMPLES = """examples:
+  thinwire bench exchange                            the usual exchanges at 100 Mbit/s
+  thinwire bench exchange --rate 100mbit,1gbit --latency 0,30ms --json
+  thinwire bench exchange --plan powersgd:4 --layers 4
+"""
 _DESCRIPTION = (
     "Average the gradients of two replicas over a shaped link, without computing them, beside "
     "DistributedDataParallel\nin float32 and with its float16 hook. local(…) is DiLoCo, "
@@ -49,7 +54,9 @@ _EMPTY = dict.fromkeys(("exchange_ms", "step_ms", "cpu_ms", "bytes_sent", "x_sto
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire bench exchange`` with these arguments and return its exit code."""
-    command = LinkCommand("exchange", arguments, _OPTIONS, description=_DESCRIPTION)
+    command = LinkCommand(
+        "exchange", arguments, _OPTIONS, description=_DESCRIPTION, epilog=_EXAMPLES
+    )
     options = command.options
     layers = number("--layers", options.layers or "16", _MAX_LAYERS)
     rounds = number("--rounds", options.rounds or "5", _MAX_ROUNDS)

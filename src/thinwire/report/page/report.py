@@ -14,6 +14,10 @@ from thinwire.console.parser import Parser
 from thinwire.report.page.content import Runs
 
 REPORT = "report.html"
+_EXAMPLES = """examples:
+  thinwire report runs/one                          writes report.html
+  thinwire report runs/one runs/two --out both.html  compares two runs
+"""
 _PAGE = """<!doctype html>
 <html lang="en"><meta charset="utf-8"><title>thinwire</title>
 <meta name="viewport" content="width=device-width, initial-scale=1">
@@ -54,7 +58,11 @@ def write(folders: Sequence[Path], out: Path) -> None:
 
 
 def run(arguments: Sequence[str]) -> int:
-    parser = Parser("thinwire report", "Write an HTML report of one run, or of several together.")
+    parser = Parser(
+        "thinwire report",
+        "Write an HTML report of one run, or of several together.",
+        epilog=_EXAMPLES,
+    )
     parser.add_argument("runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run")
     parser.add_argument("-o", "--out", type=Path, default=REPORT, help=f"default {REPORT}")
     options = parser.read(arguments)

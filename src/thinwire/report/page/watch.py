@@ -21,6 +21,10 @@ from thinwire.network import interfaces
 from thinwire.report.page.content import Runs
 from thinwire.report.page.report import page
 
+_EXAMPLES = """examples:
+  thinwire watch runs/one                           prints the address to open
+  thinwire watch runs/one runs/two --port 8700      compares two runs
+"""
 _PORT = 8600
 _FRESH_S = 1.0  # Responses are cached for this long.
 CONNECTIONS = 32
@@ -87,7 +91,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 def run(arguments: Sequence[str]) -> int:
-    parser = Parser("thinwire watch", "Show runs in a browser while they train.")
+    parser = Parser("thinwire watch", "Show runs in a browser while they train.", epilog=_EXAMPLES)
     add = parser.add_argument
     add("runs", nargs="+", type=Path, metavar="RUN", help="the folder of a run")
     add(

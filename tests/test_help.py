@@ -1,0 +1,143 @@
+"""The help of all commands, and the suggestions for options that they do not have."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from thinwire import cli
+from thinwire.commands.arguments import read_settings
+from thinwire.console.errors import ConfigError
+from thinwire.console.parser import Parser
+from thinwire.console.suggestions import FOREIGN, meant
+from thinwire.settings import by_name, foreign
+from thinwire.spec import nearest
+
+COMMANDS = ["", *cli.COMMANDS, "bench codecs", "bench pipeline", "bench exchange"]
+WITHOUT_EXAMPLES = ("join", "compensate")
+WITH_TORCH = ("start", "join")
+
+
+def shown(words: str, capsys: pytest.CaptureFixture[str]) -> str:
+    with pytest.raises(SystemExit, match="0"):
+        cli.main(words.split())
+    return capsys.readouterr().out
+
+
+def flags(text: str) -> set[str]:
+    return {*re.findall(r"^  (--[\w.-]+)", text, re.MULTILINE)}
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_help_begins_with_examples_and_fits_a_screen(command, capsys) -> None:
+    short, whole = (shown(f"{command} {flag}", capsys) for flag in ("--help", "--help-all"))
+    assert short.startswith("examples:\n  thinwire ") or command in WITHOUT_EXAMPLES
+    assert len(short.splitlines()) <= 60
+    assert max(map(len, (short + whole).splitlines())) <= 80
+    assert "--help-all" in short
+    assert flags(short) <= flags(whole)
+
+
+def test_help_imports_no_torch() -> None:
+    program = f"""
+import contextlib, sys
+from thinwire.cli import main
+for command in {[command for command in COMMANDS if command not in WITH_TORCH]}:
+    with contextlib.suppress(SystemExit):
+        main([*command.split(), "--help"])
+    assert "torch" not in sys.modules, command
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_help_all_has_every_setting(capsys) -> None:
+    whole = shown("train --help-all", capsys)
+    assert all(f"--{entry.name} " in whole for entry in by_name.settings())
+
+
+def test_settings_give_way_to_own_options_in_a_help_that_is_too_long() -> None:
+    parser = Parser("thinwire many", "Has many options.")
+    for name in [*(f"--some.setting{n}" for n in range(80)), "--own"]:
+        parser.add_argument(name, metavar="N", help="a number")
+    assert len(parser.format_help().splitlines()) == 60
+    assert "--own" in flags(parser.format_help())
+    assert len(flags(parser.format_help(everything=True))) == 82
+
+
+def test_a_command_chooses_its_usage_and_its_common_settings(capsys) -> None:
+    common, usage = {"train.lr": "2e-4 by default", "out": ""}, "thinwire new MODEL DATA [options]"
+    with pytest.raises(SystemExit):
+        read_settings(["-h"], "new", "Is new.", "", {"own": "its own"}, common=common, usage=usage)
+    text = capsys.readouterr().out
+    assert flags(text) == {"--config", "--own", "--train.lr", "--out"}
+    assert all(part in text for part in (f"usage: {usage}\n", "2e-4 by default", "The run folder"))
+
+
+SUGGESTIONS = {
+    "train --learning_rate 2e-4": "--train.lr",
+    "train --learning-rate=2e-4": "--train.lr",
+    "train --lerning_rate 2e-4": "--train.lr",
+    "train --train.learning_rate 2e-4": "--train.lr",
+    "train -lr 2e-4": "--train.lr",
+    "train --batch-size 4": "--train.batch",
+    "train run.toml --model x": "--model.path",
+    "train --output_dir x": "--out",
+    "train --max_steps -1": "--steps",
+    "train --lora_r 8": "--lora.rank",
+    "train --lora_alpha 8": "--lora.alpha",
+    "train --bf16": "--train.precision bf16",
+    "train --load_in_4bit True": "--model.dtype nf4",
+    "train --resume_from_checkpoint x": "--resume",
+    "train --dropout 0.1": "--model.dropout' or '--lora.dropout",
+    "train --nnodes 2": "--machines",
+    "start --nnodes 2": "--nodes",
+    "start --node 2": "--nodes",
+    "join --model_name_or_path=x": "--model.path",
+    "compensate run --learning_rate 1": "--lr",
+    "generate run text --max_new_tokens 9": "--tokens",
+    "export --output_dir=x": "--out",
+}
+
+
+@pytest.mark.parametrize("words", SUGGESTIONS)
+def test_a_wrong_option_gets_one_line_with_the_right_one(words, capsys) -> None:
+    assert cli.main(words.split()) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.endswith(f"; did you mean '{SUGGESTIONS[words]}'?")
+
+
+@pytest.mark.parametrize(
+    ("option", "ending"),
+    [
+        ("--flash-attention", "so leave it out"),
+        ("--use_dora", "thinwire train --help-all lists all options"),
+        ("--train.zzzz", "thinwire train --help-all lists all options"),
+    ],
+)
+def test_an_option_without_counterpart_gets_no_guess(option, ending, capsys) -> None:
+    assert cli.main(["train", option]) == 2
+    assert capsys.readouterr().err.endswith(f"{ending}\n")
+
+
+def test_a_long_list_of_names_is_not_cut_in_the_middle() -> None:
+    line = str(ConfigError(f"unknown{nearest('?', (s.name for s in by_name.settings()))}"))
+    assert re.fullmatch(r"unknown; known: [\w., ]+ and \d+ more", line)
+
+
+def test_every_suggested_setting_exists() -> None:
+    dotted = set(re.findall(r"--(\w+\.\w+)", " ".join(FOREIGN)))
+    assert dotted <= {entry.name for entry in by_name.settings()}
+
+
+@pytest.mark.parametrize(
+    "name", ["learning_rate", "sequence_len", "micro_batch_size", "save_steps", "max_grad_norm"]
+)
+def test_a_suggestion_is_the_setting_that_convert_writes(name: str, tmp_path: Path) -> None:
+    (file := tmp_path / "axolotl.yml").write_text(f"base_model: a/b\n{name}: 77\n")
+    written = [f"--{ours}" for ours, value in foreign.convert(file)[0].items() if value == 77]
+    assert meant(f"--{name}", [f"--{entry.name}" for entry in by_name.settings()]) == written
