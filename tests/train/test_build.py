@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
+import torch
 
 from thinwire.commands.arguments import read_arguments
 from thinwire.planning.choosing import planned
@@ -75,6 +78,20 @@ def opening(*words: str, steps: int = 8) -> str:
     return overview.opening(made, TEXT, samples, Gpt(made), steps)
 
 
+def test_few_steps_are_warned_of_unless_they_were_asked_for() -> None:
+    samples = batches.Split(Samples(bytes(128 * 13 + 1), 128), Samples(bytes(129), 128))
+    made = config()
+    line = overview.few_steps(made, samples, 3)
+    assert "only 3 optimizer steps, from 13 samples in batches of 16 for 3 epochs" in line
+    assert line.endswith("; lower --train.batch or raise --train.epochs")
+    assert overview.few_steps(made, samples, 20) is None
+    assert overview.few_steps(config("--steps=3"), samples, 3) is None
+    assert overview.few_steps(config("--quick"), samples, 3) is None
+    causal = dataclasses.replace(made, model=dataclasses.replace(made.model, kind="causal-lm"))
+    line = overview.few_steps(causal, samples, 3)
+    assert all(part in line for part in ("13 packed", "--data.pack false", "thinwire finetune"))
+
+
 def test_frozen_stages_that_cannot_rest_are_told() -> None:
     note = "note: no frozen stage is skipped: tile caches no samples"
     assert note in opening(HALF, "--forward=tile")
@@ -88,3 +105,10 @@ def test_one_of_a_kind_is_not_told_as_several() -> None:
     assert "in 1 stage on 1 process; Interleaved1F1B, 8 micro-batches" in shown
     assert "links: memory, not emulated\n" in shown  # and no schemes, for want of a link
     assert "training: 1 step of 16 samples" in shown
+
+
+def test_throughput_counts_tokens_without_a_loss_but_no_padding() -> None:
+    samples = Samples(torch.ones(11), 8, counts=torch.arange(11) > 7)
+    both = torch.arange(2)
+    assert (samples.targets(both), samples.input_tokens(both)) == (3, 10)
+    assert batches.Samples.input_tokens(samples, both) == 10

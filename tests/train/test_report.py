@@ -223,6 +223,7 @@ def test_progress_is_a_line_of_80_characters_or_one_with_a_bar_that_fills_the_te
         assert len(line) == width
         assert line.rstrip().endswith("1:15 left")
         assert "━" in line
+        assert "step 162/648" in line
         assert ("23.5 MB sent" in line) == (width >= 80)
 
 

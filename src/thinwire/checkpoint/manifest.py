@@ -70,7 +70,7 @@ _MANIFEST: dict[str, Any] = {
         "best": Sometimes({"step": whole, "loss": number, "stale": whole}),
         "clock": dict.fromkeys(_CLOCK, number)
         | {"steps": whole, "tokens": whole, "exchange_s": Sometimes(number)}
-        | {"hidden_s": Sometimes(number)},
+        | {"hidden_s": Sometimes(number), "processed": Sometimes(whole)},
     },
     "exchange": Sometimes(counters),  # of several replicas
     "slices": Sometimes(list_of(counters)),  # of tensor parallelism

@@ -24,7 +24,7 @@ def shell_line(*words: str) -> str:
 
 def counted(count: int, noun: str) -> str:
     """Format a count with its noun: ``1 stage``, ``2 stages``, ``3 micro-batches``."""
-    ending = "" if count == 1 else "es" if noun.endswith(("s", "ch")) else "s"
+    ending = "" if count == 1 else "es" if noun.endswith(("s", "tch")) else "s"
     return f"{count:,} {noun}{ending}"
 
 

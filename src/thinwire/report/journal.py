@@ -39,11 +39,13 @@ class Clock:
     """The seconds that this rank spent in training steps, by activity, without evaluation.
 
     ``cpu_s`` is the CPU time of the whole process, and ``codec_s`` that of coding alone; the others
-    are wall-clock times. ``steps`` and ``tokens`` (or images) count only the timed steps.
+    are wall-clock times. The counts are those of the timed steps: ``tokens`` has their targets,
+    and ``processed`` all their tokens that are not padding, or their images or texts.
     """
 
     steps: int = 0
     tokens: int = 0
+    processed: int = 0
     step_s: float = 0.0
     cpu_s: float = 0.0
     compute_s: float = 0.0
@@ -134,11 +136,12 @@ class Journal:
         self._live = LiveLine(screen)
         self._screen = screen
         self._steps, self._epochs = run.steps, run.epochs
+        self._batches = enumerate(run.sampler.steps(done), done + 1)
         self._traffic = Traffic([], [], [], [])
         log_every = run.config.train.log_every
         self._counted_every = log_every or _COUNTED_EVERY
         self._shown_every = log_every or interval(run.steps)
-        self._logged = (0, 0.0)  # tokens and step seconds at the last log
+        self._logged = (0, 0.0)  # processed tokens and step seconds at the last log
         self.compute_s = self.exchange_s = 0.0  # of the last step
         self.plan = run.config.plan  # of the steps to come
         self._lost: list[int] = []
@@ -192,9 +195,11 @@ class Journal:
         result: tw.StepResult,
         logged: bool,
         measured: bool = False,
+        targets: int = 0,
     ) -> None:
         """Record a step. With ``logged``, all ranks also read the links' counters; with
-        ``measured``, the coding errors are recorded."""
+        ``measured``, the coding errors are recorded. ``targets`` counts those in the batches of all
+        replicas."""
         self.take_over()
         ended, self.step = time.perf_counter(), step
         step_s, cpu_s = ended - self._began, time.process_time() - self._cpu_began
@@ -205,6 +210,8 @@ class Journal:
             say(self._screen, f"trace: {traced}; open it at ui.perfetto.dev", whole=True)
         before = self.clock.sums()
         self.clock.add(result.tokens, step_s, cpu_s, link_s, timers)
+        processed = self._processed(step, result.tokens / targets if targets else 1.0)
+        self.clock.processed += processed
         self._timeline.add(step, before, self.clock.sums(), is_last)
         self.compute_s, self.exchange_s = timers["compute_s"], timers["exchange_s"]
         self.tokens += result.tokens
@@ -219,7 +226,7 @@ class Journal:
             "grad_norm": result.grad_norm,
             "lr": lr,
             self._unit: result.tokens,
-            f"{self._unit}_per_s": result.tokens / step_s,
+            f"{self._unit}_per_s": processed / step_s,
             "step_ms": 1e3 * step_s,
             "timers_ms": {name.removesuffix("_s"): 1e3 * s for name, s in timers.items()},
         }
@@ -234,10 +241,21 @@ class Journal:
             ]
             record["traffic"] = self._traffic.total
             self.loggers.log(record)
-            self._logged = (self.tokens, self.clock.step_s)
+            self._logged = (self.clock.processed, self.clock.step_s)
         if measured:
             record["fidelity"] = self._run.pipeline.fidelity_reports()
         self._write(record | self._news_of_replicas(step))
+
+    def _processed(self, step: int, share: float) -> int:
+        """Return the tokens without padding, or the images or texts, of all replicas in a step.
+
+        ``share`` is the fraction of the step's targets that was trained on. It differs from 1 if
+        replicas are absent or leave out steps, and the result is then an estimate.
+        """
+        numbers = next(torch.cat(each) for at, (_, each) in self._batches if at == step)
+        samples = self._run.samples.training
+        count = samples.input_tokens(numbers) if self._unit == "tokens" else len(numbers)
+        return round(share * count)
 
     def _news_of_replicas(self, step: int) -> dict[str, Any]:
         """Print this step's changes among replicas, and return them for the step's record."""
@@ -322,10 +340,11 @@ class Journal:
 
     def state(self) -> dict[str, Any]:
         """Return the state for ``restore``, as JSON values."""
+        counts = {name: getattr(self.clock, name) for name in ("steps", "tokens", "processed")}
         return {
             "tokens": self.tokens,
             "loss": self.loss,
-            "clock": {**self.clock.sums(), "steps": self.clock.steps, "tokens": self.clock.tokens},
+            "clock": self.clock.sums() | counts,
             **({"best": vars(self.best)} if self.best.step else {}),
         }
 
@@ -339,10 +358,11 @@ class Journal:
         self.tokens, self.loss = state["tokens"], state["loss"]
         self.best = Best(**state.get("best", {}))
         self.clock = Clock(**state["clock"], steps_ms=list(steps_ms))
-        self._logged = (self.tokens, self.clock.step_s)
+        self.clock.processed = self.clock.processed or self.clock.tokens  # older runs lack it
+        self._logged = (self.clock.processed, self.clock.step_s)
 
     def _show(self, step: int, epoch: int, result: tw.StepResult, logged: bool) -> None:
-        tokens, seconds = self._logged
+        processed, seconds = self._logged
         recent = self.clock.steps_ms[-_RECENT:]
         progress = Progress(
             epoch=epoch,
@@ -350,7 +370,7 @@ class Journal:
             step=step,
             steps=self._steps,
             loss=result.loss,
-            per_s=(self.tokens - tokens) / (self.clock.step_s - seconds),
+            per_s=(self.clock.processed - processed) / (self.clock.step_s - seconds),
             unit=self._unit,
             sent=self._traffic.total["sent_bytes"] * self._run.place.slices,
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,

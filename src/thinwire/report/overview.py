@@ -24,7 +24,7 @@ from thinwire.report.details import shares_text
 from thinwire.report.page import report
 from thinwire.report.scores import reached
 from thinwire.resolving.traffic import tensor_codecs
-from thinwire.settings.config import BY_REPLICAS, Config, ConfigError
+from thinwire.settings.config import BY_REPLICAS, CAUSAL, KINDS, Config, ConfigError
 from thinwire.settings.plans import forward_text
 from thinwire.settings.quantities import link_rate, min_bytes
 from thinwire.tasks.base import Data, Model
@@ -36,6 +36,7 @@ _MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
 _RELIES = 0.03  # nats that a model may lose with its codecs off before a note is shown
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
 _LEFT_OUT = 20
+_FEW_STEPS = 20  # With fewer, a model hardly changes.
 _NOTES = 5  # on how files were read; thinwire data has all
 
 
@@ -109,6 +110,23 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
             f"{pipeline.microbatches} micro-batches, but not always the same"
         )
     return shown
+
+
+def few_steps(config: Config, samples: Split, steps: int) -> str | None:
+    """Return a warning if a run has very few steps, and the user has not asked for that."""
+    train, is_causal = config.train, KINDS[config.model.kind] == CAUSAL
+    if steps >= _FEW_STEPS or train.steps is not None or train.quick:
+        return None
+    is_packed = is_causal and config.data.pack
+    changes = ["set --data.pack false"] * is_packed
+    changes += ["raise --train.samples"] * (train.samples == len(samples.training))
+    changes += ["lower --train.batch"] * (config.replica_batch > 1)
+    return (
+        f"warning: this run has only {counted(steps, 'optimizer step')}, from "
+        f"{counted(len(samples.training), 'packed sample' if is_packed else 'sample')} in batches "
+        f"of {train.batch:,} for {counted(train.epochs, 'epoch')}, so the model may learn little; "
+        f"{', '.join(changes)}{' or ' * bool(changes)}raise --train.epochs"
+    ) + "; thinwire finetune has defaults for fine-tuning" * is_causal
 
 
 def shape_text(config: Config) -> str:

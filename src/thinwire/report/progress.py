@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -38,29 +37,33 @@ class Progress:
     replicas: int = 1
 
     def __str__(self) -> str:
-        first, *later_parts = self._parts()
-        return _GAP.join([first, f"step {self.step}/{self.steps}", *later_parts])
+        return _GAP.join(self._parts().values())
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Render the line with a bar in place of the step, and drop fields that do not fit."""
-        first, *later_parts = self._parts()
-        room = options.max_width - _NARROWEST
-        while later_parts and len(_GAP.join([first, *later_parts])) > room:
-            later_parts.pop(-2 if len(later_parts) > 1 else 0)  # the time left is dropped last
+        """Render the line with a bar after the step, and drop fields that do not fit."""
+        parts = self._parts()
+        for name in ("epoch", "sent", "speed", "loss", "left"):
+            if len(_GAP.join(parts.values())) > options.max_width - _NARROWEST:
+                del parts[name]
+        first = _GAP.join(parts.pop(name) for name in ("epoch", "step") if name in parts)
         line = Table.grid(expand=True, padding=(0, 2, 0, 0))
         line.add_column(no_wrap=True)
         line.add_column(ratio=1)
         line.add_column(no_wrap=True)
         bar = ProgressBar(self.steps, self.step, complete_style="cyan", finished_style="cyan")
-        line.add_row(first, bar, Text(_GAP.join(later_parts), no_wrap=True))
+        line.add_row(first, bar, Text(_GAP.join(parts.values()), no_wrap=True))
         yield line
 
-    def _parts(self) -> Iterator[str]:
-        yield f"epoch {self.epoch}/{self.epochs}"
-        yield f"loss {self.loss:.4f}"
-        yield f"{self.per_s:,.{int(self.per_s < 10)}f} {self.unit}/s"  # large models train slowly
-        yield f"{bytes_text(self.sent)} sent{' a replica' * (self.replicas > 1)}"
-        yield f"{clock_text(self.left_s)} left"
+    def _parts(self) -> dict[str, str]:
+        digits = int(self.per_s < 10)  # large models train slowly
+        return {
+            "epoch": f"epoch {self.epoch}/{self.epochs}",
+            "step": f"step {self.step}/{self.steps}",
+            "loss": f"loss {self.loss:.4f}",
+            "speed": f"{self.per_s:,.{digits}f} {self.unit}/s",
+            "sent": f"{bytes_text(self.sent)} sent{' a replica' * (self.replicas > 1)}",
+            "left": f"{clock_text(self.left_s)} left",
+        }
 
 
 def interval(steps: int) -> int:

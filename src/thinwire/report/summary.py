@@ -39,7 +39,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
         **replicas,
         **_saturation(run),
         **({"ahead": journal.depth} if journal.depth else {}),
-        f"{unit}_per_s": journal.clock.tokens / train_s,
+        f"{unit}_per_s": journal.clock.processed / train_s,
         "step_ms_median": journal.clock.median_ms,
         "train_s": train_s,
         "steps": journal.step,

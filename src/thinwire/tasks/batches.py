@@ -73,6 +73,11 @@ class Samples(ABC):
         """How many valid targets the samples of these numbers have."""
         return len(numbers)
 
+    def input_tokens(self, numbers: Tensor) -> int:
+        """Return the number of tokens in these samples of text, without padding."""
+        batch = self.batch(numbers)
+        return batch.inputs.numel() if batch.lengths is None else int(batch.lengths.sum())
+
 
 @dataclass(frozen=True)
 class Split:

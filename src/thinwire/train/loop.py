@@ -26,7 +26,7 @@ from thinwire.checkpoint.stop import Stop, Stopped
 from thinwire.console.screen import say, waiting
 from thinwire.planning import memory, storage
 from thinwire.report.journal import Journal
-from thinwire.report.overview import closing, opening, write_report
+from thinwire.report.overview import closing, few_steps, opening, write_report
 from thinwire.report.summary import summarise
 from thinwire.resolving.traffic import keeps_shards_equal
 from thinwire.settings.config import ResolvedConfig, TrainConfig
@@ -103,6 +103,8 @@ def _train(
         progress = _entered(run, run_folder, screen)
     if opens:
         say(screen, opening(config, data, run.samples, run.model, run.steps))
+        if not run_folder.resumed and (warning := few_steps(config, run.samples, run.steps)):
+            say(screen, warning)
         if run.remembered is not None:
             say(screen, run.remembered)
     run_folder.keep(requested, steps=run.steps, plan=config.plan)
@@ -207,7 +209,7 @@ def fit(
             drifting.align(run.replicas.tensors)
         ends_epoch = is_last or following.epoch != part.epoch
         log = ends_epoch or journal.is_due(step)
-        journal.end_step(step, part.epoch + 1, lr, result, log, measured)
+        journal.end_step(step, part.epoch + 1, lr, result, log, measured, part.targets)
         if not is_last:
             depth.end_step(step)
         _validate(run, journal, step, part.epoch + 1, ends_epoch)

@@ -112,6 +112,9 @@ class Samples(batches.Samples):
             return int((self.batch(numbers).target != IGNORED).sum())
         return int(self._lengths(numbers).sum())
 
+    def input_tokens(self, numbers: Tensor) -> int:
+        return int(self._lengths(numbers).sum())
+
     def _lengths(self, numbers: Tensor) -> Tensor:
         """The tokens of each sample that have a next one."""
         return (len(self.tokens) - 1 - numbers * self.context).clamp(max=self.context)

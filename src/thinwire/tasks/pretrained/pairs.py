@@ -95,6 +95,9 @@ class PairSamples(batches.Samples):
     def targets(self, numbers: Tensor) -> int:
         return self._written.targets(numbers)
 
+    def input_tokens(self, numbers: Tensor) -> int:
+        return self._given.input_tokens(numbers) + self._written.input_tokens(numbers)
+
 
 def _together(given: Batch, written: Batch) -> Batch:
     return dataclasses.replace(given, target=written.target, decoder_inputs=written.inputs)
