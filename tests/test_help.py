@@ -18,8 +18,6 @@ from thinwire.settings import by_name, foreign
 from thinwire.spec import nearest
 
 COMMANDS = ["", *cli.COMMANDS, "bench codecs", "bench pipeline", "bench exchange"]
-WITHOUT_EXAMPLES = ("join", "compensate")
-WITH_TORCH = ("start", "join")
 
 
 def shown(words: str, capsys: pytest.CaptureFixture[str]) -> str:
@@ -35,7 +33,7 @@ def flags(text: str) -> set[str]:
 @pytest.mark.parametrize("command", COMMANDS)
 def test_help_begins_with_examples_and_fits_a_screen(command, capsys) -> None:
     short, whole = (shown(f"{command} {flag}", capsys) for flag in ("--help", "--help-all"))
-    assert short.startswith("examples:\n  thinwire ") or command in WITHOUT_EXAMPLES
+    assert short.startswith("examples:\n  thinwire ")
     assert len(short.splitlines()) <= 60
     assert max(map(len, (short + whole).splitlines())) <= 80
     assert "--help-all" in short
@@ -46,7 +44,7 @@ def test_help_imports_no_torch() -> None:
     program = f"""
 import contextlib, sys
 from thinwire.cli import main
-for command in {[command for command in COMMANDS if command not in WITH_TORCH]}:
+for command in {COMMANDS}:
     with contextlib.suppress(SystemExit):
         main([*command.split(), "--help"])
     assert "torch" not in sys.modules, command

@@ -65,6 +65,11 @@ class Command(NamedTuple):
 _RUNS = "thinwire.commands.arguments"
 _MEETING = "thinwire.commands.start_join"
 COMMANDS = {
+    "finetune": Command(
+        "fine-tune a model on a file of chats, on one machine or several",
+        "thinwire.commands.finetune:finetune",
+        True,
+    ),
     "train": Command(
         "train a model in pipeline stages whose links are compressed", f"{_RUNS}:train", True
     ),
@@ -101,7 +106,7 @@ COMMANDS = {
     "data": Command("show the training samples, and how the data was read", f"{_RUNS}:data"),
     "plan": Command(
         "find out on which machines to train, and how, before anything is run",
-        "thinwire.plan.plan_command:run",
+        "thinwire.commands.plan:run",
     ),
     "study": Command(
         "compare plans over seeds, and show the results in one table",

@@ -402,7 +402,10 @@ def test_a_plan_that_needs_what_the_data_do_not_have_is_refused() -> None:
     [
         ("--parallel.data=2 --nproc=3", "3 processes for 2 replicas: set --parallel.data"),
         ("--parallel.data=2 --parallel.pipeline=2 --nproc=2", "2 processes for 2 replicas of 2; 4"),
-        ("--parallel.data=3", "train.batch 16 can't be shared by 3 replicas alike; set it to 15"),
+        ("--parallel.data=17", "train.batch 16 is too small for 17 replicas"),
+        ("--parallel.data=2 --parallel.shares=5,3", "with a sum of train.batch, which is 16"),
+        ("--parallel.shares=5;3", "write numbers above 0 between commas"),
+        ("--nprocs=2,1", "--nprocs is for thinwire start"),
         ("--parallel.sync-every=4", "parallel.sync_every is 4, but there is one replica"),
         (
             "--parallel.data=4 --pipeline.microbatches=8",

@@ -79,7 +79,9 @@ def test_ranks_of_one_host_share_its_idle_cores(ranks, busy, threads, monkeypatc
 @pytest.fixture(autouse=True)
 def quota(monkeypatch, tmp_path):
     """The file with the container's share of the cores; there is none unless a test writes it."""
-    monkeypatch.setattr(run_threads, "_QUOTA", tmp_path / "cpu.max")
+    (tmp_path / "cgroup").write_text("0::/\n")
+    monkeypatch.setattr("thinwire.tasks.cgroups._ROOT", tmp_path)
+    monkeypatch.setattr("thinwire.tasks.cgroups._OWN", tmp_path / "cgroup")
     return tmp_path / "cpu.max"
 
 

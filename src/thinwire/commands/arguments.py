@@ -346,6 +346,17 @@ def read_settings(
     return path, spelled_out(values), own
 
 
+def operands(
+    arguments: Sequence[str], count: int, others: Collection[str]
+) -> tuple[list[str], list[str]]:
+    """Return the first ``count`` words that belong to no option, and the other arguments."""
+    words = _joined(
+        arguments, {entry.name: entry for entry in by_name.settings()}, [*others, "config"]
+    )
+    places = [place for place, word in enumerate(words) if not word.startswith("-")][:count]
+    return [words[k] for k in places], [word for k, word in enumerate(words) if k not in places]
+
+
 def read_data(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire data``: a path to data, or a settings file with one."""
     path, values, _ = read_settings(

@@ -49,7 +49,9 @@ def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> di
     transport.close()
     links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
-    model = task_of(config).model(config, data)
+    task = task_of(config)
+    tokens = task.split(config, data).training.extent(config.replica_batch).usual
+    model = task.model(config, data).shortened(tokens)
     facts |= {"speed": doctor.speed(place.device), "stages": _measure_stages(config, model, place)}
     facts_of_ranks = ranks.gather_json(facts)
     first = facts_of_ranks[0]["time"]

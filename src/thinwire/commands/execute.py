@@ -14,12 +14,13 @@ from thinwire import ranks
 from thinwire.checkpoint import run_folder
 from thinwire.checkpoint.stop import Stopped
 from thinwire.commands import compare, export
+from thinwire.commands.arrange import arrange
 from thinwire.commands.doctor import examine
 from thinwire.commands.evaluate import score
 from thinwire.commands.generate import generate
 from thinwire.console.screen import console, say
 from thinwire.console.words import shell_line
-from thinwire.launch.requests import DoctorRequest, GenerateRequest, Request
+from thinwire.launch.requests import ArrangeRequest, DoctorRequest, GenerateRequest, Request
 from thinwire.launch.worker import Start
 from thinwire.settings.config import Config, ResolvedConfig
 from thinwire.train import threads
@@ -42,6 +43,11 @@ def execute(
         result = _train(config, data, place, _folder(config, folder, resumed, start), start, screen)
     elif isinstance(request, DoctorRequest):
         result = examine(config, data, place, screen)
+    elif isinstance(request, ArrangeRequest):
+        assert folder is not None
+        torch.set_num_threads(threads.beside_other_work(config, 1))
+        arrange(config, data, place, folder, request, screen)
+        return None
     else:
         assert folder is not None
         stored = run_folder.visit(config, folder, start.rank, start.local_rank)

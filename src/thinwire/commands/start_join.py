@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,27 +14,41 @@ from thinwire.commands.arguments import in_file, read_settings
 from thinwire.console.parser import Parser
 from thinwire.console.screen import console
 from thinwire.console.streams import lasting
-from thinwire.launch import meeting
+from thinwire.launch.requests import ArrangeRequest
 from thinwire.settings import by_name, resumed_settings, spelling
 from thinwire.settings.config import Config, ConfigError
 
 _EXAMPLES = """examples:
   thinwire start run.toml --nodes 2                 shows the line to type on the other machine
+  thinwire start run.toml --arrange auto            for machines that are unlike
   thinwire start run.toml --send data,model --address my.example.org
   thinwire start run.toml --via relay.example.org   without an open port; see thinwire relay
   thinwire start --resume runs/one
   thinwire start doctor run.toml                    measure machines and links instead
   thinwire start own.py --nodes 3 -- --its-option   a script that was written for torchrun
 """
-_OPTIONS = {
+OPTIONS = {
     "nodes": "machines to begin with, this one included (default 2)",
     "send": "data, model or data,model: let machines fetch what they lack of these",
     "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
+    "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
+    "micro-batches and codecs; none (the default): take the settings as they are",
     "resume": "go on with the run in this folder",
 }
 #: Machines may differ in these, but a joining one gets them from the starting one.
 _RECEIVED = ("address", "data.mix", "json", "plugin")
+#: These settings lay out the processes, which an arrangement does.
+LAYOUT = (
+    *("nproc", "nprocs", "parallel.pipeline", "parallel.tensor", "parallel.shares"),
+    *("parallel.inprocess", "pipeline.stages", "pipeline.stages_per_rank", "pipeline.cuts"),
+    *("link.transport", "plan.edges", "compare"),
+)
+_COMMON = ("model.path", "data.path", "out", "train.epochs", "train.batch", "device", "address")
+_JOIN_EXAMPLES = """examples:
+  thinwire join office:29500 --key KEY             as thinwire start has shown it
+  thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
+"""
 _DEADLINE_S = 600.0  # long enough for a machine to boot and join again
 
 
@@ -42,22 +57,62 @@ def start(arguments: Sequence[str]) -> int:
     words = [*arguments[examines:], "--"]
     words, passed = words[: words.index("--")], words[words.index("--") + 1 : -1]
     described = "Train on machines that join this one, over one port and encrypted links."
-    path, values, own = read_settings(words, "start", described, _EXAMPLES, _OPTIONS)
+    path, values, own = read_settings(words, "start", described, _EXAMPLES, OPTIONS, common=_COMMON)
     script = [path, *passed] if path and path.endswith(".py") else []
     if script and not Path(script[0]).is_file():
         raise ConfigError(f"there is no {path}")
+    if "resume" in own and path:
+        raise ConfigError(f"--resume {own['resume']} has its own settings; leave {path} out")
+    values = in_file(None if script else path, values)
+    values |= {"parallel.elastic": False} if script or examines else {}
+    is_arranged = arranges(own, values)
+    if is_arranged and (script or examines):
+        raise ConfigError("--arrange auto is for training, not for a script or the doctor")
+    return lead(values, own, ArrangeRequest(values) if is_arranged else None, script, examines)
+
+
+def arranges(own: Mapping[str, str], values: Mapping[str, Any]) -> bool:
+    """Return whether a command's ``own`` options have ``--arrange auto``. Raises ConfigError."""
+    if (how := own.get("arrange", "none")) not in ("auto", "none"):
+        raise ConfigError(f"--arrange {how}: write auto or none")
+    if how == "auto" and "resume" in own:
+        raise ConfigError("a resumed run keeps its arrangement; leave --arrange out")
+    if how == "auto" and (name := laid_out(values)):
+        raise ConfigError(
+            f"--arrange auto lays out the processes itself; leave it out, or --{name}"
+        )
+    return how == "auto"
+
+
+def laid_out(values: Mapping[str, Any]) -> str | None:
+    """Return the first of the settings that lays out the processes."""
+    usual = by_name.values_of(Config())
+    return next((name for name in LAYOUT if values.get(name, usual[name]) != usual[name]), None)
+
+
+def nodes_of(text: str) -> int:
+    """Return the value of ``--nodes``. Raises ConfigError."""
+    if not (text.isascii() and text.isdecimal() and 0 < int(text[:9]) <= 1024):
+        raise ConfigError(f"--nodes {text} is no number of machines from 1 to 1024")
+    return int(text)
+
+
+def lead(
+    values: dict[str, Any],
+    own: Mapping[str, str],
+    arrangement: ArrangeRequest | None = None,
+    script: Sequence[str] = (),
+    examines: bool = False,
+) -> int:
+    """Start a run with these settings and the ``own`` options of ``thinwire start``."""
+    from thinwire.launch import meeting  # which imports torch
+
     sent = own.get("send", "").replace(",", " ").split()
     if not {*sent} <= {"data", "model"}:
         raise ConfigError(f"--send {own['send']}: write data, model or data,model")
     resume = Path(own["resume"]) if "resume" in own else None
-    if resume and path:
-        raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
-    values = in_file(None if script else path, values)
-    values |= {"parallel.elastic": False} if script or examines else {}
     before = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
-    nodes = own.get("nodes") or str((before | values).get("machines") or 2)
-    if not (nodes.isdecimal() and 0 < int(nodes[:9]) <= 1024):
-        raise ConfigError(f"--nodes {nodes} is no number of machines from 1 to 1024")
+    nodes = nodes_of(own.get("nodes") or str((before | values).get("machines") or 2))
     via, token = own.get("via"), relay.given_token()
     if via is not None and (values.get("address") or "listen" in own):
         raise ConfigError("with --via, the others dial the relay; leave --address and --listen out")
@@ -65,9 +120,17 @@ def start(arguments: Sequence[str]) -> int:
         raise ConfigError("--via needs the relay's HOST:PORT")
     if via is not None and not token:
         raise ConfigError(f"--via needs the relay's token; type {relay.TOKEN}=… before the command")
+    address, values = values.get("address"), values | {"machines": nodes, "address": "any"}
+    if resume is None:
+        deadline = values.setdefault("pipeline.deadline", _DEADLINE_S)
+        values.setdefault("pipeline.first_deadline", max(deadline, _DEADLINE_S))
+    config = _resumed(values, before, resume) if resume else by_name.build(values)
+    if arrangement is not None:
+        arrangement = dataclasses.replace(arrangement, values=values)
+        config = by_name.build(arrangement.of_survey)
     request = meeting.StartRequest(
-        int(nodes),
-        values.get("address"),
+        nodes,
+        address,
         sent,
         resume,
         script,
@@ -75,8 +138,8 @@ def start(arguments: Sequence[str]) -> int:
         own.get("listen"),
         via,
         token,
+        arrangement,
     )
-    config = _config(values | {"machines": int(nodes)}, before, resume)
     code, complete = meeting.start(config, request, _check_targets)
     if complete is not None:
         _conclude(*complete)
@@ -105,11 +168,7 @@ def _check_targets(config: Config) -> None:
     check_targets(config)
 
 
-def _config(values: dict[str, Any], before: dict[str, Any], resume: Path | None) -> Config:
-    values |= {"address": "any"}
-    if resume is None:
-        deadline = values.setdefault("pipeline.deadline", _DEADLINE_S)
-        return by_name.build({"pipeline.first_deadline": max(deadline, _DEADLINE_S)} | values)
+def _resumed(values: dict[str, Any], before: dict[str, Any], resume: Path) -> Config:
     stored = by_name.build(before)
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
         replicas = (before | values)["parallel.data"]  # of whose slots some may stay free
@@ -131,6 +190,7 @@ def join(arguments: Sequence[str]) -> int:
         "thinwire join",
         "Take part in the run of the machine where thinwire start was typed.\n"
         "Its plugins, or its script, are run here: join only whom you trust.",
+        epilog=_JOIN_EXAMPLES,
     )
     parser.add_argument("host", metavar="HOST", help="as thinwire start has shown it")
     parser.add_argument("--key", help="of the run; without it THINWIRE_KEY, or it is asked for")
@@ -141,4 +201,6 @@ def join(arguments: Sequence[str]) -> int:
         )
     options = parser.read(arguments)
     own = {n: spelling.from_text(known[n], text) for n, text in vars(options).items() if n in known}
+    from thinwire.launch import meeting  # which imports torch
+
     return meeting.join(options.host, options.key, own)

@@ -32,15 +32,12 @@ class Copies:
     """Keeps one copy in ``folder/copy``, of the ``step`` that it says; 0: there is none."""
 
     def __init__(self, folder: Path, config: Config) -> None:
-        self._folder, self._nproc = folder, config.nproc or 1
+        self._folder, self._ranks = folder, config.ranks_on
         self._references = config.checkpoint.copy_references
         self._replica_size = config.processes // config.parallel.data
         self._whole, self._coming = folder / checkpoint_part.COPY, folder / ".copy"
         self.step = max(checkpoint_part.step_folders(self._whole / "rank-0"), default=0)
         self.due = 0.0
-
-    def _ranks(self, slot: int) -> list[int]:
-        return [*range(slot * self._nproc, (slot + 1) * self._nproc)]
 
     async def renew(
         self,
@@ -65,7 +62,8 @@ class Copies:
         try:
             shutil.rmtree(self._coming, ignore_errors=True)
             asked = (
-                one.ask("files", step=step, ranks=self._ranks(k)) for k, one in enumerate(machines)
+                one.ask("files", step=step, ranks=[*self._ranks(k)])
+                for k, one in enumerate(machines)
             )
             if not all(answers := await asyncio.gather(*asked)):
                 return
@@ -98,7 +96,7 @@ class Copies:
     ) -> dict[int, Content]:
         """Decide how much of each rank's part is copied. Under ``auto`` this fetches the other
         machines' references, since their transfer is the measurement of the link."""
-        ranks = range(len(sizes) * self._nproc)
+        ranks = range(self._ranks(len(sizes) - 1).stop)
         if self._references == "always":
             return dict.fromkeys(ranks, Content.WHOLE)
         if is_result:

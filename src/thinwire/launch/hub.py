@@ -43,7 +43,7 @@ class Hub(ABC):
     """
 
     def __init__(self, config: Config, offer: Mapping[str, Any], own: Member) -> None:
-        self._config, self._own, self._nproc = config, own, config.nproc or 1
+        self._config, self._own = config, own
         self._offer = {**offer, "host": socket.gethostname(), "versions": versions()}
         self._guests: dict[bytes, Guest] = {}
         self._slots: dict[int, Guest] = {}
@@ -52,6 +52,11 @@ class Hub(ABC):
         replicas = config.parallel.data if config.parallel.elastic else 1
         #: The number of machines whose ranks form one process group.
         self._span = (config.machines or 1) // replicas
+
+    @property
+    def config(self) -> Config:
+        """The run's settings."""
+        return self._config
 
     @abstractmethod
     def _tick(self) -> None:
@@ -147,7 +152,7 @@ class Hub(ABC):
         sockets.spawn(guest.link.leave(self._config.pipeline.deadline))
 
     def _name(self, slot: int) -> str:
-        first, last = slot * self._nproc, (slot + 1) * self._nproc - 1
+        first, last = self._config.ranks_on(slot)[0], self._config.ranks_on(slot)[-1]
         ranks = f"ranks {first}–{last}" if first < last else f"rank {first}"
         if self._config.parallel.elastic and self._span > 1:
             ranks += f", in replica {slot // self._span}"
@@ -162,7 +167,7 @@ class Hub(ABC):
         """Return the ranks that are running on these machines, or on all."""
         attempts = {k: self._slots[k].attempt for k in self._slots.keys() & (slots or self._slots)}
         ranks = (g for g in self._guests.values() if g.card and not g.link.ended)
-        current = (g for g in ranks if attempts.get(g.rank // self._nproc) == g.attempt)
+        current = (g for g in ranks if attempts.get(self._config.machine_of(g.rank)) == g.attempt)
         return {guest.rank: guest for guest in sorted(current, key=lambda guest: guest.rank)}
 
     def _go(self, slot: int, follows: bool = False, **orders: Any) -> None:
@@ -174,10 +179,11 @@ class Hub(ABC):
 
     def _introduce(self) -> None:
         """Tell all ranks of each other, whenever the ranks of a process group are all there."""
+        size = self._config.ranks_on(self._span - 1).stop
         groups = [
             ranks
             for first in range(0, self._config.machines or 1, self._span)
-            if len(ranks := [*self._ranks(self._group(first)).values()]) == self._span * self._nproc
+            if len(ranks := [*self._ranks(self._group(first)).values()]) == size
         ]
         if all(guest.is_introduced for ranks in groups for guest in ranks):
             return

@@ -16,7 +16,6 @@ from thinwire.console.screen import console
 from thinwire.launch import inputs, preparing, processes, receiving
 from thinwire.launch.conversation import SILENT_S, Wanted, below
 from thinwire.launch.member import Member
-from thinwire.launch.requests import DoctorRequest, as_json
 from thinwire.launch.workers import Workers
 from thinwire.network import interfaces
 from thinwire.network.sealed.dialling import NoRun, WrongKey
@@ -139,6 +138,12 @@ class Joiner(Member):
         slot = slot or (self._offer["run"] and run_folder.read(self._folder).get("slot"))
         self.tell("ready", parts=[[*part] for part in self._parts()], slot=slot or 0)
 
+    def on_arranged(self, settings: dict[str, Any], again: str) -> None:
+        """Take the settings that have been chosen for training, beside this machine's own."""
+        own = {s.name: s.of(self._config) for s in by_name.settings() if s.per_machine}
+        self._config = by_name.build(settings | own)
+        self._offer |= {"request": None, "again": again}
+
     def on_stages(self, slot: int, sizes: dict[str, int], partial: list[Any]) -> None:
         self._work = spawn(self._fetch_stages(slot, sizes, partial))
 
@@ -217,13 +222,13 @@ class Joiner(Member):
         if self._config.parallel.elastic:  # so that it gets the same data shard next time
             run_folder.note(self._folder, slot=orders["slot"])
         offer = {name: self._offer[name] for name in ("script", "revision", "has_own_head")}
-        with Workers(self._config) as workers:
+        with Workers(self._config, machine=int(orders["slot"])) as workers:
             await self._run(
                 workers,
                 orders,
                 folder=str(self._folder),
                 resumed=resumed,
-                request=as_json(DoctorRequest() if self._offer["examines"] else None),
+                request=self._offer["request"],
                 offer=offer | {"again": self._command(self._folder)},
             )
 

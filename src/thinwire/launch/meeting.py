@@ -23,6 +23,7 @@ from thinwire.console.words import counted, shell_line
 from thinwire.launch import inputs, preparing, processes
 from thinwire.launch.joiner import Joiner, load_and_check
 from thinwire.launch.messages import say
+from thinwire.launch.requests import ArrangeRequest, DoctorRequest, Request, as_json
 from thinwire.network import interfaces
 from thinwire.network.sealed import dialling, sockets
 from thinwire.network.sealed.key import Key, is_weak
@@ -54,6 +55,7 @@ class StartRequest:
         examines: Whether to measure, as ``doctor`` does, instead of training.
         listen: The port to listen at, if it differs from that of ``address``.
         via: The relay at which the others find this machine, and ``token`` its token.
+        arranges: The job that chooses the run's settings, once the machines have joined.
     """
 
     nodes: int
@@ -65,6 +67,7 @@ class StartRequest:
     listen: str | None = None
     via: str | None = None
     token: str = ""
+    arranges: ArrangeRequest | None = None
 
 
 class Result(NamedTuple):
@@ -86,7 +89,7 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
     if request.via:
         sockets.run(_check_relay(point, request.token, key))
     with waiting(console(config.json), "loading torch …"):
-        processes.preload(["numpy", "thinwire.launch.recovering_hub"])
+        processes.preload(["numpy", "thinwire.launch.arranging_hub"])
         if not request.script:
             config = resolve(config, Launcher(nodes=request.nodes), say)
         load_and_check(config, trains=not request.script)
@@ -108,18 +111,16 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
     hubs: list[RecoveringHub] = []
 
     async def lead() -> int:
-        from thinwire.launch.recovering_hub import RecoveringHub
-
         host, port, *_ = listener.getsockname()
         own = Joiner(("127.0.0.1" if host in ("::", "0.0.0.0") else host, port), key, {}, folder)
-        hubs.append(hub := RecoveringHub(config, offer, own, folder, request.nodes))
+        hubs.append(hub := _hub(config, offer, own, folder, request))
         door = hub.open(listener, key)
         if request.via:
             own.relay, report = (point.host, point.port), _relay_reporter(point)
             sockets.spawn(dialling.listen_via(own.relay, request.token, key, door.accept, report))
         return (await asyncio.gather(own.attend(), hub.lead()))[0]
 
-    code = sockets.run(lead())
+    code, config = sockets.run(lead()), hubs[0].config
     if offer["run"]:
         _note_totals(folder, hubs[0], bool(config.parallel.elastic))
     if code and offer["run"] and request.resume is None:
@@ -127,6 +128,20 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
     return Result(
         code, (config, folder) if offer["run"] and hubs[0].has_result and not code else None
     )
+
+
+def _hub(
+    config: Config, offer: Mapping[str, Any], own: Joiner, folder: Path, request: StartRequest
+) -> RecoveringHub:
+    from thinwire.launch.arranging_hub import ArrangingHub
+    from thinwire.launch.recovering_hub import RecoveringHub
+
+    def again(nodes: int) -> str:
+        return _again(folder, dataclasses.replace(request, nodes=nodes))
+
+    if request.arranges:
+        return ArrangingHub(config, offer, own, folder, request.nodes, again)
+    return RecoveringHub(config, offer, own, folder, request.nodes)
 
 
 def _invite(request: StartRequest, point: MeetingPoint, port: int, key: Key) -> None:
@@ -281,27 +296,17 @@ def _listening(config: Config, request: StartRequest) -> tuple[socket.socket, Me
 
 
 def _offer(config: Config, request: StartRequest) -> dict[str, Any]:
-    """Return what a joining machine is told. Reading data leaves threads behind, with which this
-    process could not fork, so a fork does that."""
+    """Return what a joining machine is told."""
     with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
-        file = Path(name, "offer.json")
-
-        def write() -> int:
-            try:
-                found: Any = _inputs(config, request, Path(name))
-            except (ValueError, OSError) as error:
-                found = str(error)
-            file.write_text(json.dumps(found), encoding="utf-8")
-            return 0
-
-        if processes.Forked(write).wait() if processes.can_fork() else write():
-            raise ConfigError("the data could not be read")
-        if isinstance(found := json.loads(file.read_text(encoding="utf-8")), str):
-            raise ConfigError(found)
+        found = processes.apart(lambda: _inputs(config, request, Path(name)))
+    job: Request = DoctorRequest() if request.examines else request.arranges
+    if request.arranges and (stages := found["stages"]):
+        job = dataclasses.replace(request.arranges, sent=(stages["folder"], found["has_own_head"]))
+        stages["slots"] = [{}] * request.nodes  # No weights are needed before the cuts are chosen.
     return {
         **found,
         "script": [*request.script],
-        "examines": request.examines,
+        "request": as_json(job),
         "resumed": request.resume is not None,
         "run": None,
         "again": "the same line",
@@ -310,7 +315,8 @@ def _offer(config: Config, request: StartRequest) -> dict[str, Any]:
 
 def _inputs(config: Config, request: StartRequest, scratch: Path) -> dict[str, Any]:
     if not request.script:
-        config = preparing.with_plan(ResolvedConfig.of(config), scratch, request.resume)
+        is_final = request.arranges is None
+        config = preparing.with_plan(ResolvedConfig.of(config), scratch, request.resume, is_final)
     sources = inputs.sources(config, next(iter(request.script), None), request.sent, console(True))
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
     has_own_head, stages = None, None

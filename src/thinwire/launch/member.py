@@ -168,7 +168,7 @@ class Member(Conversation, ABC):
         }
         self._workers, self._result = workers, None
         try:
-            workers.begin(self._config, int(orders["slot"]) * (self._config.nproc or 1), **job)
+            workers.begin(self._config, self._config.ranks_on(int(orders["slot"])).start, **job)
             while not workers.have_ended(grace_s=0):
                 await asyncio.sleep(TICK_S)
             self._result = workers.result()

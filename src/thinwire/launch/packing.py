@@ -63,7 +63,7 @@ def has_own_head(config: Config) -> bool:
 
 def plan(config: Config, folder: str, is_untied: bool, scratch: Path) -> dict[str, Any]:
     """Return the ``folder`` of a run's model, its ``Partial``, and each slot's items by file."""
-    machines, nproc, files = config.machines or 1, config.nproc or 1, Files(folder)
+    machines, files = config.machines or 1, Files(folder)
     slots: list[dict[str, Item]] = [{} for _ in range(machines)]
     if is_kept(folder):  # All weights are in the run's checkpoint.
         return {"folder": folder, "partial": Partial([], False), "slots": slots}
@@ -72,14 +72,14 @@ def plan(config: Config, folder: str, is_untied: bool, scratch: Path) -> dict[st
     assert isinstance(model, Pretrained)
     base, sizes = base_of(model.whole), _sizes(files)
     stored, sides = StoredWeights(base, files), (config.parallel.data, config.parallel.tensor)
-    for rank in range(nproc, config.processes):
-        place = RankPlace(rank, config.processes, torch.device("cpu"), nproc, *sides)
+    for rank in range(config.ranks_on(0).stop, config.processes):
+        place = RankPlace(rank, config.processes, torch.device("cpu"), 1, *sides)
         indices = tw.stages_of_rank(
             config.pipeline.schedule, place.position, config.ranks, config.num_stages
         )
         holding = Holding([model._stages[i] for i in indices], base, *quantization(config))
         for item in _items(holding, stored, sizes, config.model.dtype):
-            slots[rank // nproc][tensor_file(item.name, item.form)] = item
+            slots[config.machine_of(rank)][tensor_file(item.name, item.form)] = item
     return {"folder": folder, "partial": Partial([*files.weights()], is_untied), "slots": slots}
 
 

@@ -7,16 +7,20 @@ import contextlib
 import functools
 import gc
 import importlib
+import json
 import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
+
+from thinwire.console.errors import ConfigError
 
 _POLL_S = 0.01
 _BLAS = "OPENBLAS_NUM_THREADS"
@@ -182,6 +186,33 @@ def _let_go_of_sockets() -> None:
 
 
 Process = subprocess.Popen[bytes] | Forked
+
+
+def apart(work: Callable[[], Any]) -> Any:
+    """Return the JSON value that ``work`` returns, which runs in a fork if that is possible.
+
+    Reading data leaves threads behind, with which this process could not fork its workers.
+
+    Raises:
+        ConfigError: ``work`` has raised ValueError or OSError, or its process has failed.
+    """
+    with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
+        file = Path(name, "result.json")
+
+        def write() -> int:
+            try:
+                found = {"value": work()}
+            except (ValueError, OSError) as error:
+                found = {"error": str(error)}
+            file.write_text(json.dumps(found), encoding="utf-8")
+            return 0
+
+        if Forked(write).wait() if can_fork() else write():
+            raise ConfigError("the data could not be read")
+        found = json.loads(file.read_text(encoding="utf-8"))
+    if "error" in found:
+        raise ConfigError(found["error"])
+    return found["value"]
 
 
 def start(

@@ -58,7 +58,7 @@ def run(job: dict[str, Any], scratch: Path, local_rank: int) -> int:
         rank,
         size,
         local_rank,
-        config.nproc or 1,
+        len(config.ranks_on(config.machine_of(rank))),
         meet=partial(_meet_here, config, scratch, rank),
         fail=failure_writer(scratch, rank),
         resume_command=lambda folder: offer.get("again") or resume_command(folder, config.address),

@@ -86,7 +86,9 @@ class RecoveringHub(Hub):
 
     def _count(self) -> None:
         for guest in self._guests.values():
-            self.totals.note(guest, not self._is_own(guest) and not 0 <= guest.rank < self._nproc)
+            self.totals.note(
+                guest, not self._is_own(guest) and guest.rank not in self._config.ranks_on(0)
+            )
 
     def _awaited(self) -> Iterator[tuple[str, int]]:
         machines = [g for g in self._guests.values() if g.host and g.link.connection]
@@ -111,7 +113,7 @@ class RecoveringHub(Hub):
                     guest.awaited[name] = True
                 if not (other.link.silent > SILENT_S or guest.link.silent > SILENT_S):
                     waiter, awaited = (
-                        self._slots[r // self._nproc].host for r in (rank, other.rank)
+                        self._slots[self._config.machine_of(r)].host for r in (rank, other.rank)
                     )
                     why = "which is busy" if is_connected else "to which it has no connection"
                     line = (
@@ -267,7 +269,10 @@ class RecoveringHub(Hub):
         """Give a machine a free slot or a lost one: the one that it had, if possible."""
         slots, count = self._slots, self._config.machines or 1
         free = [k for k in range(1, count) if k not in slots or slots[k].link.down > GONE_S]
-        had = [rank // self._nproc for rank, _ in sorted(guest.parts, key=lambda part: -part[1])]
+        had = [
+            self._config.machine_of(rank)
+            for rank, _ in sorted(guest.parts, key=lambda part: -part[1])
+        ]
         had = [guest.last_slot] if self._is_elastic else had
         wanted = [slot for slot in had[:1] if 0 < slot < count and self._attempt]
         is_patient = time.monotonic() < guest.since + 2 * SILENT_S  # a loss may not show yet
@@ -293,7 +298,11 @@ class RecoveringHub(Hub):
         lacking = self._lacks(slot)[0] if self._attempt else self._nodes - len(slots)
         more = f"; waiting for {counted(lacking, 'more machine')}" if lacking > 0 else ""
         self._say(f"{self._name(slot)} has joined{more}")
+        self._send_stages(slot)
+
+    def _send_stages(self, slot: int) -> None:
         if self._stages:
+            guest = self._slots[slot]
             guest.state = State.BUSY
             guest.sender = Sender(self._stages, slot, self._offer["settings"])
             sizes, partial = guest.sender.sizes, self._stages["partial"]
@@ -316,7 +325,7 @@ class RecoveringHub(Hub):
                 continue
             self._attempt += 1
             steps = [
-                {step for rank, step in self._slots[k].parts if rank // self._nproc == place}
+                {step for r, step in self._slots[k].parts if r in self._config.ranks_on(place)}
                 for place, k in enumerate(group)
             ]
             is_common = max(set.intersection(*steps), default=0) >= self._copies.step
@@ -332,11 +341,11 @@ class RecoveringHub(Hub):
     def _name_paths(self) -> None:
         """Say of two machines when their bytes go through a relay, and with ``--via`` when not."""
         ranks, relay = self._ranks(), self._own.relay
-        slots = {guest.card[0]: rank // self._nproc for rank, guest in ranks.items()}
+        slots = {guest.card[0]: self._config.machine_of(rank) for rank, guest in ranks.items()}
         paths: dict[tuple[int, int], bool] = {}
         for rank, guest in ranks.items():
             for name, is_relayed in guest.paths.items():
-                if (own := rank // self._nproc) < (other := slots.get(name, -1)):
+                if (own := self._config.machine_of(rank)) < (other := slots.get(name, -1)):
                     paths[own, other] = paths.get((own, other), False) or is_relayed
         for pair, is_relayed in paths.items() - self._paths.items():
             both, self._paths[pair] = " and ".join(map(self._name, pair)), is_relayed
@@ -399,5 +408,5 @@ class RecoveringHub(Hub):
                 self._own.on_say(_NO_COPY)
             elif not code:
                 self._copies.settle()
-        elif self._offer["run"] and not code and self._config.ranks > self._nproc:
+        elif self._offer["run"] and not code and self._config.ranks > len(self._config.ranks_on(0)):
             self._own.on_say(_NO_COPY)

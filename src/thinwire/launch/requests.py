@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 OFF, AS_TRAINED = "off", "as-trained"
+ARRANGED = "arranged.json"
+_CHOSEN = ("parallel.", "plan.gradients", "pipeline.schedule", "pipeline.ahead", "pipeline.micro")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,8 +47,32 @@ class DoctorRequest:
     """A request to measure the machines, links and stages of a run without training."""
 
 
+@dataclasses.dataclass(frozen=True)
+class ArrangeRequest:
+    """A request to measure the machines, and to choose the settings with which they train.
+
+    The first rank writes these to the file ``ARRANGED`` in the job's folder.
+
+    Attributes:
+        values: The settings by name, as the user and a preset have given them.
+        prefers_bf16: Whether frozen weights are in bfloat16 if all accelerators have it.
+        lines: The choices of a preset, which are shown before the others.
+        sent: The folder of the model and whether its head is untied, if stages are sent from it.
+    """
+
+    values: dict[str, Any]
+    prefers_bf16: bool = False
+    lines: Sequence[str] = ()
+    sent: Sequence[Any] = ()
+
+    @property
+    def of_survey(self) -> dict[str, Any]:
+        """The settings of the job itself, which has one process on each machine."""
+        return {n: x for n, x in self.values.items() if not n.startswith(_CHOSEN)} | {"nproc": 1}
+
+
 #: None stands for training.
-Request = EvalRequest | GenerateRequest | DoctorRequest | None
+Request = EvalRequest | GenerateRequest | DoctorRequest | ArrangeRequest | None
 
 
 def as_json(request: Request) -> dict[str, Any] | None:
@@ -63,4 +89,6 @@ def from_json(values: Mapping[str, Any] | None) -> Request:
         return GenerateRequest(**fields)
     if values["does"] == DoctorRequest.__name__:
         return DoctorRequest()
+    if values["does"] == ArrangeRequest.__name__:
+        return ArrangeRequest(**fields)
     return EvalRequest(**{**fields, "codecs": tuple(fields["codecs"])})

@@ -155,7 +155,10 @@ class _OpenHub(Hub):
             more = counted(lacking, "more machine")
             self._announce(f"{listed(names)} {verb} for {more}; type there: {self._line}", machines)
         elif all(guest.state is State.READY for guest in machines):
-            self._slots, self._attempt = dict(enumerate(in_order(machines, self._nproc))), 1
+            self._slots, self._attempt = (
+                dict(enumerate(in_order(machines, self._config.nproc or 1))),
+                1,
+            )
             for slot, guest in self._slots.items():
                 self._go(slot)
                 if slot:
@@ -176,7 +179,9 @@ class _OpenHub(Hub):
             (r, *one) for r, g in ranks.items() for one in g.unreachable.items()
         ):
             for other in (guest for guest in ranks.values() if guest.card[0] == name):
-                source, target = (self._slots[r // self._nproc].host for r in (rank, other.rank))
+                source, target = (
+                    self._slots[self._config.machine_of(r)].host for r in (rank, other.rank)
+                )
                 self._fail(
                     2,
                     f"{source} can't reach {target} at {other.card[1]} port {other.card[2]} "

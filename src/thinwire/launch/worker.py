@@ -24,7 +24,7 @@ from thinwire import devices
 from thinwire.checkpoint.stop import Stop, Stopped
 from thinwire.console.words import full_disk_line, one_line
 from thinwire.launch.messages import Command, Phase, aborted_line, say, stopped_line
-from thinwire.launch.requests import GenerateRequest, Request
+from thinwire.launch.requests import ArrangeRequest, GenerateRequest, Request
 from thinwire.launch.workers import Failure
 from thinwire.network import TransportError
 from thinwire.resolving.device import chosen
@@ -141,7 +141,8 @@ def work(
         config, data = data_ranks.share(config, data, start.rank, start.world_size)
     data_ranks.agree(config, data)
     # a token at a time is bound by memory, where half precision is the faster one
-    with widening(config) if needs_data else contextlib.nullcontext():
+    is_widened = needs_data and not isinstance(request, ArrangeRequest)  # which tries other types
+    with widening(config) if is_widened else contextlib.nullcontext():
         execute = pkgutil.resolve_name(_EXECUTE)
         document = execute(config, data, place, folder, resumed, start, request)
     if config.json and document is not None:

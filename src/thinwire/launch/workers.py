@@ -63,7 +63,11 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     """
 
     def __init__(
-        self, config: Config, modules: Sequence[str] = (), may_lose_replicas: bool = False
+        self,
+        config: Config,
+        modules: Sequence[str] = (),
+        may_lose_replicas: bool = False,
+        machine: int = 0,
     ) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
         self.scratch = Path(self._folder.name)
@@ -74,7 +78,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         size = config.processes // config.parallel.data
         try:
             with held():
-                for number in range(config.nproc or 1):
+                for number in range(len(config.ranks_on(machine))):
                     is_shown = number % size == 0 if may_lose_replicas else number == 0
                     self._start(number, modules, None if is_shown else self._stderr(number))
         except BaseException:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import struct
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Generator
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -150,7 +150,7 @@ class TextGenerator:
 
     def tokens(
         self, prompt: Tensor, most: int, end: int | Collection[int] | None = None
-    ) -> Iterator[Token]:
+    ) -> Generator[Token, None, None]:
         """Generate the tokens that follow ``prompt``. Call it on the rank of the first stage.
 
         Args:

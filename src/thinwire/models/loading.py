@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -19,13 +20,14 @@ from thinwire.models.files import Files
 from thinwire.models.holding import Holding, received_parts
 from thinwire.models.initial_weights import draw
 from thinwire.models.narrow import narrow
-from thinwire.models.quantized import GROUPS
+from thinwire.models.quantized import GROUPS, empty_parts
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 
 _LOG = logging.getLogger(__name__)
+_NOISE = 65521  # a prime, so that the rows of a matrix that repeats so many values differ
 _SPREAD = 0.02  # of new weights, where the configuration has no initializer_range
 Prepare = Callable[[Any], Any]
 
@@ -241,13 +243,50 @@ def materialise(
                 f"{tuple(tensor.shape)} as its configuration says"
             )
         read_tensors[name] = read_tensors[name].to(device, tensor.dtype)
-    _fill(stages, read_tensors)
+    _place(stages, read_tensors, holding, device)
+    if form and with_experts and (wide := wide_experts(stages)):
+        _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
+
+
+def improvise(
+    stage: ModelStage,
+    model: Any,
+    device: torch.device,
+    form: str | None,
+    with_experts: bool,
+    narrows: bool,
+) -> ModelStage:
+    """Return a copy of a stage on the meta device with arbitrary weights, for timing it.
+
+    The arguments are those of ``materialise``.
+    """
+    stage = copy.deepcopy(stage, {id(stage._twins): stage._twins})
+    holding, values = Holding([stage], model, form, with_experts, narrows), {}
+    noise = _SPREAD * torch.randn(_NOISE, generator=torch.Generator().manual_seed(0))
+    for name, like in holding.tensors.items():
+        if form and name in holding.quantized:
+            parts = empty_parts(holding.shape(name), form, "cpu")
+            holding.quantize(name, like, device, {part: x.zero_() for part, x in parts.items()})
+        else:
+            repeated = (
+                noise[: like.numel()].to(device, like.dtype).repeat(-(-like.numel() // _NOISE))
+            )
+            values[name] = repeated[: like.numel()].view(like.shape)
+    _place([stage], values, holding, device)
+    return stage
+
+
+def _place(
+    stages: Sequence[ModelStage],
+    values: Mapping[str, Tensor],
+    holding: Holding,
+    device: torch.device | str,
+) -> None:
+    _fill(stages, values)
     for stage in stages:
         stage.to(device)  # buffers that no file has
         for name in holding.vocabulary & stage.state_dict().keys():
             narrow(stage.get_submodule(name.removesuffix(".weight")))
-    if form and with_experts and (wide := wide_experts(stages)):
-        _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
 
 
 def missing(model: Any, files: Files) -> list[str]:

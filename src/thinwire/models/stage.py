@@ -6,7 +6,7 @@ import collections
 import copy
 import functools
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -195,19 +195,22 @@ class ModelStage(nn.Module):
             Two tuples of tensors on the meta device, the inputs and the outputs. They are the
             ``input_args`` and ``output_args`` of a ``PipelineStage``.
         """
-        entering = tuple(x.to("meta") for x in example)
-        leaving = entering
+        *_, entering, leaving = self._crossing(example)
+        return entering, leaving
+
+    def _crossing(self, example: Sequence[Tensor]) -> Iterator[tuple[Tensor, ...]]:
+        """Yield the inputs of the model, and then the outputs of each stage up to this one."""
+        yield (leaving := tuple(x.to("meta") for x in example))
         for twin in self._twins[: self.stage_index + 1]:
-            entering = leaving
             try:
                 with torch.enable_grad():
-                    output = twin(*entering)
+                    output = twin(*leaving)
             except Exception as error:
                 if (old := outdated()) is not None:
                     raise ValueError(old) from error
                 raise
             leaving = tuple(x.detach().requires_grad_(x.requires_grad) for x in as_tuple(output))
-        return entering, leaving
+            yield leaving
 
     def save(self, folder: str | Path) -> None:
         """Save this stage's weights as one shard of an ordinary safetensors checkpoint.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -10,30 +10,34 @@ from rich.markup import escape
 from rich.table import Table
 
 from thinwire.console.screen import say
-from thinwire.console.words import listed
-from thinwire.plan.search import OFF, Candidate
+from thinwire.console.words import counted, listed, typed
+from thinwire.plan.candidates import OFF, Candidate
+from thinwire.plan.search import Search
 from thinwire.plan.sites import Sites
 from thinwire.plan.work import Work
+from thinwire.tasks.cuts import span
+from thinwire.units import bytes_text
 
 _ROWS = 12
 
 
 def document(
-    work: Work, sites: Sites, candidates: Sequence[Candidate], best: Candidate
+    search: Search, candidates: Sequence[Candidate], best: Candidate, changes: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the results of the search as a JSON document."""
+    """Return the results of the search as a JSON document; all candidates need ``changes``."""
     return {
-        "steps": work.steps,
-        "best": _row(sites, best),
-        "ways": [_row(sites, candidate) for candidate in candidates],
+        "steps": search.work.steps,
+        "best": _row(search, best, changes),
+        "ways": [_row(search, candidate, changes) for candidate in candidates],
     }
 
 
-def _row(sites: Sites, candidate: Candidate) -> dict[str, Any]:
+def _row(search: Search, candidate: Candidate, changes: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "kind": candidate.kind,
-        "machines": [sites.sites[site].name for site in candidate.layout.order],
-        "settings": candidate.settings,
+        "machines": [search.sites.sites[site].name for site in candidate.layout.order],
+        "memory": [need.total for need in search.balancer.needs(candidate)],
+        "settings": {"nproc": len(candidate.layout.order), **changes, **candidate.settings},
         "step_ms": 1e3 * candidate.step,
         "hours": candidate.seconds / 3600,
         "gigabytes": candidate.nbytes / 1e9,
@@ -80,19 +84,97 @@ def show(
 def commands(sites: Sites, candidate: Candidate, arguments: str) -> list[str]:
     """Return the commands that start this plan, with ``arguments`` repeated."""
     options = f"{arguments} " * bool(arguments) + " ".join(
-        f"--{name} {_quoted(value)}"
-        for name, value in candidate.settings.items()
-        if name != "nproc"
+        f"--{name} {_quoted(value)}" for name, value in candidate.settings.items()
     )
-    names = [sites.sites[site].name for site in candidate.layout.order]
-    if len(names) == 1:
-        return [f"on {names[0]}: thinwire train {options} --nproc 1"]
-    machines = f" --machines {len(names)}" if len(names) > 2 else ""
-    order = ", in this order" if len(names) > 2 else ""
+    first, *others = (sites.sites[site].name for site in candidate.layout.order)
+    if not others:
+        return [f"on {first}: thinwire train {options} --nproc 1"]
+    order = ", one after the other" * (len(others) > 1)
     return [
-        f"on {listed(names)}{order}: thinwire train {options}{machines} --address HOST",
-        f"HOST: the name or the IP address by which the others reach {names[0]}",
+        f"on {first}: thinwire start {options} --nodes {1 + len(others)}",
+        f"on {listed(others)}{order}: the line with thinwire join that it shows",
     ]
+
+
+def choices(
+    search: Search, candidates: Sequence[Candidate], best: Candidate, weights: str
+) -> list[str]:
+    """Return the lines in which a run says how it was arranged, and why.
+
+    ``weights`` describes the dtype and the reason for it.
+    """
+    sites, used = search.sites.sites, [search.sites.sites[site] for site in best.layout.order]
+    seconds = [
+        sum(sum(t.fixed) + search.work.batch * sum(t.sample) for t in s.times) for s in sites
+    ]
+    machines = "; ".join(
+        site.name
+        + f" ({site.device})" * (site.device not in site.name)
+        + f" offers {bytes_text(site.memory)}"
+        + f" at speed {min(seconds) / own:.2f}" * (len(sites) > 1)
+        for site, own in zip(sites, seconds, strict=True)
+    )
+    if len(search.sites.machines) > 1:
+        rates, latency = search.sites.rates.values(), max(map(max, search.sites.latency))
+        machines += (
+            f"; the slowest link has {min(rates) / 1e6:,.3g} Mbit/s and {1e3 * latency:.1f} ms"
+        )
+    needs = listed([bytes_text(need.total) for need in search.balancer.needs(best)])
+    checkpointing = "activation checkpointing" if best.recompute else "no activation checkpointing"
+    means = listed([weights, counted(best.microbatches, "micro-batch"), checkpointing])
+    lines = [
+        f"machines: {machines}",
+        f"arrangement: {_layout(search, best)}; {_comparison(search, candidates, best)}",
+        f"memory: about {needs}, with {means}, which is the fastest that fits",
+    ]
+    if len(used) > 1:
+        lines.append(f"codecs: {_sent(best)}, the finest with which the links cost no more time")
+    return lines
+
+
+def _layout(search: Search, best: Candidate) -> str:
+    names = [search.sites.sites[site].name for site in best.layout.order]
+    if len(names) == 1:
+        return f"{names[0]} alone"
+    shares = f"{listed([*map(str, best.shares)])} samples of a step"
+    if not best.cuts:
+        return f"replicas on {listed(names)}, with {shares}"
+    stages = (search.balancer.stages(best, position) for position in range(best.layout.ranks))
+    blocks = listed([str(sum(len(span(best.stops, s)) for s in own)) for own in stages])
+    if best.layout.replicas == 1:
+        return f"a pipeline over {listed(names)}, with {blocks} blocks"
+    return (
+        f"{best.layout.replicas} pipelines over {listed(names)}, with {blocks} blocks and {shares}"
+    )
+
+
+def _comparison(search: Search, candidates: Sequence[Candidate], best: Candidate) -> str:
+    """Say how long a step takes, and how long it would in other arrangements."""
+    line = f"about {duration(best.step)} a step"
+    if len(search.sites.sites) == 1:
+        return line
+    if len(best.layout.order) == 1:
+        line += ", since one machine alone is as fast as any arrangement of several"
+    elif idle := [s.name for k, s in enumerate(search.sites.sites) if k not in best.layout.order]:
+        line += f", and no faster with {listed(idle)}"
+    fastest = {candidate.kind: candidate for candidate in reversed(candidates)}
+    kinds = {"one machine": "one machine", "pipeline": "a pipeline", "data parallel": "replicas"}
+    others = [
+        f"{name}: {duration(fastest[kind].step) if kind in fastest else 'no fit'}"
+        for kind, name in kinds.items()
+        if kind != best.kind
+    ]
+    return f"{line} ({'; '.join(others)})"
+
+
+def better_start(search: Search, best: Candidate) -> str | None:
+    """Return a note if the run would be much faster with another machine as the first."""
+    other = search.chosen(search.ways())
+    if other.seconds * 1.15 > best.seconds or not other.layout.order[0]:
+        return None
+    name = search.sites.sites[other.layout.order[0]].name
+    how = f"{name} alone" if len(other.layout.order) == 1 else f"started on {name}, the run"
+    return f"note: {how} would be {best.seconds / other.seconds:.1f} times as fast"
 
 
 def _sent(candidate: Candidate) -> str:
@@ -107,7 +189,7 @@ def _sent(candidate: Candidate) -> str:
 
 
 def _quoted(value: Any) -> str:
-    return f"'{value}'" if "(" in str(value) else str(value)
+    return f"'{value}'" if "(" in str(value) else typed(value)
 
 
 def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> str:
@@ -134,7 +216,9 @@ def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> s
     if best.cuts:
         line += f", cut after {', '.join(map(str, best.cuts))} blocks"
     note = ""
-    if best != candidates[0]:
+    if candidates[0].every > 1 >= best.every and candidates[0].seconds < 0.95 * best.seconds:
+        note = f" (local steps would take {duration(candidates[0].seconds)}, but change the result)"
+    elif best != candidates[0]:
         note = " (ways within 2 % of the fastest count as equal, and the simplest is taken)"
     if best.plan == OFF and best.gradients in ("", "raw"):
         return f"{line}. Don't compress: it would gain nothing here{note}."
@@ -159,7 +243,7 @@ def duration(seconds: float) -> str:
 
 def on_adapters(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
     """Say how replicas compare with a pipeline where adapters learn alone."""
-    size = sum(block.frozen_bytes for block in work.blocks) / 1e9
+    size = (sum(b.weights for b in work.blocks) - work.shared - 4 * work.parameters) / 1e9
     seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}
     line = f"Replicas send only the gradients of {work.parameters:,} parameters"
     if "data parallel" not in seconds:

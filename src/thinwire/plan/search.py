@@ -1,105 +1,48 @@
-"""Search for the fastest plan: simulate a step of every layout over the machines, then vary the
-schedule, micro-batches and schemes of the best layouts."""
+"""Searches for the fastest arrangement of a run on machines.
+
+Every layout is balanced and estimated. The most promising ones are simulated, and the best of each
+kind again with other schemes.
+"""
 
 from __future__ import annotations
 
+import collections
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import thinwire as tw
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
-from thinwire.models.balance import balanced
-from thinwire.pipeline.engine import check_microbatches
+from thinwire.plan.balancing import Balancer
+from thinwire.plan.candidates import OFF, Candidate, Fixed, Layout
 from thinwire.plan.sites import Site, Sites
 from thinwire.plan.work import MachineCosts, Work
-from thinwire.planning.simulation import Job, ReplicaExchange, SimulatedStep, simulate, with_depth
-from thinwire.tasks.cuts import even, span
+from thinwire.planning.simulation import Job, simulate
+from thinwire.resolving.replication import V_SHAPED
+from thinwire.tasks.cuts import span
 
-OFF = ("off", "off")
-_EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))
-_SCHEDULES = ("Interleaved1F1B", "Ahead1F1B", "GPipe", "1F1B")
-_V = "V1F1B"  # keeps the first and the last stage, which share parameters, in one process
+#: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.
+EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))
 _LOCAL_STEPS = 20
-_ALL_ORDERS = 4  # up to this many machines, every order of every subset is tried
-_REFINED = 6  # layouts whose schedule, micro-batches and schemes are varied
-_TOLERANCE = 1.02  # plans whose times differ by less than this count as equally fast
-
-
-@dataclass(frozen=True)
-class Layout:
-    """Machines in rank order; the machines of one replica are consecutive."""
-
-    order: tuple[int, ...]
-    replicas: int = 1
-
-    @property
-    def ranks(self) -> int:
-        """Number of ranks in one replica."""
-        return len(self.order) // self.replicas
-
-
-@dataclass(frozen=True)
-class Candidate:
-    """A candidate plan and its simulated costs.
-
-    ``cuts``: block counts after which the model is cut; empty for equal stages. ``every``: steps
-    between exchanges of the replicas; 0 for a single replica. ``step``: seconds per step;
-    ``seconds`` and ``nbytes``: of the whole run. ``bytes_share`` and ``latency_share``: the
-    fractions of a step spent waiting for bandwidth and for latency.
-    """
-
-    layout: Layout
-    schedule: str
-    microbatches: int
-    plan: tuple[str, str] = OFF
-    gradients: str = ""
-    every: int = 0
-    cuts: tuple[int, ...] = ()
-    step: float = math.inf
-    seconds: float = math.inf
-    nbytes: float = 0.0
-    bytes_share: float = 0.0
-    latency_share: float = 0.0
-
-    @property
-    def stages(self) -> int:
-        """Number of pipeline stages in one replica."""
-        return self.layout.ranks * (2 if self.schedule == _V else 1)
-
-    @property
-    def kind(self) -> str:
-        """The kind of parallelism, as reports name it."""
-        if len(self.layout.order) == 1:
-            return "one machine"
-        if self.layout.replicas == 1:
-            return "pipeline"
-        name = "local steps" if self.every > 1 else "data parallel"
-        return name if self.layout.ranks == 1 else f"{name} × pipeline"
-
-    @property
-    def settings(self) -> dict[str, Any]:
-        """The settings that make ``thinwire train`` follow this plan."""
-        settings: dict[str, Any] = {"nproc": len(self.layout.order)}
-        settings["pipeline.microbatches"] = self.microbatches
-        if self.layout.ranks > 1:
-            settings["pipeline.schedule"] = self.schedule
-            settings |= {"forward": self.plan[0], "backward": self.plan[1]}
-            settings |= {"pipeline.cuts": ",".join(map(str, self.cuts))} if self.cuts else {}
-        if self.layout.replicas > 1:
-            settings |= {"parallel.data": self.layout.replicas, "gradients": self.gradients}
-            settings |= {"parallel.sync_every": self.every} if self.every > 1 else {}
-        return settings
+_ALL_ORDERS = 3  # up to this many machines, every order of every subset is tried
+_SIMULATED = 8  # candidates for each number of ranks and replicas
+_DEPTHS = (3, 4, 6, 8, 12, 16, 32)
+_TOLERANCE = 1.02  # arrangements whose times differ by less count as equally fast
 
 
 class Search:
-    """Search for plans that train ``work`` on ``sites``.
+    """Searches for arrangements that train ``work`` on ``sites``.
 
-    ``plans``: pairs of forward and backward schemes to try, ordered from most to fewest bytes.
-    ``gradients``: the exchange between replicas; None tries several.
+    Args:
+        work: The workload.
+        sites: The devices, with their times.
+        plans: The pairs of forward and backward schemes to try, from most to fewest bytes.
+        gradients: The exchange between replicas; None tries several.
+        fixed: The choices that are made already.
+        costs: The coding costs, if they have been measured.
     """
 
     def __init__(
@@ -108,248 +51,208 @@ class Search:
         sites: Sites,
         plans: Sequence[tuple[str, str]],
         gradients: str | None = None,
+        fixed: Fixed = Fixed(),  # noqa: B008  a tuple
+        costs: MachineCosts | None = None,
     ) -> None:
-        self.work, self.sites = work, sites
-        self.plans = [*_EXACT, *plans]
+        self.work, self.sites, self.plans, self.fixed = work, sites, plans, fixed
         self._exchanges = ["raw", "bf16", DEFAULT] if gradients is None else [gradients]
-        self.costs = MachineCosts(work)
-        self._usual_plan = plans[0] if plans else _EXACT[-1]
+        self._of_local_steps = gradients or FEEDBACK
+        self.balancer, self.costs = Balancer(work, sites, fixed), costs or MachineCosts(work)
 
-    def ways(self, say: Callable[[str], None]) -> list[Candidate]:
-        """Return the best candidates of each kind that fit into memory, fastest first."""
-        layouts = list(self._layouts())
-        say(f"{len(layouts)} layouts over {len(self.sites.sites)} machines")
-        tried = [candidate for layout in layouts for candidate in self._first_candidates(layout)]
-        # the best order of machines for each number of machines and replicas
-        best: dict[tuple[Any, ...], Candidate] = {}
-        for candidate in sorted(
-            tried, key=lambda candidate: candidate.seconds * (_TOLERANCE if candidate.cuts else 1)
-        ):
-            layout = candidate.layout
-            best.setdefault((len(layout.order), layout.replicas, candidate.every > 1), candidate)
-        candidates = []
-        best_by_kind = {candidate.kind: candidate for candidate in reversed(best.values())}
-        for candidate in dict.fromkeys([*best_by_kind.values(), *list(best.values())[:_REFINED]]):
-            say(f"a closer look at {candidate.kind} on {len(candidate.layout.order)}")
-            candidates += list(self._variants(candidate))
-        return sorted(candidates, key=lambda candidate: candidate.seconds)
+    def closest(self) -> Candidate | None:
+        """Return a candidate that fits into memory, or else the one that lacks least."""
+        best = None
+        for layout in sorted(self._layouts(), key=lambda x: (x.replicas, -len(x.order))):
+            for candidate in self.balancer.candidates(layout):
+                if not candidate.missing:
+                    return candidate
+                best = candidate if best is None or candidate.missing < best.missing else best
+        return best
+
+    def ways(self) -> list[Candidate]:
+        """Return the best candidates of each kind that fit into memory, the fastest first."""
+        promising = collections.defaultdict(list)
+        for layout in self._layouts():
+            alone = layout.order[0] if len(layout.order) == 1 else None
+            for candidate in self.balancer.candidates(layout):
+                if not candidate.missing:
+                    usual = replace(candidate, plan=self.plans[-1] if candidate.cuts else OFF)
+                    promising[len(layout.order), layout.replicas, alone].append(usual)
+        ways: list[Candidate] = []
+        for candidates in promising.values():
+            candidates.sort(key=self._estimate)
+            simulated = map(self._simulated, candidates[:_SIMULATED])
+            ways += self._variants(min(simulated, key=lambda candidate: candidate.seconds))
+        return sorted(ways, key=lambda candidate: candidate.seconds)
 
     def chosen(self, candidates: Sequence[Candidate]) -> Candidate:
-        """Return the simplest of the candidates that are about as fast as the fastest: one machine
-        before several, less lossy before more."""
-        limit = candidates[0].seconds * _TOLERANCE
-        fast = [candidate for candidate in candidates if candidate.seconds <= limit]
+        """Return the simplest of the candidates that are about as fast as the fastest: fewer
+        machines before more, and less lossy before more. Local steps change the result, so they
+        are taken only on request."""
+        allowed = [one for one in candidates if one.every <= 1 or self.fixed.every]
+        fast = [one for one in allowed if one.seconds <= allowed[0].seconds * _TOLERANCE]
+        plans, exchanges = [OFF, *self.plans], ["", *self._exchanges, self._of_local_steps]
 
         def complexity(candidate: Candidate) -> tuple[Any, ...]:
-            exchanges = ["", *self._exchanges, FEEDBACK]
-            loss_rank = self.plans.index(candidate.plan) + exchanges.index(candidate.gradients)
-            is_distributed = len(candidate.layout.order) > 1
-            return is_distributed, candidate.every > 1, loss_rank, candidate.seconds
+            loss = plans.index(candidate.plan) + exchanges.index(candidate.gradients)
+            return len(candidate.layout.order), loss, candidate.seconds
 
         return min(fast, key=complexity)
 
     def _layouts(self) -> Iterator[Layout]:
-        count = len(self.sites.sites)
-        for site in range(count):
-            yield Layout((site,))
-        for size in range(2, count + 1):
-            orders: Iterable[tuple[int, ...]] = itertools.permutations(range(count), size)
-            if count > _ALL_ORDERS:
-                if size not in (2, 3, 4, 6, 8, count // 2, count - 1, count):
-                    continue
-                orders = self._likely_orders(size)
-            for order in orders:
-                for replicas in range(1, size + 1):
-                    if size % replicas == 0 and self.work.batch % replicas == 0:
-                        yield Layout(order, replicas)
+        """Yield the layouts; each machine takes part with its first devices, or not at all."""
+        fixed, machines, seen = self.fixed, self.sites.machines, set()
+        for order in self._orders():
+            counts = ({len(machines[k]), max(1, len(machines[k]) - 1), 1} for k in order)
+            for used in itertools.islice(itertools.product(*(sorted(x)[::-1] for x in counts)), 9):
+                sites = tuple(s for k, n in zip(order, used, strict=True) for s in machines[k][:n])
+                for replicas in range(1, len(sites) + 1):
+                    is_allowed = fixed.replicas in (None, replicas) and (
+                        replicas > 1 or not fixed.every
+                    )
+                    key = frozenset(sites) if replicas == len(sites) else (sites, replicas)
+                    if len(sites) % replicas == 0 and is_allowed and key not in seen:
+                        seen.add(key)
+                        yield Layout(sites, replicas)
 
-    def _likely_orders(self, size: int) -> set[tuple[int, ...]]:
-        """Return promising orders of ``size`` machines: the fastest, the best connected, and those
-        with the most memory."""
-        sites = self.sites.sites
+    def _orders(self) -> Iterator[tuple[int, ...]]:
+        """Yield orders of machines. Of many, only the fastest, the best connected and the largest
+        are tried."""
+        sites = [self.sites.sites[machine[0]] for machine in self.sites.machines]
+        first = (0,) * self.fixed.starter
+        others = range(len(first), len(sites))
         criteria: list[Callable[[Site], float]] = [
-            lambda site: site.speed,
-            lambda site: min(site.up, site.down),
-            lambda site: site.memory,
+            lambda site: sum(sum(t.sample) for t in site.times) / site.speed,
+            lambda site: -min(site.up, site.down),
+            lambda site: -site.memory,
         ]
-        orders = set()
-        for criterion in criteria:
-            chosen = sorted(range(len(sites)), key=lambda k: -criterion(sites[k]))[:size]
-            by_up = sorted(chosen, key=lambda k: sites[k].up)
-            orders |= {tuple(sorted(chosen)), tuple(by_up), tuple(reversed(by_up))}
-        return orders
+        for size in range(not first, len(others) + 1):
+            orders: Iterable[Sequence[int]] = itertools.permutations(others, size)
+            if len(others) > _ALL_ORDERS and size > 1:
+                if size not in (2, 3, 4, 6, 8, len(others) // 2, len(others) - 1, len(others)):
+                    continue
+                best = [sorted(others, key=lambda k: by(sites[k]))[:size] for by in criteria]
+                orders = [*best, *(sorted(some, key=lambda k: sites[k].up) for some in best)]
+            yield from dict.fromkeys((*first, *order) for order in orders)
 
-    def _first_candidates(self, layout: Layout) -> Iterator[Candidate]:
-        """Simulate a layout under a typical plan, with equal stages and with balanced ones."""
-        candidate = Candidate(layout, _SCHEDULES[0], self.work.microbatches)
-        if layout.ranks > 1:
-            candidate = replace(candidate, plan=self._usual_plan)
-            for cuts in self._cuts(layout):
-                yield from self._with_exchanges(replace(candidate, cuts=cuts))
-        yield from self._with_exchanges(candidate)
+    def _estimate(self, candidate: Candidate) -> float:
+        """Return the seconds of a step roughly, and faster than a simulation."""
+        seconds, layout = self.balancer.estimate(candidate), candidate.layout
+        sending = collections.defaultdict[int, float](float)
+        rows, ends = max(candidate.shares), self._sites_of_stages(candidate, 0)
+        for cut, (upper, lower) in zip(candidate.cuts, itertools.pairwise(ends), strict=True):
+            edge = self.costs.edge(candidate.plan, cut, rows, first=False)
+            for a, b, message in ((upper, lower, edge.forward), (lower, upper, edge.backward)):
+                if message and a != b:
+                    sending[a] += (link_s := 8 * message.nbytes / self._rate(a, b))
+                    seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
+        tied = (
+            8 * self._tied(candidate) / self._rate(layout.order[0], layout.order[layout.ranks - 1])
+        )
+        return max([seconds, *sending.values()]) + tied
 
-    def _cuts(self, layout: Layout) -> set[tuple[int, ...]]:
-        """Return cuts that balance the stages by the machines' speed, and by their memory."""
-        work = self.work
-        cuts: set[tuple[int, ...]] = set()
-        if layout.ranks > len(work.blocks):
-            return cuts
-        sites = [self.sites.sites[site] for site in layout.order]
-        positions = [sites[place :: layout.ranks] for place in range(layout.ranks)]
-        rows = work.batch / layout.replicas / work.microbatches
-        seconds = [work.compute(rows, range(k, k + 1)) for k in range(len(work.blocks))]
-        balances = [
-            (
-                [block.forward + block.backward for block in seconds],
-                [1 / min(site.speed for site in hosts) for hosts in positions],
-            )
-        ]
-        if any(site.memory < math.inf for site in sites):
-            needed = [work.memory(rows, range(k, k + 1), 1) for k in range(len(work.blocks))]
-            balances.append(
-                (needed, [1 / min(site.memory for site in hosts) for hosts in positions])
-            )
-        for cost, slowness in balances:
-            stops = tuple(stop for _, stop in balanced(cost, layout.ranks, slowness))
-            if stops != even(len(work.blocks), layout.ranks):
-                cuts.add(stops[:-1])
-        return cuts
+    def _sites_of_stages(self, candidate: Candidate, replica: int) -> list[int]:
+        sites = enumerate(candidate.layout.of_replica(replica))
+        owners = {stage: site for k, site in sites for stage in self.balancer.stages(candidate, k)}
+        return [owners[stage] for stage in range(len(owners))]
 
-    def _with_exchanges(self, candidate: Candidate) -> Iterator[Candidate]:
-        """Simulate a candidate; replicas exchange after every step, and only every few steps."""
-        layout = candidate.layout
-        if layout.replicas > 1:
-            yield from self._simulated(replace(candidate, gradients=FEEDBACK, every=_LOCAL_STEPS))
-            candidate = replace(candidate, gradients=self._exchanges[-1], every=1)
-        yield from self._simulated(candidate)
+    def _rate(self, source: int, target: int) -> float:
+        sites = self.sites.sites
+        return min(
+            sites[source].up, sites[target].down, self.sites.rates.get((source, target), math.inf)
+        )
 
     def _variants(self, candidate: Candidate) -> Iterator[Candidate]:
-        """For each plan and exchange, return the best schedule and number of micro-batches for this
-        layout."""
-        ranks = candidate.layout.ranks
-        gradients = [candidate.gradients]
+        """Yield a candidate with each plan and each exchange, at its best depth."""
+        exchanges = [("", 0)]
         if candidate.layout.replicas > 1:
-            gradients = [*self._exchanges[:-1], candidate.gradients]
-        plans, schedules = [OFF], [_SCHEDULES[0]]
-        if ranks > 1:
-            plans, schedules = self.plans, [*_SCHEDULES, _V] if self.work.ties else [*_SCHEDULES]
-        for plan, spec in itertools.product(plans, gradients):
-            variants = [
-                timed
-                for schedule in schedules
-                for parts in self._microbatches(candidate)
-                for timed in self._simulated(
-                    replace(
-                        candidate,
-                        schedule=schedule,
-                        microbatches=parts,
-                        plan=plan,
-                        gradients=spec,
-                        cuts=() if schedule == _V else candidate.cuts,
-                    )
-                )
-            ]
-            if variants:
-                best = min(variants, key=lambda candidate: candidate.seconds)
-                yield self._with_shares(best)
+            exchanges = [] if self.fixed.every else [(spec, 1) for spec in self._exchanges]
+            if not self._tied(candidate):
+                exchanges.append((self._of_local_steps, self.fixed.every or _LOCAL_STEPS))
+        for plan in self.plans if candidate.cuts else [OFF]:
+            deep = self._deepened(replace(candidate, plan=plan))
+            for spec, every in exchanges:
+                yield self._with_waits(self._simulated(replace(deep, gradients=spec, every=every)))
 
-    def _microbatches(self, candidate: Candidate) -> list[int]:
-        usual, most = self.work.microbatches, self.work.batch // candidate.layout.replicas
-        return [
-            n for n in dict.fromkeys((usual, usual // 2, 2 * usual, 4 * usual)) if 1 <= n <= most
-        ]
+    def _deepened(self, candidate: Candidate) -> Candidate:
+        """Let stages run further ahead as long as that fits and saves time."""
+        best = self._simulated(candidate)
+        for depth in _DEPTHS if candidate.ahead and not self.fixed.ahead else ():
+            deeper = replace(candidate, ahead=depth)
+            if depth >= 2 * candidate.microbatches or self.balancer.missing(deeper):
+                break
+            if (deeper := self._simulated(deeper)).seconds * 1.005 > best.seconds:
+                break
+            best = deeper
+        return best
 
-    def _simulated(self, candidate: Candidate) -> Iterator[Candidate]:
-        """Simulate a candidate; yields nothing if it is invalid or does not fit into memory."""
-        layout, work = candidate.layout, self.work
-        rows = work.batch / layout.replicas / candidate.microbatches
-        if rows < 1 or layout.ranks > candidate.microbatches or candidate.stages > len(work.blocks):
-            return
-        if layout.ranks > 1:
-            try:
-                check_microbatches(
-                    candidate.schedule, candidate.stages, layout.ranks, candidate.microbatches
-                )
-            except ValueError:
-                return
-        later = self._step(candidate, rows, first=False)
-        for place, site in enumerate(layout.order):
-            stages_here = {place % layout.ranks, candidate.stages - 1 - place % layout.ranks}
-            stages_here = stages_here if candidate.schedule == _V else {place % layout.ranks}
-            needed = sum(
-                work.memory(rows, self._blocks(candidate)[stage], later.in_flight[stage])
-                for stage in stages_here
-            )
-            if needed > self.sites.sites[site].memory:
-                return
-        first = later
-        if layout.ranks > 1 and isinstance(tw.Plan(*candidate.plan).schemes(0), tuple):
-            first = self._step(candidate, rows, first=True)
+    def _simulated(self, candidate: Candidate) -> Candidate:
+        work, (later, later_bytes) = self.work, self._step(candidate)
+        first, first_bytes = later, later_bytes
+        if candidate.cuts and candidate.plan != OFF and tw.scheme(candidate.plan[0]).has_first:
+            first, first_bytes = self._step(candidate, first=True)
         early = min(work.steps, work.first_steps)
-        yield replace(
-            candidate,
-            step=later.seconds,
-            seconds=early * first.seconds + (work.steps - early) * later.seconds,
-            nbytes=early * sum(first.sent) + (work.steps - early) * sum(later.sent),
-        )
-
-    def _with_shares(self, candidate: Candidate) -> Candidate:
-        """Fill in the shares of a step that are due to bandwidth and to latency."""
-        if len(candidate.layout.order) == 1:
-            return candidate
-        rows = self.work.batch / candidate.layout.replicas / candidate.microbatches
-        unlimited = self._step(candidate, rows, first=False, wide=True).seconds
-        without_latency = self._step(candidate, rows, first=False, near=True).seconds
         return replace(
             candidate,
-            bytes_share=1 - unlimited / candidate.step,
-            latency_share=1 - without_latency / candidate.step,
+            step=later,
+            seconds=early * first + (work.steps - early) * later,
+            nbytes=early * first_bytes + (work.steps - early) * later_bytes,
         )
 
-    def _blocks(self, candidate: Candidate) -> list[range]:
-        """Return the range of blocks in each stage."""
-        count = len(self.work.blocks)
-        stops = (*candidate.cuts, count) if candidate.cuts else even(count, candidate.stages)
-        return [span(stops, stage) for stage in range(candidate.stages)]
+    def _with_waits(self, candidate: Candidate) -> Candidate:
+        """Fill in the shares of a step that are due to bandwidth and to latency."""
+        wide, near = (self._step(candidate, **{name: True})[0] for name in ("wide", "near"))
+        step = candidate.step or 1.0
+        return replace(candidate, bytes_share=1 - wide / step, latency_share=1 - near / step)
 
     def _step(
-        self, candidate: Candidate, rows: float, first: bool, **network: bool
-    ) -> SimulatedStep:
-        layout, work, stages = candidate.layout, self.work, self._blocks(candidate)
-        edges = [
-            self.costs.edge(candidate.plan, blocks.stop, rows, first) for blocks in stages[:-1]
-        ]
-        speeds = [self.sites.sites[site].speed for site in layout.order]
-        job = Job(
-            candidate.schedule if layout.ranks > 1 else "GPipe",
-            layout.ranks,
-            candidate.microbatches,
-            [work.compute(rows, blocks) for blocks in stages],
-            edges,
-            self.sites.network(layout.order, **network),
-            replicas=layout.replicas,
-            slowness=[1 / speed for speed in speeds],
-            exchange=self._exchange(candidate),
-            overhead=self.costs.overhead(candidate.plan),
-            together=candidate.plan != OFF and layout.ranks > 1,
-            tied=self._tied(candidate),
-        )
-        return simulate(with_depth(job))
+        self, candidate: Candidate, first: bool = False, wide: bool = False, near: bool = False
+    ) -> tuple[float, float]:
+        """Return the seconds and the bytes of a step; see also ``Sites.network``."""
+        layout, balancer, times, sent = candidate.layout, self.balancer, [], 0.0
+        spans = [span(candidate.stops, stage) for stage in range(len(candidate.stops))]
+        for replica, share in enumerate(candidate.shares):
+            count = candidate.microbatches_of(replica)
+            stages = [*zip(self._sites_of_stages(candidate, replica), spans, strict=True)]
+            compute = [
+                balancer.compute(k, share / count, x, candidate.recompute) for k, x in stages
+            ]
+            seconds = count * (compute[0].forward + compute[0].backward)
+            if candidate.cuts:
+                job = Job(
+                    candidate.schedule,
+                    layout.ranks,
+                    count,
+                    compute,
+                    [
+                        self.costs.edge(candidate.plan, cut, share / count, first)
+                        for cut in candidate.cuts
+                    ],
+                    self.sites.network(layout.of_replica(replica), wide, near),
+                    overhead=self.costs.overhead(candidate.plan),
+                    together=candidate.plan != OFF,
+                    tied=self._tied(candidate),
+                    ahead=candidate.ahead,
+                )
+                step = simulate(job)
+                seconds, sent = step.seconds, sent + sum(step.sent)
+            times.append(seconds + max(itertools.starmap(balancer.update, stages)))
+        waits = [0.0]
+        for position in range(layout.ranks if candidate.every else 0):
+            # Replicas exchange by a reduce-scatter and an all-gather.
+            count = balancer.trained(
+                [spans[stage] for stage in balancer.stages(candidate, position)]
+            )
+            nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
+            pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]
+            rate = math.inf if wide else min(itertools.starmap(self._rate, pairs))
+            latency = 0.0 if near else max(self.sites.latency[a][b] for a, b in pairs)
+            waits.append((8 * nbytes / rate + 2 * latency) / candidate.every)
+            sent += layout.replicas * nbytes / candidate.every
+        return max(times) + max(waits), sent
 
     def _tied(self, candidate: Candidate) -> float:
-        """Bytes per step for the gradients of parameters that the first and the last stage
-        share."""
-        if candidate.layout.ranks == 1 or candidate.schedule == _V:
+        """Return the bytes of a step for the gradients that the first and the last rank share."""
+        if not candidate.cuts or candidate.schedule in V_SHAPED:
             return 0.0
         return sum(map(tw.Plan(*candidate.plan).tied_exchange.nbytes, self.work.ties))
-
-    def _exchange(self, candidate: Candidate) -> ReplicaExchange | None:
-        """Return the traffic between replicas: a reduce-scatter and an all-gather of each rank's
-        parameters."""
-        count = candidate.layout.replicas
-        if count == 1:
-            return None
-        nbytes = exchange(candidate.gradients).nbytes(
-            (self.work.parameters // candidate.layout.ranks,)
-        )
-        return ReplicaExchange(2 * (count - 1) / count * nbytes, rounds=2, every=candidate.every)

@@ -8,12 +8,13 @@ import json
 import math
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
+from thinwire.plan.work import Timing
 from thinwire.planning.simulation import Host, Network, Route
 from thinwire.settings.config import Config
 from thinwire.settings.quantities import link_latency, link_rate, parse_size
@@ -29,14 +30,28 @@ _MAX_MACHINES = 64
 
 @dataclass(frozen=True)
 class Site:
-    """A machine. ``up``, ``down``: rates in bit/s; ``speed``: of compute, relative to the measured
-    machine; ``memory``: in bytes."""
+    """A device of a machine.
+
+    Attributes:
+        up: The bandwidth with which it sends, in bit/s, and ``down`` that with which it receives.
+        speed: Its speed as a multiple of that of the device on which ``times`` were measured.
+        memory: The bytes that a run may take.
+        times: The seconds of each block of the model.
+        device: The name of the device, and ``has_bf16`` whether it multiplies in bfloat16.
+        is_mixed: Whether stages run under autocast there.
+        index: Its number among the devices of its machine, which follow each other in a list.
+    """
 
     name: str
     up: float = math.inf
     down: float = math.inf
     speed: float = 1.0
     memory: float = math.inf
+    times: Sequence[Timing] = ()
+    device: str = "cpu"
+    has_bf16: bool = False
+    is_mixed: bool = False
+    index: int = 0
 
 
 @dataclass(frozen=True)
@@ -48,6 +63,16 @@ class Sites:
     latency: Sequence[Sequence[float]]
     rates: Mapping[tuple[int, int], float] = field(default_factory=dict)
     busy: Mapping[tuple[int, int], float] = field(default_factory=dict)  # as ``Network`` has them
+
+    @property
+    def machines(self) -> list[range]:
+        """The numbers of each machine's sites."""
+        firsts = [number for number, site in enumerate(self.sites) if not site.index]
+        return [*itertools.starmap(range, itertools.pairwise([*firsts, len(self.sites)]))]
+
+    def having(self, **changes: Any) -> Sites:
+        """Return the same network with these values in all sites."""
+        return replace(self, sites=[replace(site, **changes) for site in self.sites])
 
     def network(self, order: Sequence[int], wide: bool = False, near: bool = False) -> Network:
         """Return the network of the machines in ``order``. ``wide``: with unlimited rates;

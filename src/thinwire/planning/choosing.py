@@ -102,9 +102,10 @@ def sampler_of(config: Config, task: Task, training: Samples) -> BatchSampler:
     return BatchSampler(
         len(training),
         train.batch,
-        task.least_rows * config.pipeline.microbatches,
+        [task.least_rows * config.microbatches_of(k) for k in range(parallel.data)],
         train.seed,
         fixed=train.shuffle == "batches",
         replicas=parallel.data,
         shards=parallel.shards == "fixed",
+        shares=config.shares,
     )

@@ -18,15 +18,14 @@ from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.ranks import gather_json
 from thinwire.resolving.device import precision_on
 from thinwire.settings.config import Config, ConfigError
-from thinwire.tasks.base import Model
-from thinwire.tasks.batches import Samples
+from thinwire.tasks.base import Activations, Load, Model
+from thinwire.tasks.batches import Extent, Samples
 from thinwire.tasks.memory import physical_memory, resident_memory
 from thinwire.tasks.registry import task_of
 from thinwire.units import bytes_text
 
 #: The share of the estimated activations that a refusal counts on; the other parts are exact.
 _SURE = 0.7
-_LOOKED_AT = 32  # samples, of which the longest stands for all
 _ADAM = 8  # bytes of state for a parameter
 
 
@@ -41,7 +40,7 @@ class Need:
 
     @property
     def total(self) -> int:
-        return sum(dataclasses.astuple(self))
+        return self.weights + self.gradients + self.optimizer + self.activations
 
     def __add__(self, other: Need) -> Need:
         return Need(*map(sum, zip(*map(dataclasses.astuple, (self, other)), strict=True)))
@@ -54,40 +53,89 @@ class Need:
 
 
 def need_of(
-    config: Config, model: Model, position: int, device: torch.device, tokens: int
+    config: Config,
+    model: Model,
+    position: int,
+    device: torch.device,
+    tokens: int,
+    replica: int = 0,
+    trained: float = 1.0,
 ) -> Need | None:
-    """Estimate the memory of the process at ``position`` in its pipeline, for samples of length
-    ``tokens``. Returns None for a kind of model that has no estimate."""
-    stages = _stages(config, position)
+    """Estimate the memory of the process at ``position`` in the pipeline of ``replica``.
+
+    Samples have ``tokens`` positions, of which the share ``trained`` has a target. Returns None for
+    a kind of model that has no estimate.
+    """
+    stages, pipeline, train = _stages(config, position), config.pipeline, config.train
     if (sizes := model.weight_bytes(stages)) is None:
         return None
-    weights, trained = sizes
-    is_mixed, rows = precision_on(device, config) in ("bf16", "fp16"), config.microbatch_rows
-    is_offloaded = config.train.offload and device.type not in ("cpu", "mps")
-    found = {stage: model.activations(stage, rows, tokens, is_mixed) for stage in stages if tokens}
-    activations = max((one.passing for one in found.values()), default=0)
-    for stage, one in found.items():
-        activations += (one.boundary + one.held * (not is_offloaded)) * _in_flight(config, stage)
-    return Need(weights, 4 * trained, round(_state_bytes(config) * trained), round(activations))
+    load = Load(
+        config.rows_of(replica),
+        tokens,
+        is_mixed(device, config),
+        train.recompute or train.offload,
+        trained,
+    )
+    shape = config.ranks, config.num_stages, config.microbatches_of(replica)
+    found = [
+        (
+            model.activations(stage, load),
+            held_at_once(pipeline.schedule, pipeline.ahead, stage, *shape),
+        )
+        for stage in stages
+        if tokens
+    ]
+    return combined(*sizes, state_bytes(config), found, device.type, train.offload)
+
+
+def is_mixed(device: torch.device, config: Config) -> bool:
+    """Return whether stages on ``device`` run under autocast."""
+    return precision_on(device, config) in ("bf16", "fp16")
+
+
+def combined(
+    weights: float,
+    trained: int,
+    state: float,
+    stages: Sequence[tuple[Activations, int]],
+    device_type: str,
+    offloads: bool,
+) -> Need:
+    """Return the need of a process.
+
+    Args:
+        weights: The bytes of its weights.
+        trained: The number of its trainable parameters.
+        state: The optimizer's bytes for each of those.
+        stages: A micro-batch in each of its stages, and how many of them the stage holds at once.
+        device_type: The type of its device.
+        offloads: Whether an accelerator keeps the inputs of blocks in RAM.
+    """
+    is_held = not offloads or device_type in ("cpu", "mps")
+    activations = max((one.passing for one, _ in stages), default=0)
+    activations += sum((one.boundary + one.held * is_held) * count for one, count in stages)
+    if stages and state and device_type not in ("cpu", "mps"):
+        activations = max(activations, 4 * trained)  # Adam updates all parameters at once there.
+    return Need(round(weights), 4 * trained, round(state * trained), round(activations))
 
 
 def _stages(config: Config, position: int) -> list[int]:
     return tw.stages_of_rank(config.pipeline.schedule, position, config.ranks, config.num_stages)
 
 
-def _in_flight(config: Config, stage: int) -> int:
+def held_at_once(
+    schedule: str, ahead: int | None, stage: int, ranks: int, stages: int, microbatches: int
+) -> int:
     """Return how many micro-batches a stage holds at once."""
-    pipeline, stages = config.pipeline, config.num_stages
-    if pipeline.schedule in ("GPipe", "LoopedBFS"):
-        return pipeline.microbatches
-    if stages > config.ranks:
-        return min(pipeline.microbatches, 2 * config.ranks - (config.ranks == 1))
-    depth = 1 if pipeline.schedule == "1F1B" else USUAL_DEPTH
-    depth = pipeline.ahead or depth if pipeline.schedule == AHEAD else depth
-    return in_flight(depth, stage, stages, pipeline.microbatches)
+    if schedule in ("GPipe", "LoopedBFS"):
+        return microbatches
+    if stages > ranks:
+        return min(microbatches, 2 * ranks - (ranks == 1))
+    depth = 1 if schedule == "1F1B" else USUAL_DEPTH
+    return in_flight(ahead or depth, stage, stages, microbatches)
 
 
-def _state_bytes(config: Config) -> float:
+def state_bytes(config: Config) -> float:
     """Return the optimizer's bytes for a parameter, by one step on a small matrix."""
     spec = optimizers.optimizer(config.train.optimizer)
     if spec.exchanges or spec.takes_closures:
@@ -101,7 +149,7 @@ def _state_bytes(config: Config) -> float:
     return sum(x.nbytes for x in state) / matrix.numel()
 
 
-def _checked(config: Config, model: Model, ranks: Sequence[int], tokens: int) -> dict[int, Need]:
+def _checked(config: Config, model: Model, ranks: Sequence[int], extent: Extent) -> dict[int, Need]:
     """Return the needs of ``ranks``, the processes of this machine in their order.
 
     Raises:
@@ -111,7 +159,8 @@ def _checked(config: Config, model: Model, ranks: Sequence[int], tokens: int) ->
     sharing: dict[torch.device, list[int]] = collections.defaultdict(list)
     for local_rank, rank in enumerate(ranks):
         device = devices.choose(config.device, local_rank)
-        if need := need_of(config, model, _position(config, rank), device, tokens):
+        place = _position(config, rank), device, extent.longest, _replica(config, rank)
+        if need := need_of(config, model, *place, extent.most_trained):
             needs[rank] = need
             sharing[device].append(rank)
     for device, own in sharing.items():
@@ -122,7 +171,7 @@ def _checked(config: Config, model: Model, ranks: Sequence[int], tokens: int) ->
             stages = sorted(s for rank in own for s in _stages(config, _position(config, rank)))
             raise ConfigError(
                 f"the run does not fit: {_named(stages)} of {config.model.path} would take "
-                f"{'about' if tokens else 'at least'} {need} {_where(device)}, which has "
+                f"{'about' if extent.longest else 'at least'} {need} {_where(device)}, which has "
                 f"{bytes_text(capacity)}; {_advice(config, need, capacity)} (to try it anyway: "
                 "--train.check-memory false)"
             )
@@ -131,6 +180,10 @@ def _checked(config: Config, model: Model, ranks: Sequence[int], tokens: int) ->
 
 def _position(config: Config, rank: int) -> int:
     return rank // config.parallel.tensor % config.ranks
+
+
+def _replica(config: Config, rank: int) -> int:
+    return rank // config.parallel.tensor // config.ranks
 
 
 def _capacity(device: torch.device) -> int | None:
@@ -170,7 +223,7 @@ def check_early(config: Config) -> str | None:
     if (model := task_of(config).early_model(config)) is None:
         return None
     tokens = model.inputs(1).shape[1] if config.data.pack else 0  # Packed samples are full.
-    needs = _checked(config, model, range(config.nproc or 1), tokens)
+    needs = _checked(config, model, config.ranks_on(0), Extent(tokens))
     return "; ".join(_line(config, rank, rank, need) for rank, need in needs.items())
 
 
@@ -206,8 +259,7 @@ def announced(
     """
     if model.weight_bytes([]) is None:
         return None
-    some = samples.batch(torch.arange(min(len(samples), _LOOKED_AT))).inputs
-    need = _checked(config, model, ranks, 0 if some.is_floating_point() else some.shape[1])[rank]
+    need = _checked(config, model, ranks, samples.extent(config.replica_batch))[rank]
     line = _line(config, rank, ranks.index(rank), need)
     line += f"; {bytes_text(kept)} of references in RAM" if kept else ""
     for text in dict.fromkeys(gather_json(line)):

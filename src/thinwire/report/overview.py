@@ -15,7 +15,7 @@ from thinwire import devices
 from thinwire.console.screen import LiveLine as LiveLine
 from thinwire.console.screen import console as console
 from thinwire.console.screen import say, small_table
-from thinwire.console.words import counted, listed, shell_line
+from thinwire.console.words import counted, listed, printable, shell_line
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.network.sealed.group import SealedGroup
 from thinwire.planning.choosing import may_rest, sampler_of
@@ -36,6 +36,7 @@ _MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
 _RELIES = 0.03  # nats that a model may lose with its codecs off before a note is shown
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
 _LEFT_OUT = 20
+_SHOWN = 300  # characters of a prompt or an answer
 _FEW_STEPS = 20  # With fewer, a model hardly changes.
 _NOTES = 5  # on how files were read; thinwire data has all
 
@@ -126,7 +127,7 @@ def few_steps(config: Config, samples: Split, steps: int) -> str | None:
         f"{counted(len(samples.training), 'packed sample' if is_packed else 'sample')} in batches "
         f"of {train.batch:,} for {counted(train.epochs, 'epoch')}, so the model may learn little; "
         f"{', '.join(changes)}{' or ' * bool(changes)}raise --train.epochs"
-    ) + "; thinwire finetune has defaults for fine-tuning" * is_causal
+    ) + "; thinwire finetune has defaults for fine-tuning" * (is_causal and not train.examples)
 
 
 def shape_text(config: Config) -> str:
@@ -153,10 +154,10 @@ def replicas_text(config: Config) -> str:
         what += f", during the next {counted(parallel.overlap, 'step')}" if parallel.overlap else ""
         what += "; a slow one leaves out steps" if parallel.sync_seconds else ""
     kept = "the same ones" if parallel.shards == "fixed" else "any of them"
-    return (
-        f"replicas: {counted(config.replica_batch, 'sample')} of a step each, {kept} in all "
-        f"epochs; they average {what}"
-    )
+    shares = f"{counted(config.replica_batch, 'sample')} of a step each"
+    if len({*config.shares}) > 1:
+        shares = f"{listed([*map(str, config.shares)])} samples of a step"
+    return f"replicas: {shares}, {kept} in all epochs; they average {what}"
 
 
 def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
@@ -171,6 +172,10 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     chosen = gradients_sentences(summary)
     for line in (*results(summary), *chosen, *notes(summary), summary["bound"]["brief"]):
         say(screen, line)
+    for example in summary.get("examples", ()):
+        for name in filter(example.get, ("prompt", "before", "after")):
+            text = printable(" ".join(example[name].split()))
+            say(screen, f"{name + ':':>7} {text[:_SHOWN]}{' …' * bool(text[_SHOWN:])}", whole=True)
     say(screen, f"report: {folder / report.REPORT}", whole=True)
     details = f"thinwire inspect {shell_line(str(folder))}"
     say(screen, f"run folder: {folder}; details: {details}", whole=True)

@@ -56,7 +56,7 @@ def _features(config: Config) -> dict[str, str]:
         "tensor": parallel.tensor > 1 and "--parallel.tensor",
         "local steps": parallel.sync_every and "--parallel.sync-every",
         "elastic": parallel.elastic and "--parallel.elastic",
-        "shared machine": config.processes // parallel.data % (config.nproc or 1)
+        "shared machine": (config.nprocs or config.processes // parallel.data % (config.nproc or 1))
         and "several replicas on a machine",
         "keep-going": parallel.keep_going and "--parallel.keep-going",
         "gradients": has_replicas and is_named and gradients,

@@ -70,7 +70,9 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
     device.check_name(config.device)
     task.check_size(
         config,
-        config.nproc or 1 if world_size is None else int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
+        len(config.ranks_on(0))
+        if world_size is None
+        else int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
     )
     return config
 
@@ -86,7 +88,7 @@ def _with_stages(config: Config, world_size: int | None, task: Task) -> Config:
         default_ranks = max(1, cut_into // per_rank)
     ranks = _ranks(config, world_size, 1 if in_memory else default_ranks)
     processes = ranks * config.pipelines
-    if processes % machines:
+    if processes % machines and config.nprocs is None:
         raise ConfigError(
             f"{counted(processes, 'process')} can't be shared by {machines} machines alike; set "
             "--nproc, the processes of each machine, or change the number of machines or replicas"
@@ -98,7 +100,7 @@ def _with_stages(config: Config, world_size: int | None, task: Task) -> Config:
     parts = config.checkpoint.dir
     return dataclasses.replace(
         config,
-        nproc=processes // machines,
+        nproc=None if config.nprocs else processes // machines,
         parallel=dataclasses.replace(config.parallel, pipeline=None),  # nproc replaces it
         checkpoint=dataclasses.replace(
             config.checkpoint,
@@ -152,7 +154,7 @@ def _with_machines(config: Config, world_size: int | None) -> Config:
 def _ranks(config: Config, world_size: int | None, default: int) -> int:
     """Return the number of processes per replica: as set, by the total number, or ``default``."""
     ranks, replicas = config.parallel.pipeline, config.pipelines
-    process_count = world_size or (config.nproc and config.processes)
+    process_count = world_size or (config.processes if config.nproc or config.nprocs else None)
     if process_count is None:
         return ranks or default
     if process_count == replicas * (ranks or process_count // replicas):
@@ -271,16 +273,17 @@ def _check_pipeline(config: Config, task: Task) -> None:
             f"pipeline.schedule {name} runs one stage a process, but {stages} stages are on "
             f"{nproc}; use --pipeline.schedule Interleaved1F1B"
         )
-    if config.replica_batch < parts:
+    rows = min(config.shares) if stages > 1 else config.replica_batch
+    if rows < parts:
         replica_text = (
             f" for each of {config.parallel.data} replicas" if config.parallel.data > 1 else ""
         )
         raise ConfigError(
             f"train.batch {config.train.batch} can't be cut into {counted(parts, 'micro-batch')}"
             f"{replica_text}; raise --train.batch or set --pipeline.microbatches "
-            f"{max(1, config.replica_batch)}"
+            f"{max(1, rows)}"
         )
-    _check_microbatches(name, config.replica_batch, parts, stages, nproc)
+    _check_microbatches(name, rows, parts, stages, nproc)
 
 
 def _check_microbatches(name: str, rows: int, parts: int, stages: int, nproc: int) -> None:

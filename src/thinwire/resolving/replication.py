@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import TYPE_CHECKING
 
-from thinwire.console.words import one_line
+from thinwire.console.words import counted, one_line
 from thinwire.settings.config import AUTO, BY_REPLICAS, Config, ConfigError, ParallelConfig
 from thinwire.spec import Named, nearest
 
@@ -24,6 +24,14 @@ def check_replicas(config: Config) -> None:
     from thinwire.errors import SpecError
 
     replicas, sync_every = config.parallel.data, config.parallel.sync_every
+    shares, batch = config.shares, config.train.batch
+    if len(shares) != replicas or sum(shares) != batch:
+        raise ConfigError(
+            f"--parallel.shares {config.parallel.shares}: write one number for each of "
+            f"{counted(replicas, 'replica')}, with a sum of train.batch, which is {batch}"
+        )
+    if not min(shares):
+        raise ConfigError(f"train.batch {batch} is too small for {replicas} replicas; raise it")
     if replicas == 1:
         if sync_every is not None:
             raise ConfigError(
@@ -40,15 +48,6 @@ def check_replicas(config: Config) -> None:
         check_rounds(sync_every or 1, config.parallel.overlap, config.parallel.fragments)
     except SpecError as error:
         raise ConfigError(f"parallel.{error}") from None
-    batch = config.train.batch
-    if batch % replicas:
-        divisible = sorted(
-            {max(1, batch // replicas) * replicas, (batch // replicas + 1) * replicas}
-        )
-        raise ConfigError(
-            f"train.batch {batch} can't be shared by {replicas} replicas alike; set it to "
-            f"{' or '.join(map(str, divisible))}, or --parallel.data to a divisor of it"
-        )
     if sync_every is not None:
         _check_tied(config, "--parallel.sync-every")
 

@@ -19,7 +19,9 @@ from thinwire.settings.config import (
     LinkConfig,
     ResolvedConfig,
     Typed,
+    counts_of,
 )
+from thinwire.settings.field import PROCESSES
 from thinwire.settings.quantities import link_rate
 
 
@@ -57,6 +59,8 @@ def resolve(
     config = replication.expanded(config.draft())
     if launcher.nodes is not None:
         return ResolvedConfig.of(_for_start(for_several_machines(config, say), launcher.nodes, say))
+    if config.nprocs is not None:
+        raise ConfigError("--nprocs is for thinwire start; use --nproc, or --nprocs none")
     if config.parallel.elastic:
         say("training is not elastic, since that needs thinwire start")
     config = dataclasses.replace(
@@ -96,6 +100,15 @@ def _for_start(config: Config, nodes: int, say: Callable[[str], None]) -> Config
     """Complete the settings for so many machines; elastic training may have slots for more."""
     if config.compare:
         raise ConfigError("--compare is for thinwire train")
+    if config.nprocs is not None:
+        counts = counts_of(config.nprocs, "nprocs")
+        if len(counts) != nodes or config.nproc or max(counts) > PROCESSES.most:
+            raise ConfigError(
+                f"--nprocs {config.nprocs}: write one number of processes for each machine, of "
+                f"which there are {nodes}, and leave --nproc out"
+            )
+        if len({*counts}) == 1:
+            config = dataclasses.replace(config, nproc=counts[0], nprocs=None)
     parallel = config.parallel
     is_default = parallel.elastic is None and bool(parallel.sync_every or parallel.keep_going)
     if parallel.data > 1 and (parallel.elastic or is_default):
@@ -115,6 +128,8 @@ def _for_start(config: Config, nodes: int, say: Callable[[str], None]) -> Config
 def _machine_slots(config: Config, nodes: int) -> int:
     """Return the number of machines that all replicas need, if ``nodes`` hold whole ones."""
     parallel = config.parallel
+    if config.nprocs is not None:
+        return nodes
     size = (parallel.pipeline or 0) * parallel.tensor
     for span in range(1, size + 1):  # the machines of one replica
         fits = size % span == nodes % span == 0 and config.nproc in (None, size // span)

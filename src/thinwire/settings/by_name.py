@@ -139,7 +139,8 @@ def build(values: Mapping[str, Any]) -> Config:
 def _with_fitting_microbatches(config: Config) -> Config:
     """Halve the number of micro-batches until a small batch has enough samples for each."""
     least_rows = 2 if KINDS[config.model.kind] == VISION else 1  # for BatchNorm
-    rows, parts = config.train.batch // max(1, config.parallel.data), config.pipeline.microbatches
+    rows = min(config.shares) if config.parallel.data in range(1, 1025) else 1
+    parts = config.pipeline.microbatches
     while parts > 1 and rows < least_rows * parts:
         parts //= 2
     return dataclasses.replace(
@@ -157,7 +158,9 @@ def _accumulated(config: Config) -> Config:
     rows = max(1, train.batch // max(1, config.parallel.data))
     parts = min(times * config.pipeline.microbatches, rows)
     pipeline = dataclasses.replace(config.pipeline, microbatches=parts)
-    return dataclasses.replace(config, train=train, pipeline=pipeline)
+    shares = config.parallel.shares and ",".join(str(times * share) for share in config.shares)
+    parallel = dataclasses.replace(config.parallel, shares=shares)
+    return dataclasses.replace(config, train=train, pipeline=pipeline, parallel=parallel)
 
 
 def _with_policy(plan: PlanConfig) -> PlanConfig:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -63,6 +64,16 @@ def shortened(value: float) -> str:
     if isinstance(value, int) and abs(value) >= 10**30:
         return f"a number of {len(str(abs(value)))} digits" if abs(value) < 10**4000 else "huge"
     return str(value)
+
+
+def counts_of(text: str, name: str) -> tuple[int, ...]:
+    """Return the numbers in the value of the setting ``name``, such as ``5,3``."""
+    words = text.replace(",", " ").split()
+    if not words or not all(
+        w.isascii() and w.isdecimal() and int(w[:9]) and not w[9:] for w in words
+    ):
+        raise ConfigError(f"--{name} {text}: write numbers above 0 between commas, such as 2,1")
+    return tuple(map(int, words))
 
 
 @dataclass(frozen=True)
@@ -445,6 +456,11 @@ class ParallelConfig:
         "With start, let replicas leave and join while the others train. Default: true with "
         "sync_every or keep_going",
     )
+    shares: str | None = setting(
+        None,
+        "The samples of a step in each replica, such as 5,3 for a fast and a slow one; they add up "
+        "to train.batch. Default: as equal as possible",
+    )
 
     @property
     def is_tolerant(self) -> bool:
@@ -564,6 +580,12 @@ class Config:
         bounds=PROCESSES,
         resumable=True,
     )
+    nprocs: str | None = setting(
+        None,
+        "With start, the number of processes on each machine in the order of joining, such as 2,1 "
+        "for two GPUs here and one there. It replaces nproc",
+        resumable=True,
+    )
     machines: int | None = setting(
         None,
         "The number of machines that train together; run the same command on each. Default: 2 "
@@ -645,8 +667,27 @@ class Config:
 
     @property
     def replica_batch(self) -> int:
+        """The samples of a step in the replica that has the most."""
+        return max(self.shares)
+
+    @property
+    def shares(self) -> tuple[int, ...]:
         """The samples of a step in each replica."""
-        return self.train.batch // self.parallel.data
+        if self.parallel.shares is not None:
+            return counts_of(self.parallel.shares, "parallel.shares")
+        least, more = divmod(self.train.batch, self.parallel.data)
+        return tuple(least + (replica < more) for replica in range(self.parallel.data))
+
+    def microbatches_of(self, replica: int) -> int:
+        """Return the micro-batches of a replica; an uncut one with a smaller share has fewer."""
+        count = self.pipeline.microbatches
+        if self.num_stages > 1:  # Not every number suits a schedule.
+            return count
+        return -(-count * self.shares[replica] // self.replica_batch)
+
+    def rows_of(self, replica: int) -> int:
+        """Return the samples of a replica's largest micro-batch."""
+        return -(-self.shares[replica] // self.microbatches_of(replica))
 
     @property
     def microbatch_rows(self) -> int:
@@ -666,7 +707,20 @@ class Config:
     @property
     def processes(self) -> int:
         """All processes of a resolved configuration, over its machines."""
-        return (self.nproc or 1) * (self.machines or 1)
+        return self.ranks_on((self.machines or 1) - 1).stop
+
+    def ranks_on(self, machine: int) -> range:
+        """Return the ranks on a machine of a resolved configuration."""
+        if self.nprocs is None:
+            return range(machine * (self.nproc or 1), (machine + 1) * (self.nproc or 1))
+        counts = counts_of(self.nprocs, "nprocs")
+        return range(sum(counts[:machine]), sum(counts[: machine + 1]))
+
+    def machine_of(self, rank: int) -> int:
+        """Return the number of the machine that has ``rank``."""
+        if self.nprocs is None:
+            return rank // (self.nproc or 1)
+        return sum(end <= rank for end in itertools.accumulate(counts_of(self.nprocs, "nprocs")))
 
     @property
     def num_stages(self) -> int:

@@ -11,17 +11,18 @@ from thinwire.console import plugins
 from thinwire.console.words import typed
 from thinwire.settings import by_name, chat_template, quantities, spelling
 from thinwire.settings.by_name import Setting
-from thinwire.settings.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig
+from thinwire.settings.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, counts_of
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
 _MEETING = ("machines", "address")
 _OF_REPLICAS = tuple(
-    f"parallel.{name}" for name in ("sync_every", "sync_seconds", "keep_going", "elastic")
+    f"parallel.{name}" for name in ("sync_every", "sync_seconds", "keep_going", "elastic", "shares")
 )
 _OF_TRAINING = (
     *_OF_REPLICAS,
     "pipeline.ahead",
     "parallel.tensor",
+    "nprocs",
     "export_to",
     "push",
     "log",
@@ -59,7 +60,8 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     if _SIDE_BY_SIDE & set(given) and world_size is None and "nproc" not in given:
         given = {"parallel.pipeline": before.ranks} | given  # more replicas like those before
     machines = _machines(values | given)
-    if machines != (before.machines or 1) and before.processes % machines == 0:
+    is_spread_anew = machines != (before.machines or 1) and "nprocs" not in given
+    if is_spread_anew and before.processes % machines == 0:
         given = {"nproc": before.processes // machines} | given  # as many in all
     for name in _outdated(values, given, world_size):
         values.pop(name, None)
@@ -252,6 +254,8 @@ def _outdated(
     if given.get("address", values.get("address")) is None:
         outdated |= {"machines"}
     if _SIDE_BY_SIDE & set(given):
+        outdated |= {nproc, "parallel.shares"}
+    if "nprocs" in given:
         outdated |= {nproc}
     if given.get("parallel.data") == 1:
         outdated |= set(_OF_REPLICAS)
@@ -261,6 +265,10 @@ def _outdated(
     if given.get("parallel.pipeline", before.ranks) != before.ranks:
         outdated |= {nproc, stages, per_rank, cuts}
     now = _machines({**values, **given}) * ({**values, **given}.get(nproc) or 1)
+    if nproc in given or _machines({**values, **given}) != (before.machines or 1):
+        outdated |= {"nprocs"}
+    if nprocs := given.get("nprocs", None if "nprocs" in outdated else before.nprocs):
+        now = sum(counts_of(nprocs, "nprocs"))
     if (world_size or now) != before.processes:
         outdated |= {nproc, stages, per_rank, cuts}
         if values.get(schedule) == "V1F1B":  # which other processes may have no stages for

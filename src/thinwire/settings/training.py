@@ -173,6 +173,12 @@ class TrainConfig:
         tasks=PRETRAINED,
         resumable=True,
     )
+    examples: int = setting(
+        0,
+        "The number of held-out prompts whose answers before and after training are shown",
+        tasks=(CAUSAL,),
+        bounds=Bounds(0, 100),
+    )
 
     @property
     def keeps_best(self) -> bool:

@@ -90,6 +90,22 @@ class Activations(NamedTuple):
     passing: float = 0
 
 
+class Load(NamedTuple):
+    """A micro-batch of texts, and how it is computed.
+
+    Attributes:
+        is_mixed: Whether the stage runs under autocast.
+        recomputes: Whether it uses activation checkpointing.
+        trained: The share of the positions that have a target.
+    """
+
+    rows: int
+    positions: int
+    is_mixed: bool = False
+    recomputes: bool = False
+    trained: float = 1.0
+
+
 class SlicedLayer(NamedTuple):
     """A linear layer that tensor parallelism shards by its outputs (``dim`` 0) or inputs (1).
 
@@ -174,9 +190,17 @@ class Model(ABC):
         None if this kind of model has no estimate."""
         return None
 
-    def activations(self, index: int, rows: int, positions: int, is_mixed: bool) -> Activations:
-        """Estimate a micro-batch of texts in a stage; ``is_mixed``: under autocast."""
+    def activations(self, index: int, load: Load) -> Activations:
+        """Estimate the memory of a micro-batch of texts in a stage."""
         return Activations()
+
+    def shortened(self, positions: int) -> Model:
+        """Return the same model for samples of at most so many tokens, if their length may vary."""
+        return self
+
+    def stand_in(self, index: int, device: torch.device) -> BuiltInStage:
+        """Return a stage that computes as fast as the real one, without reading its weights."""
+        return self.stages_on([index], device)[0]
 
     def economize(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
         """Prepare stages with weights to need less memory in a pipeline."""

@@ -6,9 +6,11 @@ communication.
 
 from __future__ import annotations
 
+import functools
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,6 +18,7 @@ from torch import Tensor
 from thinwire.models.initial_weights import seeded_generator
 
 IGNORED = -100  # the target of positions that the loss ignores
+_LOOKED_AT = 32  # samples at a time, to find their size
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,24 @@ class Batch:
         return {**tokens, "target": self.target}
 
 
+class Extent(NamedTuple):
+    """The size of samples of text; for other samples, both widths are 0.
+
+    Attributes:
+        longest: The width of the widest batch, which decides the memory.
+        usual: The mean width of a batch, which decides the time.
+        valid: The share of the positions that are no padding.
+        trained: The share of the positions that have a target.
+        most_trained: The same for the sample that has the most targets.
+    """
+
+    longest: int = 0
+    usual: int = 0
+    valid: float = 1.0
+    trained: float = 1.0
+    most_trained: float = 1.0
+
+
 class Samples(ABC):
     """A data set whose samples are numbered from 0."""
 
@@ -64,6 +85,26 @@ class Samples(ABC):
     @abstractmethod
     def filled(self, batch: Batch, rows: int) -> Batch:
         """Pad ``batch`` to ``rows`` rows of one shape; the added rows have no valid target."""
+
+    def longest(self) -> int:
+        """Return the width of the widest batch of texts, or 0 for other samples."""
+        inputs = self.batch(evenly_spread(len(self), _LOOKED_AT)).inputs
+        return 0 if inputs.is_floating_point() else inputs.shape[1]
+
+    def extent(self, batch: int) -> Extent:
+        """Return the size of the samples, from a few batches of ``batch`` of them."""
+        if not len(self) or not (longest := self.longest()):
+            return Extent()
+        rows = min(batch, _LOOKED_AT)
+        some = [*map(self.batch, evenly_spread(len(self), 8 * rows).split(rows))]
+        positions = sum(one.inputs.numel() for one in some)
+        valid = sum(x.inputs.numel() if x.lengths is None else int(x.lengths.sum()) for x in some)
+        counts = [(one.target != IGNORED).view(len(one.target), -1).sum(1) for one in some]
+        targets, width = torch.cat(counts), positions / sum(map(len, counts))
+        most = int(targets.max()) / max(one.inputs.shape[1] for one in some)
+        return Extent(
+            longest, round(width), valid / positions, int(targets.sum()) / positions, most
+        )
 
     def ids(self, numbers: Tensor, epoch: int) -> Tensor:
         """The ``sample_ids`` of a batch of these numbers in ``epoch``."""
@@ -109,63 +150,83 @@ def epoch_order(count: int, seed: int, epoch: int) -> Tensor:
 class BatchSampler:
     """The batches of a run with ``count`` samples; ``replicas`` share the ``batch`` of each step.
 
-    A short last batch is kept, unless a replica would get fewer than ``least`` samples of it. With
-    ``fixed``, every epoch has the batches of the first epoch in a new order. With ``shards``, each
-    replica has the same samples in all epochs.
+    A short last batch is kept, unless a replica would get fewer than ``least`` samples of it, which
+    may be a number for each. With ``fixed``, every epoch has the batches of the first epoch in a
+    new order. With ``shards``, each replica has the same samples in all epochs. ``shares`` are the
+    samples of a step in each replica, if they are not equal.
     """
 
     count: int
     batch: int
-    least: int
+    least: int | Sequence[int]
     seed: int = 0
     fixed: bool = False
     replicas: int = 1
     shards: bool = True
+    shares: Sequence[int] = ()
 
-    @property
+    @functools.cached_property
+    def _shares(self) -> Tensor:
+        return torch.tensor(self.shares or [self.batch // self.replicas] * self.replicas)
+
+    @functools.cached_property
+    def _owners(self) -> Tensor:
+        """The replica of each place in an order of the samples. Replicas take turns, each as often
+        as its share is large, so that they share a short last batch in the same proportion."""
+        shares = self._shares.tolist()
+        turns = [(torch.arange(min(n, self.count)).double() + 0.5) / n for n in shares]
+        owners = torch.repeat_interleave(torch.tensor([*map(len, turns)]))
+        owners = owners[torch.cat(turns).argsort(stable=True)]
+        return owners[torch.arange(self.count) % max(1, len(owners))]
+
+    @functools.cached_property
+    def counts(self) -> Tensor:
+        """The number of samples that each replica has."""
+        return self._owners.bincount(minlength=self.replicas)
+
+    @functools.cached_property
     def steps_per_epoch(self) -> int:
-        """The number of steps of the replica with the fewest samples."""
-        count, batch = self.count // self.replicas, self.batch // self.replicas
-        return count // batch + (count % batch >= self.least)
+        """The number of steps of the replica that has the fewest."""
+        counts, shares = self.counts, self._shares
+        return int((counts // shares + (counts % shares >= torch.tensor(self.least))).min())
 
     @property
     def left_out(self) -> int:
         """The samples of an epoch that are not trained on."""
-        most = self.steps_per_epoch * (self.batch // self.replicas)
-        sizes = [len(range(r, self.count, self.replicas)) for r in range(self.replicas)]
-        return self.count - sum(min(size, most) for size in sizes)
+        return self.count - int(self.counts.minimum(self.steps_per_epoch * self._shares).sum())
 
     def steps(self, done: int = 0) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
         """Yield ``(epoch, sample numbers of each replica)`` for every step after the first
         ``done``, without end."""
-        steps, size = self.steps_per_epoch, self.batch // self.replicas
+        steps, sizes = self.steps_per_epoch, self._shares.tolist()
         epoch, skipped = divmod(done, steps)
         while True:
-            orders = self._orders(0 if self.fixed else epoch)
+            orders = [*zip(self._orders(0 if self.fixed else epoch), sizes, strict=True)]
             places: Sequence[int] = range(steps)
             if self.fixed and epoch:
                 places = epoch_order(steps, self.seed, epoch).tolist()
             for place in places[skipped:]:
-                yield epoch, tuple(own[place * size : (place + 1) * size] for own in orders)
+                yield epoch, tuple(own[place * size : (place + 1) * size] for own, size in orders)
             epoch, skipped = epoch + 1, 0
 
     def _orders(self, epoch: int) -> list[Tensor]:
-        """Return each replica's samples in the order of an epoch; their counts differ by at most
-        one."""
-        if self.replicas == 1 or not self.shards:
-            order = epoch_order(self.count, self.seed, epoch)
-            return [order[replica :: self.replicas] for replica in range(self.replicas)]
-        dealt = epoch_order(self.count, self.seed, -1)
-        shards = [dealt[replica :: self.replicas] for replica in range(self.replicas)]
-        return [shard[epoch_order(len(shard), self.seed, epoch)] for shard in shards]
+        """Return each replica's samples in the order of an epoch."""
+        stays = self.replicas > 1 and self.shards
+        dealt = epoch_order(self.count, self.seed, -1 if stays else epoch)
+        shards = [dealt[self._owners == replica] for replica in range(self.replicas)]
+        return [x[epoch_order(len(x), self.seed, epoch)] for x in shards] if stays else shards
 
 
-def evaluation_batches(samples: Samples, batch: int, microbatches: int) -> Iterator[Batch]:
-    """All samples in order, each once.
+def evaluation_batches(
+    samples: Samples, batch: int, microbatches: int, before: int = 0, after: int = 0
+) -> Iterator[Batch]:
+    """Yield the samples in order, except those that other replicas take ``before`` and ``after``
+    each batch.
 
     A last batch too small for the micro-batches is filled with copies that have no valid target.
     """
-    for numbers in torch.arange(len(samples)).split(batch):
+    for first in range(before, len(samples), before + batch + after):
+        numbers = torch.arange(first, min(first + batch, len(samples)))
         filled = torch.cat([numbers, numbers[-1:].expand(max(0, microbatches - len(numbers)))])
         part = samples.batch(filled)
         part.target[len(numbers) :] = IGNORED

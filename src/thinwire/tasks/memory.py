@@ -10,8 +10,8 @@ from pathlib import Path
 import psutil
 
 from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks.cgroups import memory_limits
 
-_CONTAINER = Path("/sys/fs/cgroup")
 _VOCABULARY = 256  # as in ``data``, which needs torch
 _TRAINED_BYTES = 16  # a parameter in fp32, its gradient and AdamW's two moments
 _FROZEN_BYTES = 4
@@ -34,7 +34,7 @@ def check_size(config: Config, local_processes: int) -> None:
     weights = _FROZEN_BYTES * parameters
     weights += (_TRAINED_BYTES - _FROZEN_BYTES) * trained if on_cpu else 0
     activations = _activation_bytes(config) if on_cpu else 0
-    needed = (weights + activations) * min(local_processes, config.nproc or 1) // config.ranks
+    needed = (weights + activations) * min(local_processes, len(config.ranks_on(0))) // config.ranks
     if needed <= memory:
         return
     model = config.model
@@ -48,25 +48,23 @@ def check_size(config: Config, local_processes: int) -> None:
 
 def physical_memory() -> int | None:
     """Return the bytes of RAM within a container's limit, or None if they are unknown."""
-    total = None
+    sizes = [limit for limit, _ in memory_limits()]
     with contextlib.suppress(OSError):
-        total = psutil.virtual_memory().total
-    with contextlib.suppress(OSError, ValueError):  # no container, or one without a limit
-        limit = int((_CONTAINER / "memory.max").read_text())
-        return min(total or limit, limit)
-    return total
+        sizes.append(psutil.virtual_memory().total)
+    return min(sizes, default=None)
 
 
 def available_memory() -> int | None:
     """Return the bytes of RAM that processes can still allocate, or None if they are unknown."""
-    available = None
+    sizes = [limit - used for limit, used in memory_limits()]
     with contextlib.suppress(OSError):
-        available = psutil.virtual_memory().available
-    with contextlib.suppress(OSError, ValueError, KeyError):  # no container, or one without a limit
-        limit = int((_CONTAINER / "memory.max").read_text())
-        used = dict(map(str.split, (_CONTAINER / "memory.stat").read_text().splitlines()))
-        return min(available or limit, limit - int(used["anon"]))
-    return available
+        sizes.append(psutil.virtual_memory().available)
+    if sys.platform == "linux":  # where ulimit -d and -v limit each process
+        own = psutil.Process()
+        held = own.memory_info()
+        for kind, used in ((psutil.RLIMIT_DATA, held.data), (psutil.RLIMIT_AS, held.vms)):
+            sizes += [limit - used] if (limit := own.rlimit(kind)[0]) > 0 else []
+    return min(sizes, default=None)
 
 
 def resident_memory() -> tuple[int, int]:

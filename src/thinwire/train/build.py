@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import math
@@ -181,10 +182,16 @@ def _check_samples(config: Config, data: Data, samples: Split) -> None:
             "on; lower it or leave it out"
         )
     replicas = config.parallel.data
-    try:  # those of the one with the fewest
-        task_of(config).check_samples(config, data, count // replicas)
-    except ConfigError as error:
-        raise ConfigError(f"replica {replicas - 1}: {error}") if replicas > 1 else error from None
+    counts = sampler_of(config, task_of(config), samples.training).counts.tolist()
+    for replica in reversed(range(replicas)):
+        pipeline = dataclasses.replace(
+            config.pipeline, microbatches=config.microbatches_of(replica)
+        )
+        try:
+            own = dataclasses.replace(config.draft(), pipeline=pipeline)
+            task_of(config).check_samples(own, data, counts[replica])
+        except ConfigError as error:
+            raise ConfigError(f"replica {replica}: {error}") if replicas > 1 else error from None
     if not len(samples.validation) and (config.train.keeps_best or config.compare):
         what = "--compare" if config.compare else "keeping the best model, or stopping early,"
         raise ConfigError(
@@ -219,8 +226,9 @@ def build(
     samples, model = task.split(config, data), task.model(config, data)
     _check_samples(config, data, samples)
     count, variants = len(samples.training), samples.training.variants
+    sampler = sampler_of(config, task, samples.training)
     if config.parallel.shards == "fixed":  # it meets no others
-        count = -(-count // config.parallel.data)
+        count = int(sampler.counts.max())
     need = storage.need_of(config, model, place.position, count, variants)
     tables = storage.checked_tables(config, model, place.position, place.local_world_size)
     kept = storage.storage_of(
@@ -242,7 +250,7 @@ def build(
         stages,
         transport=among or tw.MemoryTransport(1),
         deadline=config.pipeline.first_deadline,
-        steps_of_epoch=sampler_of(config, task, samples.training).steps_per_epoch,
+        steps_of_epoch=sampler.steps_per_epoch,
     )
     replicas = Replicas(config, model.named_tensors(stages), among, optimizer, groups, place.shard)
     pipeline = build_pipeline(
@@ -349,7 +357,7 @@ def build_pipeline(
     schedule = tw.build_schedule(
         config.pipeline.schedule,
         wrapped,
-        config.pipeline.microbatches,
+        config.microbatches_of(place.shard),
         task.loss(model),
         config.pipeline.ahead,
     )

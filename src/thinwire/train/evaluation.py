@@ -35,11 +35,10 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     if replicas.reducer is not None:
         replicas.share_buffers()
     sums: list[float] = [0.0, 0]  # the loss and what it counts, then what is right, if that is told
-    batches = evaluation_batches(samples, config.replica_batch, config.pipeline.microbatches)
-    if shares:
-        batches = itertools.islice(batches, run.place.replica, None, run.place.replicas)
-    rows = config.train.batch if shares else config.replica_batch
-    for batch in tracked("validating", batches, len(samples) / rows):
+    shard, sizes = run.place.shard, config.shares
+    others = (sum(sizes[:shard]), sum(sizes[shard + 1 :])) if shares else (0, 0)
+    batches = evaluation_batches(samples, sizes[shard], config.microbatches_of(shard), *others)
+    for batch in tracked("validating", batches, len(samples) / (sizes[shard] + sum(others))):
         part = run.sized(batch, samples)
         result = run.pipeline.eval(
             *part.entering(),

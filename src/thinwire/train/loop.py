@@ -36,6 +36,7 @@ from thinwire.train.auto.automatic import Automatic, Replan, begin, described, f
 from thinwire.train.auto.depth import Depth
 from thinwire.train.build import Run, build
 from thinwire.train.evaluation import evaluate, final_numbers
+from thinwire.train.examples import Examples
 from thinwire.train.place import RankPlace
 from thinwire.train.step import take_step
 
@@ -116,7 +117,9 @@ def _train(
     if automatic is not None:
         journal.note_plan(progress.step, config.plan)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
+    examples = Examples(run, run_folder, screen)
     with run.surviving(), run.accounted():
+        examples.begin(progress.step)
         with journal, stop.training(run.pipeline, run_folder.folder):
             try:
                 fit(run, journal, checkpoints, progress.step, automatic)
@@ -124,7 +127,7 @@ def _train(
                 checkpoints.save(replan.step, references=True)
                 run.close()
                 raise
-        summary = _conclude(run, journal, run_folder, screen)
+        summary = _conclude(run, journal, run_folder, screen, examples)
     stop.complete(run_folder.folder)
     return summary
 
@@ -139,7 +142,9 @@ def _entered(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgres
     return dataclasses.replace(progress, step=step)
 
 
-def _conclude(run: Run, journal: Journal, run_folder: RunFolder, screen: Console) -> dict[str, Any]:
+def _conclude(
+    run: Run, journal: Journal, run_folder: RunFolder, screen: Console, examples: Examples
+) -> dict[str, Any]:
     """Evaluate the run's model, release what the run holds, and write its summary."""
     place = run.place
     rank_folder = checkpoint_part.rank_folder(run_folder.parts, place.rank)
@@ -154,7 +159,8 @@ def _conclude(run: Run, journal: Journal, run_folder: RunFolder, screen: Console
             run_folder.note(best=0)
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
         reached = final_numbers(run)
-        summary = summarise(run, journal, reached)
+        answers = examples.conclude()
+        summary = summarise(run, journal, reached) | ({"examples": answers} if answers else {})
         journal.loggers.log(reached | {"step": journal.step})
     run.close()
     last = next(reversed(list(checkpoint_part.parts(rank_folder))), None)

@@ -124,13 +124,14 @@ class Replicas:
             self.group = ReplicaGroup(
                 transport, self._deadline, parallel.is_tolerant, parallel.data
             )
+            is_weighted = self._rounds or (parallel.sync_every and len({*config.shares}) > 1)
             self.averages = averages_of(
                 parameters,
                 exchange_of(config),
                 group=self.group,
                 optimizer=optimizer,
                 seed=config.train.seed,
-                **({"weighted": True} if self._rounds else {}),
+                **({"weighted": True} if is_weighted else {}),
             )
         #: The pipeline's ``reducer``; None unless the replicas exchange within each step.
         self.reducer = None if self.averages is None else self.averages.reducer

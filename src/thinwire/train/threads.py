@@ -16,8 +16,8 @@ import psutil
 
 from thinwire import ranks
 from thinwire.settings.config import Config
+from thinwire.tasks.cgroups import cpu_quotas
 
-_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 _WATCHED_S = 0.15
 _IDLE = 0.5  # of that time, for a core to count
 
@@ -61,10 +61,7 @@ def _stages(config: Config) -> int:
 
 
 def _share(cores: int, processes: int) -> int:
-    with contextlib.suppress(OSError, ValueError):  # no container, or one without a limit
-        quota, period = map(int, _QUOTA.read_text().split())
-        cores = min(cores, quota // period)
-    return max(1, cores // processes)
+    return max(1, int(min([cores, *cpu_quotas()])) // processes)
 
 
 def _cores() -> set[int]:

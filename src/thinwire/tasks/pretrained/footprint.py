@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import collections
+import contextlib
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
 
 from thinwire.models.experts import quantizable_experts
+from thinwire.models.metering import measure
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, quantizable
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.settings.config import CAUSAL, KINDS, QUANTIZED, SEQ2SEQ, Config
-from thinwire.tasks.base import Activations
+from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.pretrained.adapters import block_of
 
 #: A block keeps about as many values as enter and leave its matrices. These are the bytes for each,
@@ -35,35 +41,115 @@ def weight_sizes(model: nn.Module, config: Config) -> dict[str, float]:
     return sizes | {name: sizes[name] / 2 for name in narrowed}
 
 
-def activations_of(
-    stage: Any, rows: int, positions: tuple[int, int], config: Config, is_mixed: bool
-) -> Activations:
-    """Estimate a micro-batch in a stage.
+class Footprint:
+    """The activation memory of a stage, which is proportional to the rows of a micro-batch.
 
     Args:
         stage: A stage of ``split``.
-        rows: The samples of the micro-batch.
+        inputs: Its inputs for one sample, on the meta device.
         positions: The tokens of a sample that enter the model, and those of its decoder.
         config: The run's settings.
         is_mixed: Whether the stage runs under autocast.
     """
-    text = stage._whole_config.get_text_config()
-    is_half = is_mixed or config.model.dtype == "bfloat16"
-    values = {block: rows * count for block, count in _values(stage, text, positions).items()}
-    learning = {block_of(name) for name, p in stage.named_parameters() if p.requires_grad}
-    keeping = [values[block] for block in values if block in learning or not config.train.frozen]
-    kept = _KEPT[is_half] * (_ALL_LEARN if config.lora.rank is None else 1)
-    held, passing = sum(keeping) * kept, max(values.values(), default=0) * _BACKWARD[is_half]
-    boundary = 4 * rows * positions[0] * getattr(text, "hidden_size", 0)
-    if config.train.recompute or config.train.offload:
+
+    def __init__(
+        self,
+        stage: Any,
+        inputs: Sequence[Tensor],
+        positions: tuple[int, int],
+        config: Config,
+        is_mixed: bool,
+    ) -> None:
+        self._stage, self._config = stage, config
+        text = stage._whole_config.get_text_config()
+        is_half = is_mixed or config.model.dtype == "bfloat16"
+        values = _values(stage, text, positions)
+        learning = {block_of(name) for name, p in stage.named_parameters() if p.requires_grad}
+        keeping = [
+            values[block] for block in values if block in learning or not config.train.frozen
+        ]
+        traced = _traced(stage._twins[stage.stage_index], inputs, config, is_mixed)
+        guess = sum(keeping) * _KEPT[is_half] * (_ALL_LEARN if config.lora.rank is None else 1)
+        self._kept: float = traced[0] if traced else guess
+        self._copies = traced[1] if traced else 0
+        self._largest = self._kept * max(keeping, default=0) / max(sum(keeping), 1)
+        self._backward = max(values.values(), default=0) * _BACKWARD[is_half]
+        self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
         is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
-        held = len(keeping) * boundary / (2 if is_narrow else 1)
-        passing += max(keeping, default=0) * kept
-    passing += _SCRATCH * (config.model.dtype in QUANTIZED)
-    if stage.stage_index == stage.num_stages - 1:
-        logits = rows * positions[1] * getattr(text, "vocab_size", 0)
-        passing = max(passing, _of_head(stage, logits, config))
-    return Activations(held, boundary, passing + boundary)
+        self._inputs = len(keeping) * self._boundary / (2 if is_narrow else 1)
+        self._blocks, self._logits = (
+            max(len(keeping), 1),
+            positions[1] * getattr(text, "vocab_size", 0),
+        )
+
+    def of(self, load: Load) -> Activations:
+        """Return the memory of a micro-batch."""
+        rows, stage, config = load.rows, self._stage, self._config
+        held, passing = rows * self._kept + self._copies, rows * self._backward
+        if load.recomputes:
+            held = rows * self._inputs
+            passing += rows * self._largest + self._copies / self._blocks
+        passing += _SCRATCH * (config.model.dtype in QUANTIZED)
+        if stage.stage_index == stage.num_stages - 1:
+            passing = max(passing, _of_head(stage, rows * self._logits, load.trained, config))
+        return Activations(held, rows * self._boundary, passing + rows * self._boundary)
+
+
+def _traced(
+    twin: nn.Module, inputs: Sequence[Tensor], config: Config, is_mixed: bool
+) -> tuple[int, int] | None:
+    """Run a stage without weights, and return the bytes that it keeps for the backward pass: of
+    activations, and of autocast's copies of weights. Returns None if that can't be traced."""
+    if any(_is_experts(name, weight) for name, weight in twin.named_parameters()):
+        return None  # Without values, each token would get a copy of its experts.
+    if is_mixed and config.narrows:
+        inputs = [x.bfloat16() if x.is_floating_point() and x.dim() == 3 else x for x in inputs]
+    mode = _AsOnDevice(is_mixed, config.model.dtype in QUANTIZED)
+    with contextlib.ExitStack() as stack:
+        for module in twin.modules():
+            for name, value in (("training", True), ("gradient_checkpointing", False)):
+                if hasattr(module, name):
+                    stack.callback(setattr, module, name, getattr(module, name))
+                    setattr(module, name, value)
+        with contextlib.suppress(RuntimeError, ValueError), mode, torch.enable_grad():
+            return measure(twin, twin.parameters(), *inputs)[1].kept, mode.copies
+    return None
+
+
+class _Kernel(torch.autograd.Function):
+    """Stands for a kernel with the given output, which keeps the first ``kept`` of its tensors."""
+
+    @staticmethod
+    def forward(ctx: Any, kept: int, *tensors: Tensor) -> Tensor:
+        ctx.save_for_backward(*tensors[:kept])
+        return tensors[-1]
+
+
+class _AsOnDevice(TorchFunctionMode):
+    """Gives the meta device fused attention, and with ``is_mixed`` the casts of autocast."""
+
+    def __init__(self, is_mixed: bool, is_quantized: bool) -> None:
+        super().__init__()
+        self._is_mixed, self._is_quantized, self.copies = is_mixed, is_quantized, 0
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kernel: Callable[..., Tensor] = _Kernel.apply
+        if func is functional.scaled_dot_product_attention and len(args) >= 3:
+            q, k, v = (x.bfloat16() if self._is_mixed else x for x in args[:3])
+            output = q.new_empty(len(q), q.shape[2], q.shape[1], v.shape[3]).transpose(1, 2)
+            return kernel(4, q, k, v, output)
+        if func is functional.linear and self._is_mixed:
+            x, weight = args[0].bfloat16(), args[1]
+            is_cast = weight.requires_grad or not self._is_quantized
+            self.copies += 2 * weight.numel() * (is_cast and weight.dtype == torch.float32)
+            return kernel(
+                int(weight.requires_grad), x, weight, x.new_empty(*x.shape[:-1], len(weight))
+            )
+        return func(*args, **kwargs or {})
+
+
+def _is_experts(name: str, weight: Tensor) -> bool:
+    return weight.dim() == 3 and "experts" in name
 
 
 def _values(stage: nn.Module, text: Any, positions: tuple[int, int]) -> dict[str, int]:
@@ -72,18 +158,18 @@ def _values(stage: nn.Module, text: Any, positions: tuple[int, int]) -> dict[str
     features = collections.Counter[str]()
     for name, weight in stage.named_parameters():
         if (block := block_of(name)) and weight.dim() > 1 and "lora_" not in name:
-            is_experts = weight.dim() == 3 and "experts" in name
+            is_experts = _is_experts(name, weight)
             features[block] += active * sum(weight.shape[1:]) if is_experts else sum(weight.shape)
     is_eager = text._attn_implementation == "eager"  # which keeps the scores and their softmax
     scores = 2 * getattr(text, "num_attention_heads", 0) * positions[0] * is_eager
     return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
 
 
-def _of_head(stage: Any, logits: int, config: Config) -> int:
+def _of_head(stage: Any, logits: int, trained: float, config: Config) -> float:
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):
         return 0
     if KINDS[config.model.kind] == SEQ2SEQ or config.data.rules < 3:
         return _COPIES_OF_LOGITS * 4 * logits
     head = stage.get_output_embeddings() or nn.Identity()
     learned = sum(p.nbytes for p in head.parameters() if p.requires_grad)
-    return 2 * (4 * min(logits, LOGITS_A_CHUNK) + learned)
+    return 2 * (4 * min(trained * logits, LOGITS_A_CHUNK) + learned)

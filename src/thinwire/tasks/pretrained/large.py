@@ -193,6 +193,10 @@ class Singles(Samples):
                 maker.label(records[int(unknown[0])])
         self._latest: tuple[list[int], Batch] | None = None
 
+    def longest(self) -> int:
+        most_bytes = torch.tensor([self._records.sizes[self._places.numpy()].argmax()])
+        return self.batch(most_bytes).inputs.shape[1]
+
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
         asked = numbers.tolist()
         if self._latest is None or self._latest[0] != asked:
@@ -267,6 +271,9 @@ class PackedSamples(Samples):
     def __init__(self, packs: Packs, pad: int, limit: int | None) -> None:
         self.context, self.pad, self.labels, self._packs = packs.context, pad, None, packs
         self._places = torch.arange(min(len(packs), limit or len(packs)))
+
+    def longest(self) -> int:
+        return self.context
 
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
         groups, firsts, ends = zip(*map(self._packs.piece, numbers.tolist()), strict=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import inspect
 import itertools
@@ -19,7 +20,7 @@ from thinwire.models import adapter_of, split
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.models.loading import allocate, configuration, materialise, skeleton
+from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.watched import Watched
@@ -38,6 +39,7 @@ from thinwire.settings.resumed_settings import is_kept
 from thinwire.tasks import cuts
 from thinwire.tasks.base import (
     Activations,
+    Load,
     Model,
     Tie,
     Undivided,
@@ -242,6 +244,8 @@ class Pretrained(Model):
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
         self._balance_routers()
+        self._shorter: dict[int, Pretrained] = {}
+        self._footprints: dict[tuple[int, int, bool], footprint.Footprint] = {}
         self.draws = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         if averages_parameters(config) and ties_across_ranks(config, self.ties):
             every = config.parallel.sync_every
@@ -366,16 +370,40 @@ class Pretrained(Model):
             stage.train()
         return own
 
+    def stand_in(self, index: int, device: torch.device) -> Any:
+        stage: Any = self._stages[index]
+        if device.type != "meta":
+            stage = improvise(stage, base_of(self.whole), device, *quantization(self.config))
+        return stage.train()
+
+    def shortened(self, positions: int) -> Pretrained:
+        if not 0 < positions < self.context:
+            return self
+        if positions not in self._shorter:
+            self._shorter[positions] = copy.copy(self)
+            self._shorter[positions].context = positions
+        return self._shorter[positions]
+
     def weight_bytes(self, indices: Sequence[int]) -> tuple[int, int]:
         tensors = {n: t for i in indices for n, t in self._stages[i].named_tensors().items()}
-        sizes = footprint.weight_sizes(base_of(self.whole), self.config)
         trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
-        return round(sum(sizes[name] for name in tensors)), trained
+        return round(sum(self._weight_sizes[name] for name in tensors)), trained
 
-    def activations(self, index: int, rows: int, positions: int, is_mixed: bool) -> Activations:
-        written = self.entering(1)[1:]  # by a decoder
-        both = positions, written[0].shape[1] if written else positions
-        return footprint.activations_of(self._stages[index], rows, both, self.config, is_mixed)
+    @functools.cached_property
+    def _weight_sizes(self) -> dict[str, float]:
+        return footprint.weight_sizes(base_of(self.whole), self.config)
+
+    def activations(self, index: int, load: Load) -> Activations:
+        key = index, load.positions, load.is_mixed
+        if key not in self._footprints:
+            model = self.shortened(load.positions)
+            inputs, _ = model.tensors(index, len(self._stages), 1)
+            positions = model.context, model.entering(1)[-1].shape[1]  # the latter of a decoder
+            stage = self._stages[index]
+            self._footprints[key] = footprint.Footprint(
+                stage, inputs, positions, self.config, key[2]
+            )
+        return self._footprints[key].of(load)
 
     def economize(self, stages: Sequence[Any]) -> None:
         """Compute the head in chunks, unless the run began with other arithmetic."""
@@ -418,10 +446,10 @@ class Pretrained(Model):
     def has_gradients(self, edge: int) -> bool:
         return any(x.requires_grad for x in self._crossing(1)[edge])
 
-    @functools.lru_cache(maxsize=4)  # noqa: B019  a run has one model
+    @functools.lru_cache(maxsize=16)  # noqa: B019  a run has one model
     def _crossing(self, rows: int) -> list[tuple[Tensor, ...]]:
         """Return the outputs of each stage."""
-        return [stage.arguments(*self.entering(rows))[1] for stage in self._stages]
+        return [*self._stages[-1]._crossing(self.entering(rows))][1:]
 
     def named_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:
         """With LoRA, return only the trainable tensors; the others are in the base model's

@@ -24,6 +24,7 @@ _SPLITS = ("train", "validation", "test")
 _METADATA = (
     *("context", "pad", "classes", "cut"),
     *("sha256", "source", "skipped", "whole", "notes", "left_out", "separator", "date"),
+    "prompts",
 )
 
 
@@ -38,6 +39,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
             found |= {"labels": part.labels, "ids": part.tokens.ids if with_tokens else None}
             tensors |= {f"{name}.{key}": t for key, t in found.items() if t is not None}
     metadata = {name: getattr(texts, name) for name in _METADATA}
+    metadata |= {} if with_tokens else {"prompts": ()}
     return save(tensors, metadata={"texts": json.dumps(metadata, default=vars)})
 
 

@@ -107,6 +107,9 @@ class Samples(batches.Samples):
     def __len__(self) -> int:
         return len(self._places)
 
+    def longest(self) -> int:
+        return min(self.context, in_buckets(int(self._lengths.max())))
+
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
         """``inputs`` int64 [rows, positions]; ``target`` int64 of the same shape, or [rows]."""
         lengths = self._lengths[numbers]

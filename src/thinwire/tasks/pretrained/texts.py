@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import itertools
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -29,6 +30,7 @@ from thinwire.tasks.pretrained.tags import ordered
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, joined
 
 _MANY = 10  # from this many on, whole texts are held out; otherwise the end of the joined texts is
+_BEGINNING, _SHORT = 16, 256  # tokens of a text that is to be continued, and of a short prompt
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,6 +43,7 @@ class Texts(Data):
         cut: The number of texts that were truncated to one sample.
         whole: Whether samples are packed with whole texts.
         separator: The token after which a pair of texts has its second token type.
+        prompts: The held-out prompts of ``train.examples``, each as a text and as tokens.
     """
 
     train: Part | LargePart
@@ -58,6 +61,7 @@ class Texts(Data):
     left_out: Sequence[LeftOut] = ()
     separator: int | None = None
     date: str | None = None
+    prompts: Sequence[tuple[str, list[int]]] = ()
 
     @property
     def names(self) -> Sequence[str]:  # type: ignore[override]
@@ -149,7 +153,33 @@ def load(
         left_out(config, found, maker.tokenizer),
         separator_of(maker.tokenizer.own) if is_pair(found.train[0].content) else None,
         maker.tokenizer.date,
+        _prompts(config, maker.tokenizer, validation, held),
     )
+
+
+def _prompts(
+    config: Config, tokenizer: Tokenizer, records: Sequence[Record] | None, held: Part
+) -> list[tuple[str, list[int]]]:
+    """Return held-out chats up to their first answer, or the beginnings of held-out texts.
+
+    Short ones are preferred, since all their logits are computed.
+    """
+    prompts, count = [], config.train.examples
+    beginnings = [] if records or not count else [*held.tokens.ids.tensor_split(count)]
+    for record in itertools.islice(records or (), 10 * count):
+        tokens = tokenizer.continued([record], "completion" if record.exchange else "assistant")
+        if isinstance(record.content, str):
+            beginnings.append(tokens.ids)
+        elif tokens.counts is not None and (first := int(tokens.counts.int().argmax())):
+            asked = itertools.takewhile(
+                lambda message: message["role"] != ASSISTANT, record.content
+            )
+            prompts.append(
+                (str([{"content": ""}, *asked][-1]["content"]), tokens.ids[:first].tolist())
+            )
+    starts = (ids[: min(_BEGINNING, len(ids) // 2)].tolist() for ids in beginnings)
+    prompts += [(tokenizer.own.decode(ids, skip_special_tokens=True), ids) for ids in starts if ids]
+    return sorted(prompts, key=lambda prompt: max(len(prompt[1]), _SHORT))[:count]
 
 
 def loss_note(config: Config, found: Records) -> list[str]:

@@ -73,7 +73,8 @@ class Vision(Task):
                 f"{counted(stages, 'stage')} but {kind} has {blocks} blocks: a stage needs a "
                 "block; lower --nproc or --pipeline.stages, or choose a deeper --model.kind"
             )
-        batch, parts = config.replica_batch, config.pipeline.microbatches
+        fewest = config.shares.index(batch := min(config.shares))
+        parts = config.microbatches_of(fewest)
         if parts <= batch < self.least_rows * parts:
             raise ConfigError(
                 f"train.batch {config.train.batch} in {counted(parts, 'micro-batch')} leaves one "

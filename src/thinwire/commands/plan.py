@@ -3,7 +3,6 @@ results."""
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import subprocess
@@ -15,17 +14,18 @@ from typing import Any
 from thinwire.commands.arguments import in_file, read_settings
 from thinwire.console.errors import ConfigError
 from thinwire.console.screen import console, say, waiting
-from thinwire.console.words import shell_line
+from thinwire.console.words import listed, shell_line
 from thinwire.launch.mistakes import telling
 from thinwire.planning.machine import check_machine
 from thinwire.resolving.resolve import resolve
 from thinwire.settings.by_name import build
-from thinwire.settings.config import BY_REPLICAS, Config, PlanConfig
+from thinwire.settings.config import Config
+from thinwire.units import bytes_text
 
 _EXAMPLES = """examples:
   thinwire plan run.toml                            two machines on the link of the settings
   thinwire plan run.toml --links links.toml         machines and links of a file
-  thinwire plan run.toml --links measured --nproc 2 measured first, as by thinwire doctor
+  thinwire plan run.toml --links measured --nproc 2  measured first, as by thinwire doctor
   thinwire plan run.toml --address office           two machines, measured: type it on both
 """
 _OPTIONS = {
@@ -42,14 +42,19 @@ _DEFAULTS = {
     "pipeline.stages_per_rank": None,
     "pipeline.cuts": None,
     "plan.edges": None,
+    "parallel.shares": None,
+    "pipeline.ahead": None,
 }
+_COMMON = ("model.path", "data.path", "lora.rank", "train.batch", "model.context", "device", "json")
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire plan`` with these arguments and return its exit code. Raises ConfigError."""
     description = "Find out on which machines to train a model, and how, before anything is run."
     with telling(arguments):
-        path, values, options = read_settings(arguments, "plan", description, _EXAMPLES, _OPTIONS)
+        path, values, options = read_settings(
+            arguments, "plan", description, _EXAMPLES, _OPTIONS, common=_COMMON
+        )
         links = options.get("links")
         if links not in (None, _MEASURED) and not Path(links).exists():  # torch takes seconds
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
@@ -82,52 +87,34 @@ def _plan(
     measured: dict[str, Any] | None,
     arguments: Sequence[str],
 ) -> int:
-    import torch
-
     from thinwire.plan import report, sites
-    from thinwire.plan.search import Search
-    from thinwire.plan.work import work_of
-    from thinwire.planning.choosing import planned
-    from thinwire.tasks.registry import task_of
-    from thinwire.train.threads import idle_threads
+    from thinwire.plan.described import searched
 
-    screen, aside = console(to_stderr=config.json), console(to_stderr=True)
-
-    note = functools.partial(say, aside, whole=True)
+    screen = console(to_stderr=config.json)
     if links is None:
         machines = sites.of_config(config)
     elif measured is not None:
         machines = sites.of_measured(measured)
     else:
         machines, measured = sites.read(Path(links))
-    torch.set_num_threads(config.threads or min(torch.get_num_threads(), idle_threads(config)))
     busy_note = _busy_note(config) if measured is None else None
-    with waiting(aside, "reading the data and the model …"):
-        data = task_of(config).load(config)
-        plan = planned(config, data, note).plan
-        work = work_of(config, data, note, measured)
-    gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
-    search = Search(work, machines, _compressed_plans(plan, config.train.epochs), gradients)
-    candidates = search.ways(note)
-    if not candidates:
-        needed = work.memory(work.batch / work.microbatches, range(len(work.blocks)), 1)
-        most = max(site.memory for site in machines.sites)
-        raise ConfigError(
-            f"no machine has the memory for this model, alone or with others: it needs "
-            f"{needed / 1e9:.3g} GB in all, and the largest machine has {most / 1e9:.3g}"
-        )
-    best = search.chosen(candidates)
+    with waiting(console(to_stderr=True), "reading the data, and timing the model …"):
+        search, changes = searched(config, settings, machines, measured)
+        best = search.chosen(candidates := search.ways())
     if config.json:
-        print(json.dumps(report.document(work, machines, candidates, best), indent=1))
-    else:
-        replaced = ("links", "json", "machines", "address", *best.settings)
-        repeated = _without_options(arguments, *replaced)
-        repeated += _resets(settings, best.settings)
-        report.show(screen, machines, candidates, best, shell_line(*repeated))
-        if config.lora.rank is not None and len(machines.sites) > 1:
-            screen.print(report.on_adapters(work, candidates, config.model.dtype), soft_wrap=True)
-        if busy_note is not None:
-            say(screen, busy_note, whole=True)
+        print(json.dumps(report.document(search, candidates, best, changes), indent=1))
+        return 0
+    replaced = "links", "json", "machines", "address", "nproc", *best.settings, *changes
+    repeated = [*_without_options(arguments, *replaced), *_resets(settings, best.settings)]
+    repeated += [word for name, value in changes.items() for word in (f"--{name}", str(value))]
+    report.show(screen, machines, candidates, best, shell_line(*repeated))
+    needs = [bytes_text(need.total) for need in search.balancer.needs(best)]
+    dtype = changes.get("model.dtype", config.model.dtype)
+    say(screen, f"It needs about {listed(needs)} of memory, with {dtype} weights.")
+    if config.lora.rank is not None and len(machines.sites) > 1:
+        say(screen, report.on_adapters(search.work, candidates, dtype), whole=True)
+    if busy_note is not None:
+        say(screen, busy_note, whole=True)
     return 0
 
 
@@ -144,16 +131,6 @@ def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:
         raise ConfigError("the links could not be measured")
     document: dict[str, Any] = json.loads(process.stdout or "{}")
     return document
-
-
-def _compressed_plans(plan: PlanConfig, epochs: int) -> list[tuple[str, str]]:
-    """Return the compressed plans to try, including that of the run."""
-    import thinwire as tw
-
-    if plan.forward == "off":
-        return [(tw.default_forward(epochs), "int8")]
-    plans = [(plan.forward, "int8"), (plan.forward, "int4")]
-    return list(dict.fromkeys([*plans, (plan.forward, plan.backward)]))
 
 
 def _resets(requested: Mapping[str, Any], settings: Mapping[str, Any]) -> Iterator[str]:

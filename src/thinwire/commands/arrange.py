@@ -1,0 +1,107 @@
+"""``--arrange auto``: measure the machines of a run, and choose how they share the work."""
+
+from __future__ import annotations
+
+import dataclasses
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from thinwire.checkpoint.metrics import write_json
+from thinwire.console.screen import say, waiting
+from thinwire.launch import packing, preparing
+from thinwire.launch.requests import ARRANGED, ArrangeRequest
+from thinwire.pipeline.single_process import own_group
+from thinwire.plan import fitting, report, survey
+from thinwire.plan.candidates import Candidate, Fixed
+from thinwire.plan.search import Search
+from thinwire.plan.sites import Sites
+from thinwire.plan.work import MachineCosts
+from thinwire.resolving.replication import expanded
+from thinwire.resolving.resolve import Launcher, resolve
+from thinwire.settings import by_name
+from thinwire.settings.config import BY_REPLICAS, Config, Typed
+from thinwire.tasks.base import Data
+from thinwire.train.place import RankPlace
+
+
+def arrange(
+    config: Config,
+    data: Data,
+    place: RankPlace,
+    folder: Path,
+    request: ArrangeRequest,
+    screen: Console,
+) -> None:
+    """Write the settings of the fastest arrangement to the first rank's ``folder`` (collective).
+
+    Raises:
+        ConfigError: The run does not fit.
+    """
+    given = request.values | {"link.rate": Typed(config.link.rate)}
+    asked = expanded(
+        by_name.build(given | {"model.kind": config.model.kind, "model.path": config.model.path})
+    )
+    fixed = Fixed.by(given | {"parallel.sync_every": asked.parallel.sync_every}, starter=True)
+    for line in request.lines:
+        say(screen, line, whole=True)
+    with waiting(screen, "measuring the machines …"):
+        sites, ram = survey.machines(config)
+        config, why = _with_first_dtype(config, request, sites)
+        found = fitting.fitted(config, data, sites, fixed, "model.dtype" not in given)
+        sites = survey.with_times(sites, found, place.rank)
+        sites = fitting.for_precision(survey.with_links(sites, config, place.rank), found.config)
+    with own_group() as group:
+        if place.rank:
+            return
+        is_fixed = bool({"plan.forward", "plan.backward"} & given.keys())
+        plans = fitting.plans_of(config, data, found.work, ram, is_fixed)
+        plans = plans if is_fixed else plans[1:]  # torch's own operations pad every batch.
+        gradients = None if asked.plan.gradients == BY_REPLICAS else asked.plan.gradients
+        costs = MachineCosts(found.work, group)
+        search = Search(found.work, sites, plans, gradients, fixed, costs)
+        best = search.chosen(candidates := search.ways())
+        anywhere = Search(found.work, sites, plans, gradients, fixed._replace(starter=False), costs)
+        note = report.better_start(anywhere, best) if len(sites.machines) > 1 else None
+    dtype = found.config.model.dtype
+    why = why if dtype == config.model.dtype else "nothing wider fits"
+    weights = f"{dtype} weights{f' ({why})' * bool(why)}"
+    for line in filter(None, (*report.choices(search, candidates, best, weights), note)):
+        say(screen, line, whole=True)
+    chosen = {by_name.ALIASES.get(name, name): value for name, value in best.settings.items()}
+    chosen.pop("parallel.sync_every", None)  # The user has given it, in one of two ways.
+    values = chosen | given | fitting.changes_of(config, found, given)
+    values |= {"pipeline.microbatches": best.microbatches}
+    write_json(folder / ARRANGED, _result(values, request, sites, best))
+
+
+def _with_first_dtype(config: Config, request: ArrangeRequest, sites: Sites) -> tuple[Config, str]:
+    """Return the settings with the dtype to try first, and the reason unless it is the default."""
+    accelerators = [site for site in sites.sites if site.device != "cpu"]
+    is_open = request.prefers_bf16 and config.lora.rank and "model.dtype" not in request.values
+    if not (is_open and accelerators and all(site.has_bf16 for site in accelerators)):
+        return config, ""
+    model = dataclasses.replace(config.model, dtype="bfloat16")
+    return dataclasses.replace(config.draft(), model=model), "the GPUs support it"
+
+
+def _result(
+    values: dict[str, Any], request: ArrangeRequest, sites: Sites, best: Candidate
+) -> dict[str, Any]:
+    """Return the ``settings``; for ``start`` also the ``order`` of the machines, and the ``stages``
+    that are sent to them."""
+    machines = best.machines(sites)
+    if "machines" not in values:
+        return {"settings": values | {"nproc": machines[0]}}
+    values |= {"machines": len(machines), "nprocs": ",".join(map(str, machines.values()))}
+    with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
+        config = resolve(by_name.build(values), Launcher(nodes=len(machines)))
+        config = preparing.with_plan(config, Path(name))
+        stages = (
+            packing.plan(config, request.sent[0], request.sent[1], Path(name))
+            if request.sent
+            else None
+        )
+    return {"settings": by_name.values_of(config), "order": [*machines], "stages": stages}

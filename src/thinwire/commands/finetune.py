@@ -1,0 +1,163 @@
+"""``thinwire finetune``: ``train`` or ``start`` with the usual defaults for fine-tuning."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+import re
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.commands import start_join
+from thinwire.commands.arguments import in_file, operands, read_settings
+from thinwire.console.screen import console, say, waiting
+from thinwire.console.words import shell_line
+from thinwire.data import files
+from thinwire.errors import DataError
+from thinwire.launch import local, preparing, processes
+from thinwire.launch.requests import ARRANGED, ArrangeRequest
+from thinwire.resolving import consistency
+from thinwire.settings import by_name, resumed_settings, spelling
+from thinwire.settings.config import ConfigError
+from thinwire.settings.resumed_settings import KEPT
+
+_USAGE = "thinwire finetune MODEL DATA [options]"
+_DESCRIPTION = (
+    "Fine-tune MODEL, a folder or an id on the Hugging Face hub, on DATA, such as a\n"
+    "file of chats. It takes all options of thinwire train and thinwire start."
+)
+_EXAMPLES = """examples:
+  thinwire finetune HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
+  thinwire finetune Qwen/Qwen3-8B chats.jsonl --nodes 2   shows the line for the other machine
+  thinwire finetune --resume runs/one
+"""
+_OPTIONS = start_join.OPTIONS | {
+    "nodes": "the number of machines, this one included (default 1)",
+    "send": "data, model or data,model: let machines fetch what they lack of these (default: the "
+    "data, and the model if it is a folder)",
+    "arrange": "auto (the default): measure the machines, and choose how they share the work; "
+    "none: take the settings as they are",
+}
+_COMMON = {
+    "out": "",
+    "train.epochs": "The number of passes over the data. Default: 3, and fewer for large data",
+    "train.batch": "The samples of one step. Default: up to 16, as gives 60 steps or more",
+    "train.lr": "The peak learning rate. Default: 2e-4",
+    "lora.rank": "The rank of the LoRA adapters; none trains all weights. Default: 16",
+    "model.context": "The maximum length of a sample in tokens. Default: that of the longest",
+    "device": "cpu, cuda, cuda:N, mps or xpu. Default: an accelerator if there is one",
+}
+_OF_MEETING = ("send", "via", "listen")
+
+
+def finetune(arguments: Sequence[str]) -> int:
+    """Run ``thinwire finetune`` with these arguments, and return its exit code."""
+    named, arguments = operands(arguments, 2, _OPTIONS)
+    path, values, own = read_settings(
+        arguments, "finetune", _DESCRIPTION, _EXAMPLES, _OPTIONS, common=_COMMON, usage=_USAGE
+    )
+    if "resume" in own:
+        if named or path:
+            raise ConfigError(f"--resume has the run's own settings; leave {(*named, path)[0]} out")
+        start_join.arranges(own, values)
+        return _resume(Path(own["resume"]), values, own)
+    values = _with_operands(in_file(path, values), named)
+    nodes = start_join.nodes_of(own.setdefault("nodes", str(values.pop("machines", None) or 1)))
+    if nodes == 1 and (names := [n for n in (*_OF_MEETING, "address") if n in own or n in values]):
+        raise ConfigError(f"--{names[0]} is for several machines; set --nodes to their number")
+    if local.under_torchrun():
+        raise ConfigError("thinwire finetune starts its own processes; run it without torchrun")
+    layout = start_join.laid_out(values)
+    own.setdefault("arrange", "none" if layout else "auto")
+    is_arranged = start_join.arranges(own, values)
+    values, lines = _preset(values, is_arranged)
+    lines += [f"arrangement: none, since --{layout} is given"] if layout else []
+    for line in () if is_arranged else lines:
+        say(console(bool(values.get("json"))), line, whole=True)
+    request = ArrangeRequest(values, prefers_bf16=True, lines=lines) if is_arranged else None
+    if nodes > 1:
+        own.setdefault("send", "data,model" if Path(values["model.path"]).is_dir() else "data")
+        code = start_join.lead(values, own, request)
+    else:
+        code = _alone({"link.rate": "none"} | values, request)
+    return _concluded(code, Path(values["out"]), values)
+
+
+def _with_operands(values: dict[str, Any], named: Sequence[str]) -> dict[str, Any]:
+    """Return the settings with MODEL and DATA, which options may have given instead."""
+    names = ["model.path", "data.path"]
+    if len(named) < len(names):
+        has_data = values.get("data.path") or values.get("data.mix")
+        names = ["model.path"] * (not values.get("model.path")) + ["data.path"] * (not has_data)
+    if len(named) != len(names):
+        raise ConfigError(
+            "name a model and its data, as in: thinwire finetune "
+            "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl"
+        )
+    values = values | dict(zip(names, named, strict=True))
+    if Path(values["model.path"]).is_file():
+        raise ConfigError(
+            f"{values['model.path']} is a file, but MODEL is a folder or an id on the hub; write "
+            "the model first, and then the data"
+        )
+    try:
+        if values.get("data.path"):
+            files.check(values["data.path"])  # before the slow import of torch
+    except DataError as error:
+        raise ConfigError(str(error)) from None
+    return values
+
+
+def _preset(given: dict[str, Any], is_arranged: bool) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings with the preset's defaults, and the lines that explain these."""
+    name = re.sub(r"[^\w.]+", "-", Path(given["model.path"]).absolute().name)[:40]
+    out = Path("runs", f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{name}")
+    given = {"device": "auto"} | given | {"out": given.get("out") or str(out)}
+    screen = console(bool(given.get("json")))
+    processes.preload(["numpy"])  # without its threads, so that this process can fork
+    with waiting(screen, "loading torch …"), processes.importing():
+        consistency.check_out(config := by_name.build({"lora.rank": 16} | given))
+        processes.preload(preparing.modules_of(config))
+        from thinwire.planning.preset import preset
+    with waiting(screen, "reading the data …"):
+        defaults, lines = processes.apart(lambda: preset(given, is_arranged))
+    return defaults | given, lines
+
+
+def _alone(values: dict[str, Any], request: ArrangeRequest | None) -> int:
+    if request is not None:
+        request = ArrangeRequest(values, request.prefers_bf16, request.lines)
+        with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
+            if code := local.run(by_name.build(request.of_survey), Path(name), request):
+                return code
+            values = json.loads(Path(name, ARRANGED).read_bytes())["settings"]
+    return local.run(by_name.build(values))
+
+
+def _resume(folder: Path, values: dict[str, Any], own: dict[str, str]) -> int:
+    resumed_settings.evaluated(folder, {})  # which refuses what is no run folder
+    stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
+    if start_join.nodes_of(own.get("nodes") or str(stored.get("machines") or 1)) > 1:
+        own.setdefault(
+            "send", "data,model" if Path(stored.get("model.path", "")).is_dir() else "data"
+        )
+        code = start_join.lead(values, own)
+    else:
+        code = local.run(resumed_settings.resumed(folder, values, None), folder)
+    return _concluded(code, folder, values)
+
+
+def _concluded(code: int, folder: Path, values: Mapping[str, Any]) -> int:
+    """Say how the model of a complete run gets into Ollama, if it can."""
+    from thinwire.tasks.pretrained.gguf import can_export
+
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        if not code and can_export(
+            json.loads((folder / KEPT / "config.json").read_bytes())["model_type"]
+        ):
+            line = shell_line("thinwire", "export", str(folder), "--to", "gguf")
+            say(console(bool(values.get("json"))), f"for Ollama and llama.cpp: {line}", whole=True)
+    return code

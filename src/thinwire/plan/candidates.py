@@ -1,0 +1,139 @@
+"""An arrangement of a run on machines, and what the user has fixed of it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from thinwire.plan.sites import Sites
+
+OFF = ("off", "off")
+
+
+class Layout(NamedTuple):
+    """The sites in the order of their ranks; those of one replica follow each other."""
+
+    order: tuple[int, ...]
+    replicas: int = 1
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks in one replica."""
+        return len(self.order) // self.replicas
+
+    def of_replica(self, replica: int) -> tuple[int, ...]:
+        """Return the sites of a replica."""
+        return self.order[replica * self.ranks : (replica + 1) * self.ranks]
+
+
+class Fixed(NamedTuple):
+    """The choices that are made already; None leaves one open.
+
+    Attributes:
+        every: The number of local steps between two exchanges of replicas.
+        starter: Whether the first machine has the first ranks, as under ``thinwire start``.
+    """
+
+    microbatches: int | None = None
+    recompute: bool | None = None
+    offload: bool = False
+    schedule: str | None = None
+    ahead: int | None = None
+    replicas: int | None = None
+    every: int | None = None
+    starter: bool = False
+
+    @classmethod
+    def by(cls, given: Mapping[str, Any], starter: bool = False) -> Fixed:
+        """Return what the ``given`` settings fix."""
+        microbatches, offload = given.get("pipeline.microbatches"), bool(given.get("train.offload"))
+        schedule = given.get("pipeline.schedule", "default")
+        return cls(
+            microbatches and microbatches * given.get("train.accumulate", 1),
+            offload or given.get("train.recompute"),
+            offload,
+            None if schedule == "default" else schedule,
+            given.get("pipeline.ahead"),
+            given.get("parallel.data"),
+            given.get("parallel.sync_every"),
+            starter,
+        )
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """An arrangement and its simulated costs.
+
+    Attributes:
+        microbatches: The micro-batches of the replica with the largest share.
+        shares: The samples of a step in each replica.
+        stops: The number of blocks before the end of each stage.
+        ahead: The depth of ``Ahead1F1B``.
+        every: The steps between two exchanges of the replicas, or 0 for a single replica.
+        missing: The bytes that its devices lack, added up.
+        step: The seconds of a step; ``seconds`` and ``nbytes`` are those of the whole run.
+        bytes_share: The fraction of a step that waits for bandwidth.
+        latency_share: The fraction that waits for latency.
+    """
+
+    layout: Layout
+    schedule: str
+    microbatches: int
+    shares: tuple[int, ...]
+    stops: tuple[int, ...]
+    recompute: bool = False
+    ahead: int | None = None
+    plan: tuple[str, str] = OFF
+    gradients: str = ""
+    every: int = 0
+    missing: float = 0.0
+    step: float = math.inf
+    seconds: float = math.inf
+    nbytes: float = 0.0
+    bytes_share: float = 0.0
+    latency_share: float = 0.0
+
+    @property
+    def cuts(self) -> tuple[int, ...]:
+        """The number of blocks before each cut."""
+        return self.stops[:-1]
+
+    @property
+    def kind(self) -> str:
+        """The kind of parallelism, as reports name it."""
+        if len(self.layout.order) == 1:
+            return "one machine"
+        if self.layout.replicas == 1:
+            return "pipeline"
+        name = "local steps" if self.every > 1 else "data parallel"
+        return name if self.layout.ranks == 1 else f"{name} × pipeline"
+
+    def microbatches_of(self, replica: int) -> int:
+        """Return the micro-batches of a replica, as ``Config.microbatches_of`` does."""
+        if self.cuts:
+            return self.microbatches
+        return -(-self.microbatches * self.shares[replica] // max(self.shares))
+
+    def machines(self, sites: Sites) -> dict[int, int]:
+        """Return the number of processes of each machine that takes part, in their order."""
+        numbers = {site: k for k, machine in enumerate(sites.machines) for site in machine}
+        return {numbers[site]: sites.sites[site].index + 1 for site in self.layout.order}
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The options with which a run follows this arrangement, apart from its processes."""
+        settings: dict[str, Any] = {"pipeline.microbatches": self.microbatches}
+        settings |= {"train.recompute": True} if self.recompute else {}
+        if self.cuts:
+            settings |= {"pipeline.schedule": self.schedule}
+            settings |= {"pipeline.ahead": self.ahead} if self.ahead else {}
+            settings |= {"pipeline.cuts": ",".join(map(str, self.cuts))}
+            settings |= {"forward": self.plan[0], "backward": self.plan[1]}
+        if self.layout.replicas > 1:
+            settings |= {"parallel.data": self.layout.replicas, "gradients": self.gradients}
+            if len({*self.shares}) > 1:
+                settings |= {"parallel.shares": ",".join(map(str, self.shares))}
+            settings |= {"parallel.sync_every": self.every} if self.every > 1 else {}
+        return settings

@@ -1,0 +1,101 @@
+"""The answers to a few held-out prompts before and after training, for ``train.examples``."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Any
+
+import torch
+from rich.console import Console
+
+import thinwire as tw
+from thinwire.checkpoint import run_folder
+from thinwire.console.screen import say, waiting
+from thinwire.models import TextGenerator
+from thinwire.models.cut_search import evaluating
+from thinwire.network.sealed.group import transport_of
+from thinwire.tasks.pretrained.texts import Texts
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.train.build import Run
+
+_TOKENS = 48
+_SECONDS = 30.0  # for all answers together, since other replicas wait meanwhile
+
+
+class Examples:
+    """Generates with the stages of the first replica. Creating it is collective."""
+
+    def __init__(self, run: Run, folder: run_folder.RunFolder, screen: Console) -> None:
+        self._run, self._folder, self._screen = run, folder, screen
+        self._transport: tw.Transport | None = None
+        if run.config.train.examples and (obstacle := _obstacle(run)):
+            say(screen, f"note: no answers are shown, since {obstacle}; use thinwire generate")
+        elif run.config.train.examples:
+            deadline = run.config.pipeline.first_deadline
+            is_alone = run.config.ranks == 1
+            self._transport = (
+                tw.MemoryTransport()
+                if is_alone
+                else transport_of(run.place.pipeline_ranks, deadline)
+            )
+
+    def begin(self, step: int) -> None:
+        """Before the first step, keep the answers in the run folder (collective in a pipeline)."""
+        with waiting(self._screen, "answering held-out prompts …"):
+            answers = {} if step else self._answers()
+        if answers:
+            self._folder.note(answers=answers)
+
+    def conclude(self) -> list[dict[str, Any]]:
+        """Return the prompts with both answers, on the first rank (collective in a pipeline)."""
+        after = self._answers()
+        if self._transport is not None:
+            self._transport.close()
+        before = run_folder.read(self._folder.folder).get("answers") if after else None
+        before = before if isinstance(before, dict) else {}
+        return [{"prompt": p, "before": before.get(p), "after": text} for p, text in after.items()]
+
+    def _answers(self) -> dict[str, str]:
+        """Return the greedy answer to each prompt; the ranks behind the first only serve it."""
+        run, answers = self._run, dict[str, str]()
+        if self._transport is None or run.place.shard:
+            return answers
+        stage: Any = run.stages[0]
+        deadline = run.config.pipeline.first_deadline
+        generator = TextGenerator(stage, self._transport, "raw", deadline=deadline)
+        with evaluating(stage), contextlib.closing(generator):
+            if run.place.position:
+                generator.serve()
+                return answers
+            assert isinstance(run.data, Texts)
+            tokenizer, prompts = Tokenizer.of(run.config), run.data.prompts
+            ends = {end for end in (tokenizer.end, tokenizer.end_of_turn) if end is not None}
+            limit = getattr(
+                stage._whole_config.get_text_config(), "max_position_embeddings", 1 << 30
+            )
+            for prompt, ids in prompts:
+                most, end, tokens = (
+                    min(_TOKENS, limit - len(ids)),
+                    time.monotonic() + _SECONDS / len(prompts),
+                    [],
+                )
+                with contextlib.closing(generator.tokens(torch.tensor(ids), most, ends)) as stream:
+                    for token in stream:
+                        tokens.append(token.id)
+                        if time.monotonic() > end:
+                            break
+                text = tokenizer.own.decode(tokens, skip_special_tokens=True).strip()
+                answers[prompt] = text if ends & {*tokens} else f"{text} …"
+        return answers
+
+
+def _obstacle(run: Run) -> str | None:
+    stage: Any = run.stages[0]
+    if len(run.stages) > 1:
+        return "a process has several stages"
+    try:
+        stage.new_cache()
+    except ValueError as error:
+        return str(error)
+    return None
