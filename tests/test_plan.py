@@ -13,28 +13,31 @@ import pytest
 from tests.forks import done
 from thinwire.cli import main
 from thinwire.plan import sites
+from thinwire.plan.candidates import OFF, Fixed
 from thinwire.plan.report import commands, duration, verdict
-from thinwire.plan.search import OFF, Search
+from thinwire.plan.search import EXACT, Search
 from thinwire.plan.sites import Site, Sites
-from thinwire.plan.work import BlockWork, Work
+from thinwire.plan.work import BlockWork, Timing, Work
 from thinwire.settings.config import ConfigError
+from thinwire.tasks.base import Activations
+
+
+def activations(load):
+    kept = load.rows * 1.25e6
+    return Activations(kept / 10, 0, kept) if load.recomputes else Activations(kept)
+
 
 #: 60 ms a sample forward, 120 backward; 0.5 MB a sample across a cut; 10 million parameters.
-WORK = Work(
-    [BlockWork((0.0, 0.0), (0.0075, 0.015), 1_250_000, 1.25e6, (256, 512))] * 8,
-    batch=16,
-    microbatches=8,
-    steps=1000,
-    first_steps=100,
-)
+TIMES = [Timing((0.0, 0.0), (0.0075, 0.015))] * 8
+WORK = Work([BlockWork(1_250_000, 5_000_000, (256, 512), activations)] * 8, 16, 1000, 100)
 PLANS = [("delta(int4)", "int8"), ("delta(int4)", "int4")]
 
 
-def best(*machines: Site, latency: float = 0.005, work: Work = WORK) -> tuple[Any, Any, Sites]:
+def best(*machines: Site, latency=0.005, work=WORK, plans=(*EXACT, *PLANS), **fixed):
     """The way that is chosen, all ways, and the machines."""
     found = Sites(machines, [[latency * (a is not b) for b in machines] for a in machines])
-    search = Search(work, found, PLANS)
-    ways = search.ways(lambda line: None)
+    search = Search(work, found.having(times=TIMES), plans, fixed=Fixed(**fixed))
+    ways = search.ways()
     return search.chosen(ways), ways, found
 
 
@@ -65,13 +68,15 @@ def test_a_model_that_fits_nowhere_is_cut() -> None:
     size = 16 * WORK.parameters
     way, ways, _ = best(*(Site(name, 20e6, 20e6, memory=0.7 * size) for name in "ab"))
     assert {one.kind for one in ways} == {"pipeline"}
-    assert way.settings["nproc"] == 2
+    assert len(way.layout.order) == 2
 
 
 def test_a_pipeline_that_shares_a_large_matrix_has_both_of_its_ends_in_one_process() -> None:
     size = 16 * WORK.parameters
-    work = dataclasses.replace(WORK, ties=[(50257, 768)])
-    machines = [Site(name, 20e6, 20e6, memory=0.7 * size) for name in "ab"]
+    end = WORK.blocks[0]._replace(parameters=40_000_000, weights=160_000_000)
+    work = dataclasses.replace(WORK, blocks=[end, *WORK.blocks[2:], end], ties=[(50257, 768)])
+    work = dataclasses.replace(work, shared=4 * 50257 * 768)
+    machines = [Site(name, 20e6, 20e6, memory=0.7 * size + 16 * 50257 * 768) for name in "ab"]
     way, ways, _ = best(*machines, work=work)
     assert way.settings["pipeline.schedule"] == "V1F1B"
     assert {one.schedule for one in ways} == {"V1F1B"}  # whatever the links send
@@ -81,8 +86,7 @@ def test_the_end_with_the_slow_uplink_sends_the_smaller_messages() -> None:
     """Activations have four bits here, gradients eight."""
     plans = [PLANS[0]]
     machines = (Site("home", up=10e6, down=100e6), Site("office", up=100e6, down=100e6))
-    found = Sites(machines, [[0, 0.005], [0.005, 0]])
-    ways = Search(WORK, found, plans).ways(lambda line: None)
+    _, ways, _ = best(*machines, plans=plans)
     coded = [way for way in ways if way.kind == "pipeline" and way.plan == plans[0]]
     assert coded[0].layout.order == (0, 1)
 
@@ -154,7 +158,8 @@ def test_the_command_plans_a_run_of_the_product(
     found = json.loads(capfd.readouterr().out)
     kinds = {way["kind"] for way in found["ways"]}
     assert {"one machine", "pipeline", "data parallel", "local steps"} <= kinds
-    assert found["best"]["hours"] <= 1.02 * min(way["hours"] for way in found["ways"])
+    each_step = [way["hours"] for way in found["ways"] if way["kind"] != "local steps"]
+    assert found["best"]["hours"] <= 1.02 * min(each_step)
     assert main(["plan", "--links", str(tmp_path / "none.toml")]) == 2
     assert "can't read" in capfd.readouterr().err
 
@@ -241,9 +246,30 @@ def test_what_is_not_told_of_a_network_is_asked_for(text: str, says: str, tmp_pa
 def test_printed_commands_repeat_what_was_asked_for() -> None:
     way, _, found = best(*(Site(name, 20e6, 20e6) for name in "ab"))
     lines = commands(found, way, "run.toml --threads 1")
-    assert lines[0].startswith("on a and b: thinwire train run.toml --threads 1 --pipeline")
-    assert lines[0].endswith(" --address HOST")
-    assert lines[1].endswith("by which the others reach a")
+    assert lines[0].startswith("on a: thinwire start run.toml --threads 1 --pipeline")
+    assert lines[0].endswith(" --nodes 2")
+    assert lines[1].startswith("on b: the line with thinwire join")
+
+
+def test_replicas_share_a_batch_by_their_speed() -> None:
+    machines = Site("slow", 1e11, 1e11), Site("fast", 1e11, 1e11, speed=3)
+    way, _, _ = best(*machines, latency=1e-5)
+    assert (way.kind, way.settings["parallel.shares"]) == ("data parallel", "4,12")
+
+
+def test_checkpointing_is_used_only_where_memory_needs_it() -> None:
+    work, size = dataclasses.replace(WORK, can_recompute=True), 16 * WORK.parameters
+    assert not best(Site("large", memory=size + 11e6), work=work)[0].recompute
+    assert best(Site("small", memory=size + 5e6), work=work)[0].recompute
+
+
+def test_a_machine_brings_all_its_devices_and_the_starter_comes_first() -> None:
+    size = 16 * WORK.parameters
+    machines = [
+        Site(n, 1e9, 1e9, memory=0.5 * size, index=k) for n, k in zip("abc", (0, 0, 1), strict=True)
+    ]
+    way, _, found = best(*machines, starter=True)
+    assert [*way.machines(found).items()] == [(0, 1), (1, 2)]
 
 
 @pytest.mark.parametrize(
