@@ -31,22 +31,23 @@ _ADAM = 8  # bytes of state for a parameter
 
 @dataclasses.dataclass(frozen=True)
 class Need:
-    """The bytes that one process needs on its device."""
+    """The bytes that one process needs on its device; ``runtime`` are its libraries, in RAM."""
 
     weights: int
     gradients: int
     optimizer: int
     activations: int = 0
+    runtime: int = 0
 
     @property
     def total(self) -> int:
-        return self.weights + self.gradients + self.optimizer + self.activations
+        return self.weights + self.gradients + self.optimizer + self.activations + self.runtime
 
     def __add__(self, other: Need) -> Need:
         return Need(*map(sum, zip(*map(dataclasses.astuple, (self, other)), strict=True)))
 
     def __str__(self) -> str:
-        names = "weights", "gradients", "optimizer state", "activations"
+        names = "weights", "gradients", "optimizer state", "activations", "runtime"
         sizes = zip(names, dataclasses.astuple(self), strict=True)
         parts = ", ".join(f"{name} {bytes_text(size)}" for name, size in sizes if size)
         return f"{bytes_text(self.total)} ({parts})"
@@ -260,6 +261,8 @@ def announced(
     if model.weight_bytes([]) is None:
         return None
     need = _checked(config, model, ranks, samples.extent(config.replica_batch))[rank]
+    if config.is_on_cpu:
+        need = dataclasses.replace(need, runtime=resident_memory()[0])
     line = _line(config, rank, ranks.index(rank), need)
     line += f"; {bytes_text(kept)} of references in RAM" if kept else ""
     for text in dict.fromkeys(gather_json(line)):

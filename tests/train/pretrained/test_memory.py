@@ -69,7 +69,7 @@ def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, mon
         runs.run(0, 1, words, str(tmp_path / "run"))
         (facts,) = json.loads((tmp_path / "run/summary.json").read_text())["memory"]
         estimate = facts["estimate"]
-        room = sum(estimate.values()) - estimate["activations"] // 2
+        room = sum(estimate.values()) - estimate["runtime"] - estimate["activations"] // 2
         monkeypatch.setattr(memory, "physical_memory", lambda: room)
         refusal = runs.run(0, 1, words, str(tmp_path / "other")).how
     assert re.search(r"does not fit.*--train\.recompute", refusal)

@@ -24,8 +24,9 @@ from thinwire.tasks.pretrained.adapters import block_of
 #: A block keeps about as many values as enter and leave its matrices. These are the bytes for each,
 #: and those that its backward pass adds, in float32 and in half precision, as measured on Qwen3.
 _KEPT, _BACKWARD = {False: 4.0, True: 2.8}, {False: 2.0, True: 1.7}
+_KEPT_NARROW = 2.3  # without autocast, apart from the inputs of adapters
 _ALL_LEARN = 1.25  # times as much is kept for the gradients of all weights
-_SCRATCH = 25e6  # bytes in which quantized rows are widened
+_SCRATCH = 35e6  # bytes in which the forward and the backward thread widen quantized rows
 _COPIES_OF_LOGITS = 4  # the logits, their log-softmax, and the gradients of both
 
 
@@ -50,6 +51,7 @@ class Footprint:
         positions: The tokens of a sample that enter the model, and those of its decoder.
         config: The run's settings.
         is_mixed: Whether the stage runs under autocast.
+        is_traceable: Whether its blocks compute on the meta device as they do with weights.
     """
 
     def __init__(
@@ -59,6 +61,7 @@ class Footprint:
         positions: tuple[int, int],
         config: Config,
         is_mixed: bool,
+        is_traceable: bool,
     ) -> None:
         self._stage, self._config = stage, config
         text = stage._whole_config.get_text_config()
@@ -68,10 +71,11 @@ class Footprint:
         keeping = [
             values[block] for block in values if block in learning or not config.train.frozen
         ]
-        traced = _traced(stage._twins[stage.stage_index], inputs, config, is_mixed)
-        guess = sum(keeping) * _KEPT[is_half] * (_ALL_LEARN if config.lora.rank is None else 1)
-        self._kept: float = traced[0] if traced else guess
-        self._copies = traced[1] if traced else 0
+        twin = stage._twins[stage.stage_index]
+        traced = _traced(twin, inputs, config, is_mixed) if is_traceable else None
+        self._kept, self._copies = traced or _guessed(
+            stage, sum(keeping), positions[0], config, is_mixed
+        )
         self._largest = self._kept * max(keeping, default=0) / max(sum(keeping), 1)
         self._backward = max(values.values(), default=0) * _BACKWARD[is_half]
         self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
@@ -89,15 +93,37 @@ class Footprint:
         if load.recomputes:
             held = rows * self._inputs
             passing += rows * self._largest + self._copies / self._blocks
-        passing += _SCRATCH * (config.model.dtype in QUANTIZED)
         if stage.stage_index == stage.num_stages - 1:
-            passing = max(passing, _of_head(stage, rows * self._logits, load.trained, config))
+            passing = max(passing, _of_head(stage, rows * self._logits, load, config))
+        passing += _SCRATCH * (config.model.dtype in QUANTIZED)
         return Activations(held, rows * self._boundary, passing + rows * self._boundary)
+
+
+def _guessed(
+    stage: Any, values: int, positions: int, config: Config, is_mixed: bool
+) -> tuple[float, float]:
+    """Return the same as ``_traced``, from the ``values`` that enter and leave the matrices."""
+    text, is_narrow = stage._whole_config.get_text_config(), config.model.dtype == "bfloat16"
+    width, active = getattr(text, "hidden_size", 0), getattr(text, "num_experts_per_tok", None) or 1
+    kept = values * (_KEPT_NARROW if is_narrow and not is_mixed else _KEPT[is_mixed])
+    more, copies, blocks = 0.0, 0.0, set()
+    for name, weight in stage.named_parameters():
+        blocks.add(block := block_of(name))
+        if block and weight.dim() == 1 and "norm" in name and name.endswith("weight"):
+            more += 4 * width * (1 if len(weight) == width else 0.6)  # of queries or keys
+        elif "lora_A" in name and "experts" not in name and is_narrow and not is_mixed:
+            more += 4 * weight.shape[1]  # Each adapter has its input in float32.
+        elif _is_experts(name, weight):
+            more += active * width * (2 if is_narrow or is_mixed else 4)  # the sorted tokens
+            copies += weight.nbytes * (config.model.dtype not in QUANTIZED)
+    more = max(0, more - 2 * 4 * width * len(blocks - {None}))  # _KEPT has two norms a block.
+    kept += positions * more * bool(values)
+    return kept * (_ALL_LEARN if config.lora.rank is None else 1), copies * bool(values)
 
 
 def _traced(
     twin: nn.Module, inputs: Sequence[Tensor], config: Config, is_mixed: bool
-) -> tuple[int, int] | None:
+) -> tuple[float, float] | None:
     """Run a stage without weights, and return the bytes that it keeps for the backward pass: of
     activations, and of autocast's copies of weights. Returns None if that can't be traced."""
     if any(_is_experts(name, weight) for name, weight in twin.named_parameters()):
@@ -165,11 +191,12 @@ def _values(stage: nn.Module, text: Any, positions: tuple[int, int]) -> dict[str
     return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
 
 
-def _of_head(stage: Any, logits: int, trained: float, config: Config) -> float:
+def _of_head(stage: Any, logits: int, load: Load, config: Config) -> float:
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):
         return 0
     if KINDS[config.model.kind] == SEQ2SEQ or config.data.rules < 3:
         return _COPIES_OF_LOGITS * 4 * logits
     head = stage.get_output_embeddings() or nn.Identity()
     learned = sum(p.nbytes for p in head.parameters() if p.requires_grad)
-    return 2 * (4 * min(trained * logits, LOGITS_A_CHUNK) + learned)
+    is_plain = not load.is_mixed and config.model.dtype != "bfloat16"  # so that nothing is cast
+    return (5 if is_plain else 8) * min(load.trained * logits, LOGITS_A_CHUNK) + 2 * learned

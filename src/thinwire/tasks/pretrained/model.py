@@ -229,6 +229,7 @@ class Pretrained(Model):
         adapter = adapter_of(model)
         #: The encoders for images or sound, which no stage has.
         self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
+        self._is_traceable = not isinstance(adapter, Watched)
         for name in self.towers:
             model.get_submodule(name).requires_grad_(False)
         self._freeze(model)
@@ -401,7 +402,7 @@ class Pretrained(Model):
             positions = model.context, model.entering(1)[-1].shape[1]  # the latter of a decoder
             stage = self._stages[index]
             self._footprints[key] = footprint.Footprint(
-                stage, inputs, positions, self.config, key[2]
+                stage, inputs, positions, self.config, load.is_mixed, self._is_traceable
             )
         return self._footprints[key].of(load)
 
