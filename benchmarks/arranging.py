@@ -30,7 +30,7 @@ from thinwire.network.sealed.key import Key
 
 FAKE_GPU = Path(__file__).parents[1] / "tests" / "fake_gpu"
 RUN = "--lora.rank 8 --lora.targets all-linear --data.pack false --data.loss assistant"
-RUN += " --train.batch 12 --steps 5 --data.validation 0 --device cuda --threads 1 --json"
+RUN += " --train.batch 12 --steps 4 --data.validation 0 --device cuda --threads 1 --json"
 EVEN = "--pipeline.microbatches 12"
 
 
@@ -43,33 +43,25 @@ class Case(NamedTuple):
     by_hand: tuple[str, ...]
 
 
-def pipeline(cuts: str, more: str = "") -> str:
-    return f"--pipeline.cuts {cuts} --pipeline.microbatches 12 {more}".strip()
+def pipeline(cuts: str, microbatches: int, ahead: int) -> str:
+    depth = f"--pipeline.microbatches {microbatches} --pipeline.ahead {ahead}"
+    return f"--nodes {cuts.count(',') + 2} --pipeline.cuts {cuts} {depth}"
 
 
-def replicas(shares: str, more: str = "") -> str:
-    count = shares.count(",") + 1
-    return f"--nodes {count} --parallel.data {count} --parallel.shares {shares} {more}".strip()
+def replicas(shares: str, microbatches: int) -> str:
+    layout = f"--nodes {(count := shares.count(',') + 1)} --parallel.data {count}"
+    return f"{layout} --parallel.shares {shares} --pipeline.microbatches {microbatches}"
 
 
 CASES = {
     "small laptop": Case(
-        (0.5, 0.3, 0.15),
-        (200, 120, 40),
-        100,
-        (pipeline("6,10"), pipeline("7,11")),
+        (0.45, 0.3, 0.15), (100, 55, 24), 100, (pipeline("6,11", 12, 1), pipeline("7", 6, 1))
     ),
     "slow link": Case(
-        (0.2, 0.5, 0.25),
-        (60, 150, 70),
-        5,
-        (pipeline("2,9", "--pipeline.ahead 1"), pipeline("1,8")),
+        (0.2, 0.45, 0.25), (40, 100, 50), 3, (pipeline("2,9", 12, 1), pipeline("1,8", 12, 2))
     ),
     "replicas": Case(
-        (0.5, 0.35, 0.1),
-        (400, 250, 30),
-        100,
-        (replicas("7,5", "--pipeline.microbatches 4"), pipeline("7,11")),
+        (0.45, 0.35, 0.1), (400, 250, 22), 100, (replicas("7,5", 1), pipeline("7", 6, 2))
     ),
 }
 

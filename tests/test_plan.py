@@ -224,7 +224,7 @@ def test_a_machine_with_more_memory_gets_more_of_what_fits_nowhere() -> None:
     way, _, found = best(small, large)
     assert way.kind == "pipeline"
     first = found.sites[way.layout.order[0]].name
-    assert int(way.settings["pipeline.cuts"]) in ((1, 2) if first == "small" else (6, 7))
+    assert int(way.settings["pipeline.cuts"]) == (3 if first == "small" else 5)  # 20 MB a block
 
 
 @pytest.mark.parametrize(

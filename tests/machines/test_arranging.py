@@ -2,6 +2,7 @@
 
 import json
 import re
+from pathlib import Path
 
 import peft
 import pytest
@@ -62,16 +63,22 @@ def test_machines_may_have_different_numbers_of_processes(tmp_path):
 def test_finetune_shows_the_answers_that_peft_gives_with_its_export(more, tmp_path):
     with hosts(tmp_path, "desk", "laptop") as (desk, laptop):
         base, chats = saved.save(desk.folder / "base"), saved.chats(desk.folder / "chats.jsonl")
-        words = ["base", chats.name, "--out=run", "--steps=4", "--train.lr=0.02", "--json", *more]
+        words = [
+            "base",
+            Path(chats).name,
+            "--out=run",
+            "--steps=4",
+            "--train.lr=0.02",
+            "--json",
+            *more,
+        ]
         starter = desk.start(
             "finetune", *words, *["--address=desk"] * bool(more), env={"THINWIRE_KEY": KEY}
         )
         joiner = laptop.start("join", "desk", env={"THINWIRE_KEY": KEY}) if more else starter
         assert (starter.wait(), joiner.wait()) == (0, 0), desk.shown
-    assert re.search(
-        r"method: .*\ndata: .*\nsteps: .*\nresult: .*\n(machines|arrangement)", desk.shown
-    )
-    examples = json.loads(starter.out.read_text())["examples"]
+        shown, examples = desk.shown, json.loads(starter.out.read_text())["examples"]
+    assert re.search(r"method: .*\ndata: .*\nsteps: .*\nresult: .*\n(machines|arrangement)", shown)
     tokenizer = transformers.AutoTokenizer.from_pretrained(base)
     model = transformers.AutoModelForCausalLM.from_pretrained(base)
     for when in ("before", "after"):
