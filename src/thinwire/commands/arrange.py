@@ -22,7 +22,7 @@ from thinwire.plan.work import MachineCosts
 from thinwire.resolving.replication import expanded
 from thinwire.resolving.resolve import Launcher, resolve
 from thinwire.settings import by_name
-from thinwire.settings.config import BY_REPLICAS, Config, Typed
+from thinwire.settings.config import BY_MODEL, BY_REPLICAS, Config, Typed
 from thinwire.tasks.base import Data
 from thinwire.train.place import RankPlace
 
@@ -73,7 +73,8 @@ def arrange(
     chosen = {by_name.ALIASES.get(name, name): value for name, value in best.settings.items()}
     chosen.pop("parallel.sync_every", None)  # The user has given it, in one of two ways.
     values = chosen | given | fitting.changes_of(config, found, given)
-    values |= {"pipeline.microbatches": best.microbatches}
+    values |= {"pipeline.microbatches": best.microbatches, "pipeline.ahead": best.ahead}
+    values |= {} if best.cuts else {"pipeline.schedule": BY_MODEL}
     write_json(folder / ARRANGED, _result(values, request, sites, best))
 
 

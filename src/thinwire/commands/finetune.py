@@ -48,6 +48,8 @@ _COMMON = {
     "train.lr": "The peak learning rate. Default: 2e-4",
     "lora.rank": "The rank of the LoRA adapters; none trains all weights. Default: 16",
     "model.context": "The maximum length of a sample in tokens. Default: that of the longest",
+    "model.dtype": "float32, bfloat16, int8 or nf4. Default: the widest that fits",
+    "address": "The name at which the other machines reach this one",
     "device": "cpu, cuda, cuda:N, mps or xpu. Default: an accelerator if there is one",
 }
 _OF_MEETING = ("send", "via", "listen")

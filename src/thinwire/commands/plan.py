@@ -45,7 +45,16 @@ _DEFAULTS = {
     "parallel.shares": None,
     "pipeline.ahead": None,
 }
-_COMMON = ("model.path", "data.path", "lora.rank", "train.batch", "model.context", "device", "json")
+_COMMON = (
+    "model.path",
+    "data.path",
+    "model.dtype",
+    "lora.rank",
+    "train.batch",
+    "model.context",
+    "device",
+    "json",
+)
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -110,7 +119,10 @@ def _plan(
     report.show(screen, machines, candidates, best, shell_line(*repeated))
     needs = [bytes_text(need.total) for need in search.balancer.needs(best)]
     dtype = changes.get("model.dtype", config.model.dtype)
-    say(screen, f"It needs about {listed(needs)} of memory, with {dtype} weights.")
+    say(
+        screen,
+        f"It needs about {listed(needs)} of memory beside the libraries, with {dtype} weights.",
+    )
     if config.lora.rank is not None and len(machines.sites) > 1:
         say(screen, report.on_adapters(search.work, candidates, dtype), whole=True)
     if busy_note is not None:

@@ -57,7 +57,9 @@ class ArrangingHub(RecoveringHub):
             elif guest.host and guest not in self._slots.values():
                 guest.state, guest.host = State.ENDED, ""
                 guest.tell(
-                    "end", code=0, line="the run is as fast without this machine, and goes on"
+                    "end",
+                    code=0,
+                    line="this machine is left out, since it would not make the run faster",
                 )
                 sockets.spawn(guest.link.leave(config.pipeline.deadline))
         for slot, guest in self._slots.items():

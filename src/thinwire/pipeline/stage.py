@@ -23,7 +23,12 @@ from thinwire.pipeline.frozen import Watch
 from thinwire.pipeline.link import EdgeEnd
 from thinwire.pipeline.link.boundary import Boundary, Layout, StepPlan
 from thinwire.pipeline.router_loss import RouterLoss
-from thinwire.pipeline.torch_internals import release_forward, release_gradients, release_inputs
+from thinwire.pipeline.torch_internals import (
+    release_forward,
+    release_gradients,
+    release_inputs,
+    spare_buffers,
+)
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -97,6 +102,7 @@ class PipelineStage(pipelining.PipelineStage):
         self.outputs = _boundaries(outputs, leaving)
         self.previous: EdgeEnd | None = None
         self.next: EdgeEnd | None = None
+        spare_buffers(self)
         self.edge_groups = dict(edge_groups or {})
         self.timers = Timers()
         self.stopwatch = devices.Stopwatch(self.device)

@@ -6,10 +6,12 @@ release needs changes only here. ``missing`` finds attributes that a release lac
 
 from __future__ import annotations
 
+import functools
 import typing
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import torch
 from torch.distributed.pipelining import schedules, stage
 
 #: By class, the attributes that its constructor sets and that are used here.
@@ -62,6 +64,28 @@ def start_without_messages(schedule: Any) -> bool:
     for name in names:
         setattr(schedule, name, start)
     return bool(names)
+
+
+def spare_buffers(of: Any) -> None:
+    """Keep a stage from allocating buffers for the edges that bring their own tensors.
+
+    torch would allocate one of the largest shape for each micro-batch before the first step.
+    """
+
+    def on_meta(edge: str, prepare: Any, *args: Any, **kwargs: Any) -> Any:
+        device = of.device
+        of.device = device if getattr(of, edge) is None else torch.device("meta")
+        try:
+            return prepare(*args, **kwargs)
+        finally:
+            of.device = device
+
+    for edge, name in (
+        ("previous", "_setup_forward_recv_info"),
+        ("next", "_create_grad_recv_info"),
+    ):
+        if hasattr(of, name):
+            setattr(of, name, functools.partial(on_meta, edge, getattr(of, name)))
 
 
 def release_inputs(of: Any) -> None:

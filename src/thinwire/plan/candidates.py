@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from thinwire.plan.sites import Sites
+from thinwire.planning.placement import TILE_ON_A_V, V
 
 OFF = ("off", "off")
 
@@ -130,7 +131,11 @@ class Candidate:
             settings |= {"pipeline.schedule": self.schedule}
             settings |= {"pipeline.ahead": self.ahead} if self.ahead else {}
             settings |= {"pipeline.cuts": ",".join(map(str, self.cuts))}
-            settings |= {"forward": self.plan[0], "backward": self.plan[1]}
+            is_finer = self.schedule == V and self.plan[0] == "tile"
+            settings |= {
+                "forward": TILE_ON_A_V if is_finer else self.plan[0],
+                "backward": self.plan[1],
+            }
         if self.layout.replicas > 1:
             settings |= {"parallel.data": self.layout.replicas, "gradients": self.gradients}
             if len({*self.shares}) > 1:

@@ -58,6 +58,7 @@ def fitted(config: Config, data: Data, sites: Sites, fixed: Fixed, is_open: bool
         ConfigError: Nothing fits. The message says how much is missing, and what would fit.
     """
     narrower = DTYPES[DTYPES.index(config.model.dtype) :]
+    tried = []
     for dtype in narrower if is_open and config.lora.rank else narrower[:1]:
         found = with_dtype(config, data, dtype)
         if (closest := _closest(found, sites, fixed)) is None:
@@ -69,14 +70,15 @@ def fitted(config: Config, data: Data, sites: Sites, fixed: Fixed, is_open: bool
             )
         if not closest.missing:
             return found
-    assert closest is not None
+        tried.append((closest, found))
+    closest, found = min(tried, key=lambda pair: pair[0].missing)
     search = Search(found.work, for_precision(sites, found.config), (), fixed=fixed)
     needs, names = search.balancer.needs(closest), [sites.sites[k] for k in closest.layout.order]
     devices = [
-        f"{bytes_text(need.total)} of {bytes_text(site.memory)} on {site.name}"
+        f"{bytes_text(need.total)} of the usable {bytes_text(site.memory)} on {site.name}"
         for need, site in zip(needs, names, strict=True)
     ]
-    how = [f"{dtype} weights", *["activation checkpointing"] * closest.recompute]
+    how = [f"{found.config.model.dtype} weights", *["activation checkpointing"] * closest.recompute]
     how.append(counted(closest.microbatches, "micro-batch"))
     raise ConfigError(
         f"the run does not fit: {bytes_text(closest.missing)} of memory is missing. With "
@@ -118,7 +120,7 @@ def _remedies(
         if fits(found._replace(work=shorter)):
             yield f"with --model.context {tokens}"
             break
-    yield f"with {bytes_text(closest.missing)} more on those devices"
+    yield f"with {bytes_text(closest.missing)} more memory there"
 
 
 def plans_of(

@@ -74,7 +74,7 @@ def show(
     say(
         screen,
         "→ is the way to take; sent: activations / gradients in a pipeline, gradients of replicas; "
-        "for bytes, for latency: the part of a step that waits for them.",
+        "GB: all traffic; for bytes, for latency: the part of a step that waits for them.",
     )
     say(screen, verdict(sites, candidates, best))
     for line in commands(sites, best, arguments):
@@ -117,7 +117,7 @@ def choices(
     if len(search.sites.machines) > 1:
         rates, latency = search.sites.rates.values(), max(map(max, search.sites.latency))
         machines += (
-            f"; the slowest link has {min(rates) / 1e6:,.3g} Mbit/s and {1e3 * latency:.1f} ms"
+            f"; the slowest link has {min(rates) / 1e6:,.1f} Mbit/s and {1e3 * latency:.1f} ms"
         )
     needs = listed([bytes_text(need.total) for need in search.balancer.needs(best)])
     checkpointing = "activation checkpointing" if best.recompute else "no activation checkpointing"
@@ -125,7 +125,7 @@ def choices(
     lines = [
         f"machines: {machines}",
         f"arrangement: {_layout(search, best)}; {_comparison(search, candidates, best)}",
-        f"memory: about {needs}, with {means}, which is the fastest that fits",
+        f"memory: about {needs} beside the libraries, with {means}, which is the fastest that fits",
     ]
     if len(used) > 1:
         lines.append(f"codecs: {_sent(best)}, the finest with which the links cost no more time")
@@ -194,7 +194,9 @@ def _quoted(value: Any) -> str:
 
 def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> str:
     """Say which candidate wins, and by how much."""
-    names = ", then ".join(sites.sites[site].name for site in best.layout.order)
+    names = (", then " if best.cuts else ", ").join(
+        sites.sites[site].name for site in best.layout.order
+    )
     alone_s = [candidate.seconds for candidate in candidates if candidate.kind == "one machine"]
     if best.kind == "one machine":
         distributed = [candidate for candidate in candidates if candidate.kind != "one machine"]

@@ -26,12 +26,15 @@ from thinwire.units import bytes_text
 
 #: The share of the estimated activations that a refusal counts on; the other parts are exact.
 _SURE = 0.7
+#: The allocator of a CPU holds about this share of the activations again, as measured on Linux. It
+#: gives large tensors back at once, so that this does not grow without end.
+_UNUSED, _MOST_UNUSED = 0.85, 2e9
 _ADAM = 8  # bytes of state for a parameter
 
 
 @dataclasses.dataclass(frozen=True)
 class Need:
-    """The bytes that one process needs on its device; ``runtime`` are its libraries, in RAM."""
+    """The bytes that one process needs on its device; ``runtime`` is what it adds in RAM."""
 
     weights: int
     gradients: int
@@ -117,7 +120,10 @@ def combined(
     activations += sum((one.boundary + one.held * is_held) * count for one, count in stages)
     if stages and state and device_type not in ("cpu", "mps"):
         activations = max(activations, 4 * trained)  # Adam updates all parameters at once there.
-    return Need(round(weights), 4 * trained, round(state * trained), round(activations))
+    unused = min(_UNUSED * activations, _MOST_UNUSED) * (device_type == "cpu")
+    return Need(
+        round(weights), 4 * trained, round(state * trained), round(activations), round(unused)
+    )
 
 
 def _stages(config: Config, position: int) -> list[int]:
@@ -168,7 +174,11 @@ def _checked(config: Config, model: Model, ranks: Sequence[int], extent: Extent)
         first, *others = (needs[rank] for rank in own)
         need, capacity = sum(others, first), _capacity(device)
         is_checked = config.train.check_memory
-        if is_checked and capacity and need.total - (1 - _SURE) * need.activations > capacity:
+        if (
+            is_checked
+            and capacity
+            and need.total - need.runtime - (1 - _SURE) * need.activations > capacity
+        ):
             stages = sorted(s for rank in own for s in _stages(config, _position(config, rank)))
             raise ConfigError(
                 f"the run does not fit: {_named(stages)} of {config.model.path} would take "
@@ -207,7 +217,7 @@ def _advice(config: Config, need: Need, capacity: int) -> str:
     elif config.model.dtype != "nf4":
         options.append("set --model.dtype nf4")
     options += ["set --train.recompute"] * (not train.recompute and not train.offload)
-    if need.total - need.activations < capacity:
+    if need.total - need.runtime - need.activations < capacity:
         is_deep = pipeline.schedule == AHEAD and pipeline.ahead != 1 and pipeline.microbatches > 2
         options += ["set --pipeline.ahead 1"] * is_deep
         options += ["raise --pipeline.microbatches"] * (config.microbatch_rows > 1)
@@ -262,7 +272,7 @@ def announced(
         return None
     need = _checked(config, model, ranks, samples.extent(config.replica_batch))[rank]
     if config.is_on_cpu:
-        need = dataclasses.replace(need, runtime=resident_memory()[0])
+        need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
     line = _line(config, rank, ranks.index(rank), need)
     line += f"; {bytes_text(kept)} of references in RAM" if kept else ""
     for text in dict.fromkeys(gather_json(line)):

@@ -145,7 +145,7 @@ def _of_steps(count: int, given: Mapping[str, Any], values: Values) -> str:
     batch = next((n for n in _BATCHES if count * epochs >= n * _STEPS), min(_BATCHES[-1], count))
     batch = max(batch, given.get("pipeline.microbatches", 1), given.get("parallel.data", 1))
     values["train.batch"] = batch
-    batch = given.get("train.batch", batch) * given.get("train.accumulate", 1)
+    batch = min(count, given.get("train.batch", batch) * given.get("train.accumulate", 1))
     epoch = max(1, count // batch)
     if "train.epochs" not in given:
         epochs = values["train.epochs"] = max(epochs, min(_MOST_EPOCHS, -(-_STEPS // epoch)))
@@ -157,4 +157,4 @@ def _of_steps(count: int, given: Mapping[str, Any], values: Values) -> str:
     why = "by your settings" if is_given else f"the largest batch that gives {_STEPS} steps"
     why = why if is_given or steps >= _STEPS else "which is all that so few samples are good for"
     length = "" if given.get("train.steps") else f" in {counted(epochs, 'epoch')}"
-    return f"about {steps:,} of {counted(batch, 'sample')}{length}, {why}"
+    return f"about {steps:,}{length}, each of {counted(batch, 'sample')}, {why}"

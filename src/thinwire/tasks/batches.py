@@ -99,7 +99,7 @@ class Samples(ABC):
         some = [*map(self.batch, evenly_spread(len(self), 8 * rows).split(rows))]
         positions = sum(one.inputs.numel() for one in some)
         valid = sum(x.inputs.numel() if x.lengths is None else int(x.lengths.sum()) for x in some)
-        counts = [(one.target != IGNORED).view(len(one.target), -1).sum(1) for one in some]
+        counts = [(one.target != IGNORED).reshape(len(one.target), -1).sum(1) for one in some]
         targets, width = torch.cat(counts), positions / sum(map(len, counts))
         most = int(targets.max()) / max(one.inputs.shape[1] for one in some)
         return Extent(
