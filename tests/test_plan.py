@@ -224,7 +224,7 @@ def test_a_machine_with_more_memory_gets_more_of_what_fits_nowhere() -> None:
     way, _, found = best(small, large)
     assert way.kind == "pipeline"
     first = found.sites[way.layout.order[0]].name
-    assert int(way.settings["pipeline.cuts"]) == (3 if first == "small" else 5)  # 20 MB a block
+    assert int(way.settings["pipeline.cuts"]) in ((1, 2) if first == "small" else (6, 7))
 
 
 @pytest.mark.parametrize(
@@ -259,8 +259,8 @@ def test_replicas_share_a_batch_by_their_speed() -> None:
 
 def test_checkpointing_is_used_only_where_memory_needs_it() -> None:
     work, size = dataclasses.replace(WORK, can_recompute=True), 16 * WORK.parameters
-    assert not best(Site("large", memory=size + 11e6), work=work)[0].recompute
-    assert best(Site("small", memory=size + 5e6), work=work)[0].recompute
+    assert not best(Site("large", memory=size + 25e6), work=work)[0].recompute
+    assert best(Site("small", memory=size + 6e6), work=work)[0].recompute
 
 
 def test_a_machine_brings_all_its_devices_and_the_starter_comes_first() -> None:

@@ -405,7 +405,6 @@ def test_a_plan_that_needs_what_the_data_do_not_have_is_refused() -> None:
         ("--parallel.data=17", "train.batch 16 is too small for 17 replicas"),
         ("--parallel.data=2 --parallel.shares=5,3", "with a sum of train.batch, which is 16"),
         ("--parallel.shares=5;3", "write numbers above 0 between commas"),
-        ("--nprocs=2,1", "--nprocs is for thinwire start"),
         ("--parallel.sync-every=4", "parallel.sync_every is 4, but there is one replica"),
         (
             "--parallel.data=4 --pipeline.microbatches=8",

@@ -195,7 +195,7 @@ class Model(ABC):
         return Activations()
 
     def shortened(self, positions: int) -> Model:
-        """Return the same model for samples of at most so many tokens, if their length may vary."""
+        """Return the same model for samples of so many tokens, if their length may vary."""
         return self
 
     def stand_in(self, index: int, device: torch.device) -> BuiltInStage:

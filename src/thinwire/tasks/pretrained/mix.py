@@ -32,7 +32,7 @@ def held_out(
         often = f", {len(found)} times" if len(found) > 1 else ""
         raise ConfigError(
             f"{found[0].where}: there is one text only{often}; give more, so that some can be kept "
-            "for validation, or others with --data.validation"
+            "for validation, or others with --data.validation, or set that to 0"
         )
     return (
         [record for record, at in zip(found, places, strict=True) if at not in held],

@@ -378,7 +378,7 @@ class Pretrained(Model):
         return stage.train()
 
     def shortened(self, positions: int) -> Pretrained:
-        if not 0 < positions < self.context:
+        if positions in (0, self.context):
             return self
         if positions not in self._shorter:
             self._shorter[positions] = copy.copy(self)
