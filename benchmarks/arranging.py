@@ -55,7 +55,7 @@ def replicas(shares: str, microbatches: int) -> str:
 
 CASES = {
     "small laptop": Case(
-        (0.45, 0.3, 0.15), (100, 55, 24), 100, (pipeline("6,11", 12, 1), pipeline("7", 6, 1))
+        (0.45, 0.3, 0.15), (100, 55, 22), 100, (pipeline("6,11", 12, 1), pipeline("7", 6, 1))
     ),
     "slow link": Case(
         (0.2, 0.45, 0.25), (40, 100, 50), 3, (pipeline("2,9", 12, 1), pipeline("1,8", 12, 2))

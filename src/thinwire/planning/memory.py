@@ -28,7 +28,7 @@ from thinwire.units import bytes_text
 _SURE = 0.7
 #: The allocator of a CPU holds about this share of the activations again, as measured on Linux. It
 #: gives large tensors back at once, so that this does not grow without end.
-_UNUSED, _MOST_UNUSED = 0.85, 2e9
+_UNUSED, _MOST_UNUSED = 0.95, 2e9
 _ADAM = 8  # bytes of state for a parameter
 
 

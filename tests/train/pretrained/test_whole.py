@@ -28,5 +28,6 @@ def test_a_model_of_one_block_is_a_replica_in_each_process(tmp_path: Path) -> No
     assert whole.replica_batch % whole.pipeline.microbatches == 0
     data = task_of(whole).load(whole)
     assert len(task_of(whole).model(whole, data).stages([0])) == 1
-    with pytest.raises(ConfigError, match="shared by 2 replicas"):
-        as_replicas(resolved(read_arguments([*words[:2], "--train.batch=7"])))
+    assert as_replicas(resolved(read_arguments([*words[:2], "--train.batch=7"]))).shares == (4, 3)
+    with pytest.raises(ConfigError, match="too small for 2 replicas"):
+        as_replicas(resolved(read_arguments([*words[:2], "--train.batch=1"])))

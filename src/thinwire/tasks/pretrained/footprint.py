@@ -137,7 +137,8 @@ def _traced(
                 if hasattr(module, name):
                     stack.callback(setattr, module, name, getattr(module, name))
                     setattr(module, name, value)
-        with contextlib.suppress(RuntimeError, ValueError), mode, torch.enable_grad():
+        # A model may refuse training without values in any way, and an estimate must not end a run.
+        with contextlib.suppress(Exception), mode, torch.enable_grad():
             return measure(twin, twin.parameters(), *inputs)[1].kept, mode.copies
     return None
 
