@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime
 import json
 import re
@@ -131,7 +132,7 @@ def _preset(given: dict[str, Any], is_arranged: bool) -> tuple[dict[str, Any], l
 
 def _alone(values: dict[str, Any], request: ArrangeRequest | None) -> int:
     if request is not None:
-        request = ArrangeRequest(values, request.prefers_bf16, request.lines)
+        request = dataclasses.replace(request, values=values)
         with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
             if code := local.run(by_name.build(request.of_survey), Path(name), request):
                 return code
