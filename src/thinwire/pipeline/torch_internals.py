@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import typing
+import weakref
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -72,20 +73,23 @@ def spare_buffers(of: Any) -> None:
     torch would allocate one of the largest shape for each micro-batch before the first step.
     """
 
-    def on_meta(edge: str, prepare: Any, *args: Any, **kwargs: Any) -> Any:
-        device = of.device
-        of.device = device if getattr(of, edge) is None else torch.device("meta")
+    alive = weakref.ref(of)  # A cycle would keep the stage, and its process group, from ending.
+
+    def on_meta(edge: str, name: str, *args: Any, **kwargs: Any) -> Any:
+        one: Any = alive()
+        device = one.device
+        one.device = device if getattr(one, edge) is None else torch.device("meta")
         try:
-            return prepare(*args, **kwargs)
+            return getattr(type(one), name)(one, *args, **kwargs)
         finally:
-            of.device = device
+            one.device = device
 
     for edge, name in (
         ("previous", "_setup_forward_recv_info"),
         ("next", "_create_grad_recv_info"),
     ):
         if hasattr(of, name):
-            setattr(of, name, functools.partial(on_meta, edge, getattr(of, name)))
+            setattr(of, name, functools.partial(on_meta, edge, name))
 
 
 def release_inputs(of: Any) -> None:
