@@ -82,11 +82,16 @@ def finetune(arguments: Sequence[str]) -> int:
         say(console(bool(values.get("json"))), line, whole=True)
     request = ArrangeRequest(values, prefers_bf16=True, lines=lines) if is_arranged else None
     if nodes > 1:
-        own.setdefault("send", "data,model" if Path(values["model.path"]).is_dir() else "data")
+        own.setdefault("send", _sent(values))
         code = start_join.lead(values, own, request)
     else:
         code = _alone({"link.rate": "none"} | values, request)
     return _concluded(code, Path(values["out"]), values)
+
+
+def _sent(values: Mapping[str, Any]) -> str:
+    """Return the default of ``--send``; each machine fetches a model on the hub by itself."""
+    return "data,model" if Path(values.get("model.path", "")).is_dir() else "data"
 
 
 def _with_operands(values: dict[str, Any], named: Sequence[str]) -> dict[str, Any]:
@@ -144,9 +149,7 @@ def _resume(folder: Path, values: dict[str, Any], own: dict[str, str]) -> int:
     resumed_settings.evaluated(folder, {})  # which refuses what is no run folder
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     if start_join.nodes_of(own.get("nodes") or str(stored.get("machines") or 1)) > 1:
-        own.setdefault(
-            "send", "data,model" if Path(stored.get("model.path", "")).is_dir() else "data"
-        )
+        own.setdefault("send", _sent(stored))
         code = start_join.lead(values, own)
     else:
         code = local.run(resumed_settings.resumed(folder, values, None), folder)

@@ -39,9 +39,9 @@ _UNFIT = Timing((1e3, 1e3), (1e3, 1e3))
 
 
 def timed(
-    config: Config, model: Model, work: Work, device: torch.device, room: float
+    config: Config, model: Model, work: Work, device: torch.device, free: float
 ) -> list[Timing]:
-    """Return the times of each block on ``device``, which has ``room`` bytes for that.
+    """Return the times of each block on ``device``, which has ``free`` bytes for that.
 
     The other arguments are those of ``work_of`` and its results.
     """
@@ -52,19 +52,17 @@ def timed(
         kinds[entering, block.shape, block.weights, block.parameters].append(index)
     sizes = [block.weights + (4 + work.state) * block.parameters for block in blocks]
     smallest = min((alike[0] for alike in kinds.values()), key=sizes.__getitem__)
-    limit = min(room / 2, _LARGE if device.type == "cpu" else math.inf)
-    if sizes[smallest] > room:
+    limit = min(free / 2, _LARGE if device.type == "cpu" else math.inf)
+    if sizes[smallest] > free:
         return [_UNFIT] * len(blocks)
     times: dict[int, Timing] = {}
     with widening(config) if device.type == "cpu" else contextlib.nullcontext():
         for first, *others in sorted(kinds.values(), key=lambda alike: smallest not in alike):
             if first == smallest or sizes[first] <= limit:
                 window = _WINDOW_S * max(0.25, (1 + len(others)) / len(blocks))
-                timing = _block(config, model, work, first, device, room - sizes[first], window)
-            elif first in (
-                0,
-                last,
-            ):  # Only the head is multiplied, and only where there are targets.
+                timing = _block(config, model, work, first, device, free - sizes[first], window)
+            elif first in (0, last):
+                # Only the head is multiplied, and only where there are targets.
                 head = (first == last) * work.extent.trained * (sizes[last] / sizes[smallest] - 1)
                 timing = times[smallest].scaled(1 + head * _width_ratio(config))
             else:
@@ -84,7 +82,7 @@ def _block(
     work: Work,
     index: int,
     device: torch.device,
-    room: float,
+    free: float,
     window: float,
 ) -> Timing:
     """Time a block on a small and a large micro-batch, and draw a line through both."""
@@ -97,7 +95,7 @@ def _block(
     is_large = block.weights > _LARGE / 8 and device.type == "cpu"
     for rows, width in _sizes(work, is_large and model.shortened(_SHORT) is not model):
         load = Load(rows, work.extent.longest, memory.is_mixed(device, config))
-        if tried and sum(block.activations(load)) > room:
+        if tried and sum(block.activations(load)) > free:
             break
         inputs = example_inputs(model.shortened(width), index, config.num_stages, rows, device)
         run = functools.partial(_passes, stage, inputs, work.extent.trained)
