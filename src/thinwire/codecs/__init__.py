@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from thinwire.codecs import (  # noqa: F401  each registers its names
     bound,
     cast,
+    entropy,
     integer,
     ops,
     published,
@@ -17,6 +18,7 @@ from thinwire.codecs import (  # noqa: F401  each registers its names
     sign2,
     threshold,
     tile,
+    tokenwise,
     topk,
     zfp,
 )

@@ -41,8 +41,9 @@ class Codec(Named):
     A *row* is ``x[i]`` if the tensor has two or more dimensions, and the whole tensor otherwise,
     unless the argument ``rows`` gives the number of rows. The payload is the concatenation of the
     rows' bytes. Each row is encoded independently of the others, unless the codec compresses all
-    rows together, as ``int4:zstd`` does. Only the first ``lengths[i]`` values of the flattened row
-    ``i`` are encoded, and the rest decode to zero.
+    rows together, as ``int4:zstd`` does, or shares a budget among them, as ``entropy`` and
+    ``tokenwise`` do. Only the first ``lengths[i]`` values of the flattened row ``i`` are encoded,
+    and the rest decode to zero.
 
     A subclass implements ``row_nbytes`` and either ``_encode_rows`` and ``_decode_rows``, or
     ``_encode_all`` and ``_decode_all`` to process rows of different lengths at once. To write a
@@ -97,6 +98,29 @@ class Codec(Named):
     def keeps_non_finite(self) -> bool:
         """Whether NaN and infinity are encoded instead of raising ``NonFiniteError``."""
         return False
+
+    @property
+    def weighs_sinks(self) -> bool:
+        """Whether ``for_activations`` improves the coding of gradients."""
+        return False
+
+    def for_shape(self, shape: Sequence[int]) -> Codec:
+        """Return the codec for flattened rows of a tensor of ``shape``.
+
+        It is equal to this one and decodes alike. The default is this codec itself.
+        """
+        return self
+
+    def for_activations(self, activations: Tensor) -> Codec:
+        """Return the codec for the gradients of ``activations``, after ``for_shape``.
+
+        Args:
+            activations: The valid values of all rows, 1-D on the CPU.
+
+        Returns:
+            A codec that is equal to this one and decodes alike. The default is this codec itself.
+        """
+        return self
 
     @abstractmethod
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:

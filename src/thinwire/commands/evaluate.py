@@ -26,7 +26,7 @@ from thinwire.settings.config import Config, ConfigError, PlanConfig, RefConfig,
 from thinwire.settings.plans import forward_text, read_edges, write_edges
 from thinwire.settings.traffic import with_merging
 from thinwire.tasks.base import Data
-from thinwire.train import statistics
+from thinwire.train import exact_match, statistics
 from thinwire.train.build import Run, build
 from thinwire.train.evaluation import evaluate
 from thinwire.train.place import RankPlace
@@ -53,7 +53,7 @@ def score(
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:
         say(screen, f"note: {line}", whole=True)
-    scores = []
+    scores, generated = [], {}
     for codec in request.codecs:
         plan = evaluation_plan(trained, codec)
         codec_config = ResolvedConfig.of(config, plan=plan, ref=RefConfig())
@@ -74,6 +74,9 @@ def score(
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         if request.recalibrate:
             _recalibrate(run, run_folder, codec, request, screen)
+        if request.generate and not scores:  # first, since it may refuse the data
+            with run.accounted():
+                generated = exact_match.exact_match(run, request.split, request.generate)
         with waiting(screen, "validating …"), run.accounted():
             evaluation = evaluate(run, samples, codec=codec != OFF)
         run.pipeline.close()
@@ -88,6 +91,10 @@ def score(
         "recalibrated": bool(request.recalibrate or request.statistics),
         "scores": [{"split": request.split, **entry} for entry in scores],
     }
+    if generated:
+        document["generated"] = generated
+        for line in exact_match.described(generated, request.split):
+            say(screen, line, whole=True)
     for line in warnings(trained, request):
         say(screen, f"note: {line}", whole=True)
     return document

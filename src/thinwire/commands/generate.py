@@ -14,6 +14,7 @@ from thinwire.checkpoint import weights
 from thinwire.checkpoint.latest import choose
 from thinwire.checkpoint.resume import fetched, first_replica
 from thinwire.checkpoint.run_folder import RunFolder
+from thinwire.codecs.budget import BudgetCodec
 from thinwire.console.words import counted
 from thinwire.launch.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
@@ -43,7 +44,7 @@ def generate(
     weights.fill(fetched(tensors, first_replica(choice), place.rank), tensors)
     transport, _, _ = build_transports(config, place)
     forward = config.plan.forward
-    codec = request.codec or ("raw" if forward == "off" else str(tw.scheme(forward).stateless()))
+    codec = request.codec or _codec_for(forward)
     local_generator = generation.generator(request.temperature, request.top_p, request.seed)
     generator = local_generator or TextGenerator(
         module,
@@ -68,6 +69,15 @@ def generate(
     generator.close()
     transport.close()
     return document
+
+
+def _codec_for(forward: str) -> str:
+    """Return the codec for the hidden states of a run that was trained with this scheme."""
+    if forward == "off":
+        return "raw"
+    stateless = tw.scheme(forward).stateless()
+    # A single token has no others with which to share a budget.
+    return "int8" if isinstance(stateless.codec_at(0), BudgetCodec) else str(stateless)
 
 
 class _Answer:

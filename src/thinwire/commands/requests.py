@@ -19,6 +19,7 @@ from thinwire.tasks.pretrained import gguf
 
 SPLITS = ("val", "test")
 _SAMPLES = 2048  # for estimating running statistics
+_PROMPT_COUNT = 200
 #: Settings that these commands accept; they don't change what is evaluated.
 _SETTINGS = (
     "data.path",
@@ -33,6 +34,7 @@ _SETTINGS = (
 _EPILOG = """examples:
   thinwire eval runs/one                          codec off, and as it was trained
   thinwire eval runs/one --codec int4 --split test
+  thinwire eval runs/one --generate               also exact matches of generated answers
   thinwire eval runs/one --recalibrate            with re-estimated batch norm statistics
   thinwire eval runs/one --nproc 4                across processes, as it was trained
   thinwire eval runs/one --address office         across two machines: type it on both
@@ -73,6 +75,14 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
         metavar="SAMPLES",
         help=f"first re-estimate batch norm statistics on this many samples (default {_SAMPLES})",
     )
+    parser.add_argument(
+        "--generate",
+        nargs="?",
+        const=str(_PROMPT_COUNT),
+        metavar="PROMPTS",
+        help="also answer this many held-out prompts greedily, with the codec off, and report the "
+        f"share of exact matches (default {_PROMPT_COUNT})",
+    )
     options = vars(parser.read(arguments))
     if options.get("statistics") and options.get("recalibrate"):
         raise ConfigError("--statistics and --recalibrate exclude each other; give one")
@@ -81,8 +91,14 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
         options.pop("split"),
         options.pop("statistics", None),
         _samples(options.pop("recalibrate", None)),
+        generate=_samples(options.pop("generate", None), "prompts", _PROMPT_COUNT),
     )
-    return *_run_of(options), request
+    config, folder = _run_of(options)
+    if request.generate and config.model.kind != "causal-lm":
+        raise ConfigError(
+            f"--generate needs a pretrained causal language model, but the run has {config.model.kind}"
+        )
+    return config, folder, request
 
 
 def read_recalibrate(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
@@ -252,9 +268,9 @@ def _settings(options: dict[str, Any]) -> dict[str, Any]:
     return values | shared
 
 
-def _samples(text: str | None) -> int:
+def _samples(text: str | None, noun: str = "samples", usual: int = _SAMPLES) -> int:
     if text is None:
         return 0
     if not text.isascii() or not text.isdecimal() or not 1 <= int(text) < 2**40:
-        raise ConfigError(f"'{text}' is no number of samples; write {_SAMPLES}")
+        raise ConfigError(f"'{text}' is no number of {noun}; write {usual}")
     return int(text)

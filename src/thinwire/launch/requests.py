@@ -18,7 +18,8 @@ class EvalRequest:
     ``codecs``: each ``off``, ``as-trained`` or a spec. ``split``: ``val`` or ``test``.
     ``statistics``: a file written by ``recalibrate``. ``recalibrate``: the number of training
     samples on which to estimate running statistics anew for each codec; 0 keeps the trained ones.
-    ``save``: write the estimates to the run's folder.
+    ``save``: write the estimates to the run's folder. ``generate``: the number of prompts whose
+    generated answers are scored.
     """
 
     codecs: tuple[str, ...] = (OFF, AS_TRAINED)
@@ -26,6 +27,7 @@ class EvalRequest:
     statistics: str | None = None
     recalibrate: int = 0
     save: bool = False
+    generate: int = 0
 
 
 @dataclasses.dataclass(frozen=True)

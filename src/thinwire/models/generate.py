@@ -7,6 +7,7 @@ which is enough for a token (docs/wire-format.md). Each stage keeps its own key-
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import struct
 import time
@@ -26,7 +27,8 @@ _HEADER = struct.Struct("<BBHIII")  # version, kind, dtype, position, microsecon
 _VERSION = 1
 _OPENING = struct.Struct("<II")  # positions of the prompt, width of a hidden state
 _DTYPES = torch.float32, torch.float64, torch.float16, torch.bfloat16
-_LONGEST, _WIDEST = 1 << 24, 1 << 20
+_ROWS = struct.Struct("<I")  # follows in an opening of several texts
+_LONGEST, _WIDEST, _MOST_ROWS = 1 << 24, 1 << 20, 1 << 12
 _CHANNEL = 0
 
 
@@ -45,10 +47,10 @@ class TextStage(Protocol):
     num_stages: int
 
     def new_cache(self) -> Any:
-        """Return an empty key-value cache for one text."""
+        """Return an empty key-value cache for one batch of texts."""
 
     def __call__(self, x: Tensor, *, cache: Any) -> Tensor:
-        """Run the next positions [1, positions, …]. The last stage returns logits."""
+        """Run the next positions [rows, positions, …]. The last stage returns logits."""
 
 
 class Token(NamedTuple):
@@ -139,9 +141,9 @@ class TextGenerator:
         self._cache: Any = None
         self._processor_for = processor_for
         self._processor: LogitsProcessor | None = None
-        self._text: list[int] = []  # on the first rank, and on the last if it processes logits
+        self._text: list[int] = []  # on the last rank, if it processes logits
         self._lengths = 0, 0  # of the prompt, and of the answer at most
-        self._dtype, self._width, self._position = 0, 0, 0
+        self._dtype, self._rows, self._width, self._position = 0, 1, 0, 0
         self._busy_us = 0
         #: Bytes that this rank has sent, headers and the transport's own included.
         self.sent_bytes = 0
@@ -170,19 +172,60 @@ class TextGenerator:
         if prompt.dim() != 1 or not len(prompt):
             raise ValueError(f"a prompt has the shape [positions], not {tuple(prompt.shape)}")
         ends = {end} if end is None or isinstance(end, int) else {*end}
-        switches, at = _rope_switches(self._stage), time.perf_counter()
-        self._text, self._lengths, self._position = prompt.tolist(), (len(prompt), most), 0
-        try:
-            for _ in range(most):
-                if self._position in switches:  # the cached keys have the earlier factors
-                    self._end_text()
-                token, busy = self._next(torch.tensor([self._text[self._position :]]))
-                self._text.append(token)
+        at = time.perf_counter()
+        with contextlib.closing(self._steps(prompt[None], most)) as steps:
+            for (token,), busy in steps:
                 now = time.perf_counter()
                 yield Token(token, now - at, busy / 1e6)
                 if token in ends:
                     return
                 at = now
+
+    def answers(self, prompts: Tensor, most: int, ends: Collection[int]) -> list[list[int]]:
+        """Generate for a batch of prompts of equal length. Call it on the rank of the first stage.
+
+        Args:
+            prompts: The token ids, int64 of shape ``[rows, positions]``, with up to 4,096 rows.
+            most: The maximum number of new tokens.
+            ends: The token ids that end a text.
+
+        Returns:
+            The new tokens of each row, up to and including its end token.
+
+        Raises:
+            ValueError: ``prompts`` has another shape, or several rows with ``processor_for``.
+            LinkError: A message timed out, or a rank is gone.
+            FrameError: A message is corrupt.
+        """
+        most_rows = _MOST_ROWS if self._processor_for is None else 1
+        if prompts.dim() != 2 or not prompts.numel() or len(prompts) > most_rows:
+            raise ValueError(
+                f"prompts have the shape [up to {most_rows}, positions], not {tuple(prompts.shape)}"
+            )
+        answers: list[list[int]] = [[] for _ in prompts]
+        unfinished = set(range(len(prompts)))
+        with contextlib.closing(self._steps(prompts, most)) as steps:
+            for tokens, _ in steps:
+                for row in unfinished:
+                    answers[row].append(tokens[row])
+                unfinished = {row for row in unfinished if tokens[row] not in ends}
+                if not unfinished:
+                    break
+        return answers
+
+    def _steps(self, texts: Tensor, most: int) -> Generator[tuple[list[int], int], None, None]:
+        """Yield the next token of each row, and the microseconds that ranks were computing."""
+        switches = _rope_switches(self._stage)
+        self._rows, self._lengths, self._position = len(texts), (texts.shape[1], most), 0
+        texts = texts.cpu()
+        try:
+            for _ in range(most):
+                if self._position in switches:  # the cached keys have the earlier factors
+                    self._end_text()
+                self._text = texts[0].tolist() if self._processor_for is not None else []
+                tokens, busy = self._next(texts[:, self._position :])
+                texts = torch.cat([texts, torch.tensor(tokens)[:, None]], 1)
+                yield tokens, busy
         finally:  # also if the caller stops early
             self._end_text()
 
@@ -191,24 +234,27 @@ class TextGenerator:
             self._send_on(_Kind.END)
         self._position = 0
 
-    def _next(self, inputs: Tensor) -> tuple[int, int]:
-        """The token that follows, and the microseconds that ranks were computing for it."""
+    def _next(self, inputs: Tensor) -> tuple[list[int], int]:
         begins, self._busy_us = self._position == 0, 0
         if begins:
             self._begin()
         if not self._last:
             return self._sampled(self._run(inputs)), self._busy_us
-        answer = self._transport.post_receive(self._last, _CHANNEL, _HEADER.size)
+        others = struct.Struct(f"<{self._rows - 1}I")
+        answer = self._transport.post_receive(self._last, _CHANNEL, _HEADER.size + others.size)
         hidden = self._run(inputs)
         if begins:
             self._open(hidden)
         self._pass_on(hidden)
         reply = self._received(answer, self._last)
-        return reply.position, reply.busy_us
+        if len(reply.payload) != others.size:
+            raise FrameError(f"stage {self._last} has not sent a token for each of the texts")
+        return [reply.position, *others.unpack(reply.payload)], reply.busy_us
 
     def _open(self, hidden: Tensor) -> None:
         self._dtype, self._width = _DTYPES.index(hidden.dtype), hidden.shape[-1]
-        self._send_on(_Kind.OPENING, _OPENING.pack(hidden.shape[1], self._width))
+        rows = _ROWS.pack(self._rows) if self._rows > 1 else b""
+        self._send_on(_Kind.OPENING, _OPENING.pack(hidden.shape[1], self._width) + rows)
         if self._processor_for is not None:
             numbers = [*self._lengths, *self._text]
             self._send_on(_Kind.TEXT, struct.pack(f"<{len(numbers)}I", *numbers))
@@ -226,7 +272,7 @@ class TextGenerator:
         """
         before = self._stage.stage_index - 1
         while True:
-            size = _HEADER.size + _OPENING.size
+            size = _HEADER.size + _OPENING.size + _ROWS.size
             handle = self._transport.post_receive(before, _CHANNEL, size)
             message = self._received(handle, before, patient=True)
             if message.kind is _Kind.CLOSE:
@@ -236,11 +282,16 @@ class TextGenerator:
                 self._follow(message, before)
 
     def _follow(self, opening: _Message, before: int) -> None:
-        """One text, from its opening to its end."""
-        positions, width = _OPENING.unpack(opening.payload)
-        if not 0 < positions <= _LONGEST or not 0 < width <= _WIDEST:
-            raise FrameError(f"stage {before} announces {positions} positions of {width} values")
-        self._dtype, self._width, self._position = opening.dtype, width, 0
+        """Serve one batch of texts, from its opening to its end."""
+        if len(opening.payload) not in (_OPENING.size, _OPENING.size + _ROWS.size):
+            raise FrameError(f"stage {before} has sent an opening of {len(opening.payload)} bytes")
+        positions, width = _OPENING.unpack_from(opening.payload)
+        rows = int.from_bytes(opening.payload[_OPENING.size :], "little") or 1
+        if not 0 < rows * positions <= _LONGEST or not 0 < width <= _WIDEST or rows > _MOST_ROWS:
+            raise FrameError(
+                f"stage {before} announces {rows * positions} positions of {width} values"
+            )
+        self._dtype, self._rows, self._width, self._position = opening.dtype, rows, width, 0
         text = None if self._processor_for is None else self._receive_text(before, positions)
         handle = self._expect(before, positions)
         self._send_on(_Kind.OPENING, bytes(opening.payload))
@@ -255,15 +306,16 @@ class TextGenerator:
             payload = torch.frombuffer(bytearray(message.payload), dtype=torch.uint8)
             handle = self._expect(before, 1)
             self._busy_us, start = message.busy_us, time.perf_counter()
-            shape = (1, positions, width)
+            shape = (rows, positions, width)
             hidden = self._codec.decode(payload, shape, _DTYPES[self._dtype])
             self._busy_us += round(1e6 * (time.perf_counter() - start))
             hidden = self._run(hidden)
             if self._stage.stage_index < self._last:
                 self._pass_on(hidden)
             else:
-                self._text.append(self._sampled(hidden))
-                self._send(0, _Kind.TOKEN, position=self._text[-1])
+                first, *others = self._sampled(hidden)
+                self._text.append(first)
+                self._send(0, _Kind.TOKEN, struct.pack(f"<{rows - 1}I", *others), first)
             positions = 1
 
     def _receive_text(self, before: int, positions: int) -> bytes:
@@ -280,7 +332,7 @@ class TextGenerator:
         return bytes(message.payload)
 
     def _expect(self, before: int, positions: int) -> Handle:
-        shape = (1, positions, self._width)
+        shape = (self._rows, positions, self._width)
         most = self._codec.max_nbytes(shape, _DTYPES[self._dtype])
         return self._transport.post_receive(before, _CHANNEL, _HEADER.size + most)
 
@@ -303,8 +355,10 @@ class TextGenerator:
         self._busy_us += round(1e6 * (time.perf_counter() - start))
         return output
 
-    def _sampled(self, logits: Tensor) -> int:
-        last = logits[0, -1].float()
+    def _sampled(self, logits: Tensor) -> list[int]:
+        return [self._token_of(row) for row in logits[:, -1].float()]
+
+    def _token_of(self, last: Tensor) -> int:
         if self._processor is not None:
             if max(self._text) >= len(last):
                 raise FrameError(f"the text has token {max(self._text)} of only {len(last)}")

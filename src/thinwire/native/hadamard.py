@@ -35,12 +35,12 @@ def rotate(x: Tensor, group: int) -> Tensor:
     The last group may be short. Sums beyond float32 become infinity or NaN, within their block
     only.
     """
-    return _blocks(x * signs(x.shape[1], x.device), group)
+    return transform(x * signs(x.shape[1], x.device), group)
 
 
 def unrotate(x: Tensor, group: int) -> Tensor:
     """Invert ``rotate``, up to float32 rounding."""
-    return _blocks(x, group).mul_(signs(x.shape[1], x.device))
+    return transform(x, group).mul_(signs(x.shape[1], x.device))
 
 
 def signs(n: int, device: torch.device) -> Tensor:
@@ -51,7 +51,7 @@ def signs(n: int, device: torch.device) -> Tensor:
     return bits.flatten()[:n].to(torch.float32).mul_(-2.0).add_(1.0)
 
 
-def _blocks(x: Tensor, group: int) -> Tensor:
+def transform(x: Tensor, group: int) -> Tensor:
     """Apply steps 2 and 3 to every block of ``x`` [rows, n]."""
     rows, n = x.shape
     y = torch.empty_like(x)
@@ -67,12 +67,12 @@ def _blocks(x: Tensor, group: int) -> Tensor:
         for k in range(size.bit_length() - 1, -1, -1):
             if size >> k & 1:
                 block = slice(at, at + 2**k)
-                target[:, :, block] = _transform(source[:, :, block])
+                target[:, :, block] = _block(source[:, :, block])
                 at += 2**k
     return y
 
 
-def _transform(x: Tensor) -> Tensor:
+def _block(x: Tensor) -> Tensor:
     """Apply the scaled Walsh-Hadamard transform to the last dimension, a power of two."""
     size = x.shape[-1]
     # the blocks side by side, so that every stride is a run of contiguous values

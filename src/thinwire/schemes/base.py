@@ -162,6 +162,8 @@ class End(ABC):  # noqa: B024  its two roles are abstract
     learned: Expectations | None = None
     #: This rank's end of the forward link for the same tensor, if this scheme uses activations.
     activations: End | None = None
+    #: Whether this end needs ``activations`` if its scheme uses them.
+    reads_activations: bool = True
     #: Whether ``transmitted`` will be called.
     keeps: bool = False
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from thinwire.codecs import Codec
 from thinwire.codecs.topk import TopK
+from thinwire.codecs.valid import valid_values
 from thinwire.errors import FrameError
 from thinwire.frame import Kind, Section, entry
 from thinwire.native import Bound
@@ -57,6 +58,10 @@ class Value(Scheme):
     @property
     def sparse(self) -> bool:
         return self.codec.sparse
+
+    @property
+    def by_activations(self) -> bool:
+        return self.codec.weighs_sinks
 
     @property
     def tells(self) -> bool:
@@ -149,7 +154,13 @@ class ValueSender(_ValueEnd, Sender):
         if self.dense:
             self._keep(microbatch, x)
             return [self.as_it_is(x, microbatch, visit, out)]
-        payload = self._codec.encode(x, len(visit.lengths), visit.valid, visit.seeds, out)
+        coder = self._codec.for_shape(x.shape)
+        if self.activations is not None and visit.values:
+            activations = self.activations.transmitted(microbatch, math.prod(x.shape[1:]))
+            if activations is not None and activations.numel() == x.numel():
+                sizes = list(visit.lengths) if visit.padded else None
+                coder = coder.for_activations(valid_values(activations, sizes))
+        payload = coder.encode(x, len(visit.lengths), visit.valid, visit.seeds, out)
         section = Section(Kind.VALUE, self._name, x.dtype, tuple(x.shape), payload)
         self.note_support(self._codec, section, microbatch, visit)
         if self.measuring or self.keeps:
@@ -161,6 +172,8 @@ class ValueSender(_ValueEnd, Sender):
 
 class ValueReceiver(_ValueEnd, Receiver):
     """The stateless receiving end."""
+
+    reads_activations = False
 
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
         rows = len(visit.lengths)

@@ -9,14 +9,11 @@ from typing import Any
 import torch
 from rich.console import Console
 
-import thinwire as tw
 from thinwire.checkpoint import run_folder
 from thinwire.console.screen import say, waiting
-from thinwire.models import TextGenerator
-from thinwire.models.cut_search import evaluating
-from thinwire.network.sealed.group import transport_of
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.train.answering import Answerer, ends_of, obstacle
 from thinwire.train.build import Run
 
 _TOKENS = 48
@@ -28,17 +25,11 @@ class Examples:
 
     def __init__(self, run: Run, folder: run_folder.RunFolder, screen: Console) -> None:
         self._run, self._folder, self._screen = run, folder, screen
-        self._transport: tw.Transport | None = None
-        if run.config.train.examples and (obstacle := _obstacle(run)):
-            say(screen, f"note: no answers are shown, since {obstacle}; use thinwire generate")
+        self._answerer: Answerer | None = None
+        if run.config.train.examples and (reason := obstacle(run)):
+            say(screen, f"note: no answers are shown, since {reason}; use thinwire generate")
         elif run.config.train.examples:
-            deadline = run.config.pipeline.first_deadline
-            is_alone = run.config.ranks == 1
-            self._transport = (
-                tw.MemoryTransport()
-                if is_alone
-                else transport_of(run.place.pipeline_ranks, deadline)
-            )
+            self._answerer = Answerer(run)
 
     def begin(self, step: int) -> None:
         """Before the first step, keep the answers in the run folder (collective in a pipeline)."""
@@ -50,8 +41,8 @@ class Examples:
     def conclude(self) -> list[dict[str, Any]]:
         """Return the prompts with both answers, on the first rank (collective in a pipeline)."""
         after = self._answers()
-        if self._transport is not None:
-            self._transport.close()
+        if self._answerer is not None:
+            self._answerer.close()
         before = run_folder.read(self._folder.folder).get("answers") if after else None
         before = before if isinstance(before, dict) else {}
         return [{"prompt": p, "before": before.get(p), "after": text} for p, text in after.items()]
@@ -59,27 +50,17 @@ class Examples:
     def _answers(self) -> dict[str, str]:
         """Return the greedy answer to each prompt; the ranks behind the first only serve it."""
         run, answers = self._run, dict[str, str]()
-        if self._transport is None or run.place.shard:
+        if self._answerer is None:
             return answers
-        stage: Any = run.stages[0]
-        deadline = run.config.pipeline.first_deadline
-        generator = TextGenerator(stage, self._transport, "raw", deadline=deadline)
-        with evaluating(stage), contextlib.closing(generator):
-            if run.place.position:
-                generator.serve()
+        with self._answerer.generator() as generator:
+            if generator is None:
                 return answers
             assert isinstance(run.data, Texts)
             tokenizer, prompts = Tokenizer.of(run.config), run.data.prompts
-            ends = {end for end in (tokenizer.end, tokenizer.end_of_turn) if end is not None}
-            limit = getattr(
-                stage._whole_config.get_text_config(), "max_position_embeddings", 1 << 30
-            )
+            ends = ends_of(tokenizer)
             for prompt, ids in prompts:
-                most, end, tokens = (
-                    min(_TOKENS, limit - len(ids)),
-                    time.monotonic() + _SECONDS / len(prompts),
-                    [],
-                )
+                most, tokens = min(_TOKENS, self._answerer.limit - len(ids)), []
+                end = time.monotonic() + _SECONDS / len(prompts)
                 with contextlib.closing(generator.tokens(torch.tensor(ids), most, ends)) as stream:
                     for token in stream:
                         tokens.append(token.id)
@@ -88,14 +69,3 @@ class Examples:
                 text = tokenizer.own.decode(tokens, skip_special_tokens=True).strip()
                 answers[prompt] = text if ends & {*tokens} else f"{text} …"
         return answers
-
-
-def _obstacle(run: Run) -> str | None:
-    stage: Any = run.stages[0]
-    if len(run.stages) > 1:
-        return "a process has several stages"
-    try:
-        stage.new_cache()
-    except ValueError as error:
-        return str(error)
-    return None

@@ -17,6 +17,7 @@ namespace TW_NS {
 
 const ExpectKernels& expect_table();  // in others.cpp, like those that follow
 const TileKernels& tile_table();
+const TokenKernels& token_table();
 const TopKKernels& topk_table();
 bool cast(Source x, Target y, int64_t n, bool streaming);
 
@@ -319,6 +320,6 @@ extern "C" const tw::Kernels* TW_JOIN(tw_kernels_, TW_LEVEL)() {
   using namespace tw::TW_NS;
   static const tw::Kernels table = {TW_STRING(TW_LEVEL), row_nbytes, encode,     decode,    delta_encode,
                                     delta_decode,        energies,   total,      topk_table, tile_table,
-                                    expect_table,        cast};
+                                    expect_table,        cast,       token_table};
   return &table;
 }

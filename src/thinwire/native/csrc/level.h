@@ -6,6 +6,7 @@
 #include <cstdint>
 
 #include "tile_types.h"
+#include "tokens_types.h"
 #include "topk_types.h"
 
 // How a row of values becomes integers (native.IntegerFormat). group = 0: the whole row.
@@ -70,6 +71,7 @@ struct Kernels {
   const ExpectKernels& (*expect)();
   // n values to or from bfloat16, as tw_cast says; whether all are finite.
   bool (*cast)(Source x, Target y, int64_t n, bool streaming);
+  const TokenKernels& (*tokens)();
 };
 
 }  // namespace tw

@@ -1,10 +1,12 @@
 // The kernels of what is no integer format, compiled once for each level of the instruction set: tile, top-k,
-// bf16, and what both ends expect.
+// bf16, the codecs with a budget, and what both ends expect.
 #include "names.h"
 
 #include "cast.h"
+#include "entropy.h"
 #include "expect.h"
 #include "tile.h"
+#include "tokenwise.h"
 #include "topk_entry.h"
 
 namespace tw {
@@ -12,6 +14,12 @@ namespace TW_NS {
 
 const TileKernels& tile_table() {
   static const TileKernels table = {tile::row_nbytes, tile::encode, tile::valid_row, tile::decode};
+  return table;
+}
+
+const TokenKernels& token_table() {
+  static const TokenKernels table = {tokens::norms,   entropy::magnitudes, entropy::cost,    entropy::encode,
+                                     entropy::decode, tokenwise::encode,   tokenwise::decode};
   return table;
 }
 

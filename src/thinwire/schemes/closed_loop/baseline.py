@@ -66,14 +66,17 @@ def baseline_rows(baseline: Baseline, steps: Tensor | None) -> BaselineRows:
     return BaselineRows(before, after, _EXACT, base, y)
 
 
-def gains(x: Tensor, baseline: Baseline) -> Tensor | None:
+def gains(x: Tensor, baseline: Baseline, is_one: bool) -> Tensor | None:
     """Return the gain of the predicted values that minimizes the difference, for each row of ``x``.
 
-    ``x`` is float32 [rows, n]; gains are in uint8 steps. None if there is no prediction.
+    ``x`` is float32 [rows, n]; gains are in uint8 steps. None if there is no prediction. With
+    ``is_one``, all gains are 1.
     """
     expected = baseline.expected
     if expected is None:
         return None
+    if is_one:
+        return torch.full((len(x),), _STEPS, dtype=torch.uint8, device=x.device)
     inner, energy = ops(x).dot_products(x, baseline.base, expected).unbind(1)
     optimal = (_STEPS * inner / energy.clamp(min=1e-300)).nan_to_num(0.0)
     return optimal.round().clamp(0, 255).to(torch.uint8)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.codecs import Codec
+from thinwire.codecs.entropy import Entropy
 from thinwire.frame import Kind
 from thinwire.schemes.closed_loop import outliers
 from thinwire.schemes.prediction import Expectations, sources
@@ -64,6 +65,15 @@ class LoopCoding:
     def by_activations(self) -> bool:
         """Whether gradients are predicted from the activations sent forward."""
         return ACTIVATION in sources(self.by).vectors
+
+    @functools.cached_property
+    def only_centers(self) -> bool:
+        """Whether the channels' means are subtracted as they are, for the codec ``entropy``.
+
+        It sends outliers apart itself, within its budget. Outliers would distort
+        the gain of a row, which is therefore 1.
+        """
+        return self.by == "mean" and all(isinstance(coder, Entropy) for coder in self.codecs)
 
     @property
     def takes(self) -> frozenset[str]:

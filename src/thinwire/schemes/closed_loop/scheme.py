@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.schemes.base import Receiver, Scheme, Sender
+from thinwire.schemes.closed_loop.centering import CenteringReceiver, CenteringSender
 from thinwire.schemes.closed_loop.coding import LoopCoding
 from thinwire.schemes.closed_loop.receiver import LoopReceiver
 from thinwire.schemes.closed_loop.sender import LoopSender
@@ -38,10 +39,14 @@ class LoopScheme(Scheme):
         return any(c.stochastic for c in self.coding.codecs)
 
     def sender(self) -> Sender:
-        return LoopSender(self.coding)
+        return (CenteringSender if self._centers else LoopSender)(self.coding)
 
     def receiver(self) -> Receiver:
-        return LoopReceiver(self.coding)
+        return (CenteringReceiver if self._centers else LoopReceiver)(self.coding)
+
+    @property
+    def _centers(self) -> bool:
+        return self.coding.only_centers and self.coding.ref is None
 
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return self.coding.row_nbytes(n)

@@ -43,7 +43,7 @@ class LoopSender(LoopEnd, Sender):
     ) -> list[Section]:
         keys = self.keys_of(visit)
         message = _Message(x, as_rows(x), microbatch, visit, keys, Space(out))
-        if self.learned is not None and not self._dense:
+        if self.learned is not None and not self._dense and not self.coding.only_centers:
             message.outliers = Outliers.of(valid(message.values, visit.valid), message.shape)
         kinds = self.kinds(microbatch, visit)
         coded: list[_Coded] = []
@@ -154,7 +154,7 @@ class LoopSender(LoopEnd, Sender):
         x = valid(rows_at(message.values, rows).to(torch.float32), baseline.group.lengths)
         if outliers is not None:
             x = outliers.instead(x, baseline.base, rows, shape)
-        steps = gains(x, baseline)
+        steps = gains(x, baseline, self.coding.only_centers)
         operands = baseline_rows(baseline, steps)
         if outliers is not None:
             x = outliers.instead(x, operands.base, rows, shape)
@@ -188,7 +188,7 @@ class LoopSender(LoopEnd, Sender):
         """Code ``rows``, or ``x`` in their place, as changes from the references in
         ``operands``."""
         room = message.space.rest
-        payload, energies = self.coder(kind).encode_change(
+        payload, energies = self.coder(kind).for_shape(message.shape).encode_change(
             rows_at(message.values, rows) if x is None else x,
             lengths_at(message.visit, rows),
             seeds_at(message.visit, rows),
@@ -214,7 +214,7 @@ class LoopSender(LoopEnd, Sender):
         self, kind: Kind, rows: list[int], message: _Message, baseline: Baseline | None
     ) -> _Coded:
         """Code ``rows`` as values, with the references that they leave."""
-        coder, visit = self.coder(kind), message.visit
+        coder, visit = self.coder(kind).for_shape(message.shape), message.visit
         lengths, values = lengths_at(visit, rows), rows_at(message.values, rows)
         widened = kind != Kind.VALUE or self.learned is not None
         if widened:  # like references, since some codecs' bytes depend on the dtype

@@ -25,6 +25,7 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.large import LargePart, large_part
 from thinwire.tasks.pretrained.mix import held_out, mixed
 from thinwire.tasks.pretrained.parts import Maker, Part
+from thinwire.tasks.pretrained.prompts import prompt_of
 from thinwire.tasks.pretrained.segments import separator_of
 from thinwire.tasks.pretrained.tags import ordered
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, joined
@@ -168,19 +169,22 @@ def _prompts(
     prompts, count = [], config.train.examples
     beginnings = [] if records or not count else [*held.tokens.ids.tensor_split(count)]
     for record in itertools.islice(records or (), 10 * count):
-        tokens = tokenizer.continued([record], "completion" if record.exchange else "assistant")
         if isinstance(record.content, str):
-            beginnings.append(tokens.ids)
-        elif tokens.counts is not None and (first := int(tokens.counts.int().argmax())):
-            asked = itertools.takewhile(
-                lambda message: message["role"] != ASSISTANT, record.content
-            )
-            prompts.append(
-                (str([{"content": ""}, *asked][-1]["content"]), tokens.ids[:first].tolist())
-            )
+            beginnings.append(tokenizer.continued([record], "all").ids)
+        elif (prompt := prompt_of(record, tokenizer)) is not None:
+            prompts.append((prompt.text, prompt.ids))
     starts = (ids[: min(_BEGINNING, len(ids) // 2)].tolist() for ids in beginnings)
     prompts += [(tokenizer.own.decode(ids, skip_special_tokens=True), ids) for ids in starts if ids]
     return sorted(prompts, key=lambda prompt: max(len(prompt[1]), _SHORT))[:count]
+
+
+def held_out_records(config: Config, data: Texts, split: str) -> Sequence[Record]:
+    """Read the records of the split ``val`` or ``test`` again. Raises ConfigError."""
+    found = read(config)
+    if split == "test":
+        return found.test or ()
+    maker = maker_of(config, Tokenizer.of(config), found, data.context, None)
+    return _divided(maker, found, is_by_text=not maker.packed or data.whole)[1] or ()
 
 
 def loss_note(config: Config, found: Records) -> list[str]:

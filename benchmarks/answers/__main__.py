@@ -1,0 +1,165 @@
+"""Fine-tunes with each plan on a task with checkable answers, and scores the generated answers.
+
+    python -m benchmarks.answers             runs what is missing, about 7 minutes of a core each
+    python -m benchmarks.answers --report    only prints the table
+
+All stages of a run are in one process, and exchange real messages. Each model is evaluated with
+the codec off on 200 held-out prompts, by ``thinwire eval --generate``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import statistics
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.answers import bookings
+from thinwire.study.paired import Difference, paired
+
+RESULTS = Path(__file__).parents[1] / "results" / "answers.jsonl"
+SMOL, GPT2 = "HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2"
+STEPS, BATCH, PROMPTS = 150, 4, 200
+_TRAINING = (
+    "--data.validation 0 --data.loss completion --data.pack false --lora.rank 8 "
+    "--lora.targets all-linear --pipeline.microbatches 1 --link.transport memory --link.rate none"
+)
+
+
+class Case(NamedTuple):
+    """A row of the table. With no epochs, it is the model before training."""
+
+    forward: str = "raw"
+    backward: str = "raw"
+    stages: int = 2
+    epochs: int = 1
+    model: str = SMOL
+
+    @property
+    def baseline(self) -> Case:
+        """The uncompressed run, which has the same bits in any number of stages."""
+        return Case(epochs=self.epochs, model=self.model)
+
+
+def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -> Case:
+    return Case(f"predicted(entropy:{forward},by=mean)", f"tokenwise:{backward}", stages, 1, model)
+
+
+#: The number of seeds of each case.
+CASES = {
+    Case(): 3,
+    _pair(2.5, 1.5): 3,
+    _pair(3.5, 2, stages=4): 3,
+    Case("tile", "randk:0.1/bf16,unbiased"): 1,
+    _pair(1.25, 1): 1,
+    _pair(1.75, 1, stages=4): 1,
+    Case("tile", "int8"): 1,
+    Case("tile", "int8", stages=4): 1,
+    Case(epochs=0): 1,
+    Case(model=GPT2): 1,
+    _pair(2.5, 1.5, model=GPT2): 1,
+    Case(epochs=3): 1,
+    Case("delta(entropy:1.5,first=entropy:2.5,by=mean)", "tokenwise:1.5", epochs=3): 1,
+    Case("delta(int4)", "int8", epochs=3): 1,
+    Case("delta(int4)", "int8", stages=4, epochs=3): 1,
+}
+
+
+def _thinwire(*words: object) -> Any:
+    command = [sys.executable, "-m", "thinwire", *map(str, words), "--threads", "1", "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise SystemExit(done.stderr)
+    return json.loads(done.stdout)
+
+
+def measure(case: Case, seed: int) -> dict[str, Any]:
+    """Train and evaluate one model. More epochs go over fewer samples, in as many steps."""
+    with tempfile.TemporaryDirectory() as scratch:
+        data, run = Path(scratch) / "data", Path(scratch) / "run"
+        data.mkdir()
+        bookings.write(data, STEPS * BATCH // max(case.epochs, 1), PROMPTS)
+        summary = _thinwire(
+            *("train", *_TRAINING.split(), "--out", run, "--data.path", data / "train.jsonl"),
+            *("--model.path", case.model, "--pipeline.stages", case.stages),
+            *("--forward", case.forward, "--backward", case.backward),
+            *("--train.batch", BATCH, "--train.seed", seed),
+            *(("--steps", STEPS, "--train.lr", 1e-3) if case.epochs else _UNTRAINED),
+        )
+        scored = _thinwire("eval", run, "--data.path", data, "--codec", "off", "--generate")
+    return {
+        **case._asdict(),
+        "seed": seed,
+        "bits": summary["bits_per_value"],
+        "loss": scored["scores"][0]["loss"],
+        "prompts": scored["generated"]["prompts"],
+        "matches": scored["generated"]["matches"],
+    }
+
+
+_UNTRAINED = ("--steps", 1, "--train.lr", 1e-30)
+
+
+def stored() -> dict[Case, dict[int, dict[str, Any]]]:
+    """Return the results so far, by case and seed."""
+    found: dict[Case, dict[int, dict[str, Any]]] = {}
+    for row in map(json.loads, RESULTS.read_text().splitlines() if RESULTS.exists() else ()):
+        found.setdefault(Case(*(row[name] for name in Case._fields)), {})[row["seed"]] = row
+    return found
+
+
+def table() -> str:
+    """Return the results in Markdown. Errors of losses are standard errors over seeds, and those of
+    exact matches are binomial, for one model on all prompts."""
+    lines = [
+        "| Model | Epochs | Stages | Forward | Backward | Bits | Seeds | Loss | Above `raw` "
+        "| Exact, % |",
+        "|---" * 10 + "|",
+    ]
+    found = stored()
+    for case in filter(found.__contains__, CASES):
+        rows = found[case].values()
+        losses, baseline = (
+            {seed: row["loss"] for seed, row in found.get(one, {}).items()}
+            for one in (case, case.baseline)
+        )
+        bits = [statistics.fmean(row["bits"][way] for row in rows) for way in ("forward", "backward")]
+        share = statistics.fmean(row["matches"] / row["prompts"] for row in rows)
+        cells = (
+            *(case.model.partition("/")[2], case.epochs, case.stages),
+            *(f"`{case.forward}`", f"`{case.backward}`", f"{bits[0]:.2f} + {bits[1]:.2f}"),
+            *(len(rows), Difference(tuple(losses.values())).text(signed=False)),
+            "" if case == case.baseline else paired(losses, baseline) or "",
+            f"{100 * share:.1f} ± {100 * math.sqrt(share * (1 - share) / PROMPTS):.1f}",
+        )
+        lines.append("| " + " | ".join(map(str, cells)) + " |")
+    return "\n".join(lines)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--report", action="store_true", help="only print the table")
+    parser.add_argument("--jobs", type=int, default=2, help="runs at a time (default 2)")
+    options = parser.parse_args()
+    found = stored()
+    missing = [(c, s) for c, seeds in CASES.items() for s in range(seeds) if s not in found.get(c, ())]
+
+    def run(case_and_seed: tuple[Case, int]) -> None:
+        line = json.dumps(measure(*case_and_seed))
+        with RESULTS.open("a") as file:
+            print(line, file=file)
+        print(line, file=sys.stderr, flush=True)
+
+    with ThreadPoolExecutor(options.jobs) as pool:
+        list(pool.map(run, () if options.report else missing))
+    print(table())
+
+
+if __name__ == "__main__":
+    main()

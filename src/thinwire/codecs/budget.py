@@ -1,0 +1,167 @@
+"""The base of codecs that spend a budget of bits on all tokens of a message together.
+
+A token is a vector along the tensor's last dimension. The valid values of all rows are laid end to
+end and cut into tokens, so a row's bytes and decoded values depend on the other rows.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import math
+import struct
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from thinwire.codecs.base import Codec, Lengths, saturated
+from thinwire.codecs.valid import fill_valid, valid_values
+from thinwire.errors import SpecError
+from thinwire.native import token_kernels
+from thinwire.native.tensors import DTYPES
+from thinwire.native.tokens import Norms
+
+WIDTH = struct.Struct("<I")
+_UNIT, _WIDEST = 64, 1 << 16  # the kernels take widths that are multiples of the former
+_PIECE = 1024  # the width of tokens that are cut from longer vectors
+#: The bytes by which a very small message may exceed its budget, for its headers.
+_SLACK = 192
+_LEVELS = (6, 5, 4, 3, 2.5, 2, 1.5, 1)
+
+
+@dataclasses.dataclass(frozen=True)
+class BudgetCodec(Codec):
+    """``bits`` for each value of a message at most, from 1 to 6, with all scales and headers."""
+
+    bits: float = dataclasses.field(metadata={"positional": "2.5"})
+    _width: int = dataclasses.field(default=0, init=False, repr=False, compare=False)
+
+    together = True
+    fixed_size = False
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.bits <= 6:
+            name = type(self).__name__.lower()
+            raise SpecError(f"{name}: {self.bits:g} is not a budget of 1 to 6 bits for each value")
+
+    def variants(self) -> Sequence[Codec]:
+        levels = sorted({*_LEVELS, self.bits}, reverse=True)
+        return [dataclasses.replace(self, bits=float(bits)) for bits in levels]
+
+    def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+        return math.ceil(self.bits * n / 8) + _SLACK if n else 0
+
+    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+        return n // (4 * _WIDEST)
+
+    def for_shape(self, shape: Sequence[int]) -> Self:
+        width = max(1, shape[-1]) if len(shape) > 1 and shape[-1] <= _WIDEST else _PIECE
+        if math.lcm(width, _UNIT) <= 4 * _UNIT:  # narrow tokens are joined instead of padded
+            width = math.lcm(width, _UNIT)
+        return self._with(_width=width * math.ceil(_UNIT / width))
+
+    def _with(self, **hidden: Any) -> Self:
+        """Return an equal codec with other values of the fields that are not options."""
+        other = copy.copy(self)
+        for name, value in hidden.items():
+            object.__setattr__(other, name, value)
+        return other
+
+    def encode(
+        self,
+        x: Tensor,
+        rows: int | None = None,
+        lengths: Lengths | None = None,
+        seed: int | Tensor = 0,
+        out: Tensor | None = None,
+    ) -> Tensor:
+        coder = self.for_shape(x.shape) if torch.is_tensor(x) and not self._width else self
+        return Codec.encode(coder, x, rows, lengths, seed, out)
+
+    def _encode_all(
+        self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
+    ) -> int | None:
+        values = valid_values(x2, sizes)
+        width = min(self._width or _PIECE, len(values))
+        tokens = as_tokens(values, width)
+        norms = token_kernels.norms(tokens)
+        if norms is None:
+            return None
+        budget = int(self.bits * len(values) / 8) - WIDTH.size
+        parts = [WIDTH.pack(width), *self._encode_tokens(tokens, norms, budget, seeds)]
+        payload = torch.from_numpy(np.concatenate([np.frombuffer(p, np.uint8) for p in parts]))
+        out[: len(payload)] = payload
+        return len(payload)
+
+    def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
+        total = y2.numel() if sizes is None else sum(sizes)
+        reader = Reader(payload.cpu().contiguous().numpy())
+        try:
+            width = int(reader.take(np.uint32, 1)[0])
+            if not min(_UNIT, total) <= width <= min(_WIDEST, total):
+                return False
+            shape = -(-total // width), width + -width % _UNIT
+            dtype = y2.dtype if y2.dtype in DTYPES else torch.float32
+            in_place = (y2.is_cpu, y2.dtype, y2.numel()) == (True, dtype, math.prod(shape))
+            in_place = in_place and sizes is None and y2.is_contiguous()
+            tokens = y2.view(shape) if in_place else torch.empty(shape, dtype=dtype)
+            if not self._decode_tokens(reader, tokens) or reader.left:
+                return False
+        except EOFError:
+            return False
+        if not in_place:
+            fill_valid(y2, sizes, saturated(tokens[:, :width].flatten()[:total], y2.dtype))
+        return True
+
+    @abstractmethod
+    def _encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
+        """Return the buffers that code the finite tokens ``x`` in ``budget`` bytes."""
+
+    @abstractmethod
+    def _decode_tokens(self, reader: Reader, y: Tensor) -> bool:
+        """Decode into the tokens ``y``, and return whether the payload is valid."""
+
+
+def as_tokens(values: Tensor, width: int) -> Tensor:
+    """Cut 1-D ``values`` into tokens for the kernels, which are padded with zeros if necessary."""
+    values = values if values.dtype in DTYPES else values.to(torch.float32)
+    if len(values) % width:
+        values = torch.nn.functional.pad(values, (0, -len(values) % width))
+    tokens = values.view(-1, width)
+    return torch.nn.functional.pad(tokens, (0, -width % _UNIT)) if width % _UNIT else tokens
+
+
+def nibbles(values: NDArray[Any]) -> NDArray[np.uint8]:
+    """Pack numbers from 0 to 15 in pairs, the first of each in the low bits."""
+    padded = np.append(values, [0] * (len(values) % 2)).astype(np.uint8)
+    return padded[::2] | padded[1::2] << 4
+
+
+class Reader:
+    """Reads a payload from its start. Its methods raise EOFError at the end."""
+
+    def __init__(self, payload: NDArray[np.uint8]) -> None:
+        self._rest = payload
+
+    @property
+    def left(self) -> int:
+        """The number of bytes that have not been read."""
+        return len(self._rest)
+
+    def take(self, dtype: Any, count: int) -> NDArray[Any]:
+        """Return a copy of the next ``count`` numbers of a numpy ``dtype``."""
+        nbytes = count * np.dtype(dtype).itemsize
+        if nbytes > self.left:
+            raise EOFError
+        part, self._rest = self._rest[:nbytes], self._rest[nbytes:]
+        return part.copy().view(dtype)
+
+    def nibbles(self, count: int) -> NDArray[np.uint8]:
+        """Return the next ``count`` numbers that ``nibbles`` has packed."""
+        pairs = self.take(np.uint8, -(-count // 2))
+        return np.stack([pairs & 15, pairs >> 4], 1).ravel()[:count]

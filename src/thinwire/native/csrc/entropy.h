@@ -1,0 +1,228 @@
+// The kernels of the codec entropy: rANS with 32 interleaved states, as native/entropy.py defines it.
+#pragma once
+
+#include "tokens.h"
+
+namespace tw {
+namespace TW_NS {
+namespace entropy {
+
+using namespace tokens;
+
+constexpr int32_t kClasses = 20, kSlotBits = 12, kSlots = 1 << kSlotBits, kSymbols = 257, kEscape = -128;
+constexpr int32_t kLeastState = 1 << 15;
+
+TW_INLINE vi gathered(const int32_t* table, vi index) {
+#if defined(__AVX512F__)
+  return reinterpret_cast<vi>(_mm512_i32gather_epi32(reinterpret_cast<__m512i>(index), table, 4));
+#elif defined(__AVX2__)
+  return reinterpret_cast<vi>(_mm256_i32gather_epi32(table, reinterpret_cast<__m256i>(index), 4));
+#else
+  vi found;
+  for (int k = 0; k < W; ++k) found[k] = table[index[k]];
+  return found;
+#endif
+}
+
+#if defined(__AVX2__) && !defined(__AVX512F__)
+// By a mask of eight lanes, the shuffles that move its lanes to the top, and consecutive words to its lanes.
+struct Shuffles {
+  uint8_t gather[256][8] = {}, spread[256][8] = {};
+  constexpr Shuffles() {
+    for (int mask = 0; mask < 256; ++mask)
+      for (int k = 0, next = 0; k < 8; ++k)
+        if (mask >> k & 1) {
+          gather[mask][8 - __builtin_popcount(mask) + next] = k;
+          spread[mask][k] = next++;
+        }
+  }
+};
+inline constexpr Shuffles kShuffles;
+
+TW_INLINE vi shuffled(vi x, const uint8_t* order) {
+  return reinterpret_cast<vi>(
+      _mm256_permutevar8x32_epi32(reinterpret_cast<__m256i>(x), reinterpret_cast<__m256i>(load_codes(order))));
+}
+#endif
+
+// Writes the low halves of the lanes of `mask` so that they end at `end`, and returns where they begin.
+// Up to W words before `end` are overwritten.
+TW_INLINE uint16_t* pushed(uint16_t* end, vi x, vi mask) {
+#if defined(__AVX512F__)
+  const uint32_t lanes = signs_of(mask);
+  end -= __builtin_popcount(lanes);
+  store_first_halves(end, reinterpret_cast<vi>(_mm512_maskz_compress_epi32(lanes, reinterpret_cast<__m512i>(x))),
+                     __builtin_popcount(lanes));
+#elif defined(__AVX2__)
+  const uint32_t lanes = signs_of(mask);
+  const __m256i low = reinterpret_cast<__m256i>(shuffled(x, kShuffles.gather[lanes]) & 0xFFFF);
+  store(end - W, _mm_packus_epi32(_mm256_castsi256_si128(low), _mm256_extracti128_si256(low, 1)));
+  end -= __builtin_popcount(lanes);
+#else
+  for (int k = W; k--;) {
+    end[-1] = static_cast<uint16_t>(x[k]);
+    end += mask[k];
+  }
+#endif
+  return end;
+}
+
+// The next words, in the lanes of `mask`. Up to W words are read.
+TW_INLINE vi pulled(const uint16_t*& p, vi mask) {
+#if defined(__AVX2__)
+  const uint32_t lanes = signs_of(mask);
+  const vi words = load_halves(p);
+  p += __builtin_popcount(lanes);
+#if defined(__AVX512F__)
+  return reinterpret_cast<vi>(_mm512_maskz_expand_epi32(lanes, reinterpret_cast<__m512i>(words)));
+#else
+  return shuffled(words, kShuffles.spread[lanes]);
+#endif
+#else
+  vi words;
+  for (int k = 0; k < W; ++k) {
+    words[k] = *p;
+    p -= mask[k];
+  }
+  return words;
+#endif
+}
+
+TW_INLINE vi classes_at(const int32_t* channels, int32_t token) {
+  const vi sum = maximum(load<vi>(channels) + token, vi{});
+  return sum < kClasses - 1 ? sum : splat(kClasses - 1);
+}
+
+// The model's table at the symbols of the values `x`.
+TW_INLINE vi entries_of(vf x, vi classes, const EntropyModel& model) {
+  static_assert(kSymbols == 257, "the product below");
+  return gathered(model.table + 128, (classes << 8) + classes + nearest(clamped(x * model.factor, 128.0f)));
+}
+
+inline void magnitudes(const Tokens& x, const float* factors, int32_t* by_token, int32_t* by_channel) {
+  with_values(x, [&](auto e, const auto* p) {
+    const int64_t width = x.width;
+    for (int64_t t = 0; t < x.count; ++t, p += width) {
+      const int32_t counts = t < (1 << 19) ? -1 : 0;  // more would overflow
+      const float factor = factors[t];
+      vi total{};
+      for (int64_t i = 0; i < width; i += W) {
+        const vi units = nearest(least(absolute(decltype(e)::load(p + i)) * factor * 256.0f, splat(4095.0f)));
+        store(by_channel + i, load<vi>(by_channel + i) + (units & counts));
+        total += units;
+      }
+      by_token[t] = static_cast<int32_t>(total_of(total));
+    }
+  });
+}
+
+inline int64_t cost(const Tokens& x, const EntropyModel& model, int64_t stride) {
+  return with_values(x, [&](auto e, const auto* p) {
+    int64_t total = 0, i = 0;
+    for (int64_t t = 0; t < x.count; ++t, p += x.width, i -= x.width) {
+      vi costs{};
+      for (; i < x.width; i += stride * kGroup) {
+        TW_UNROLLED for (int k = 0; k < kGroup; k += W) {
+          costs += entries_of(decltype(e)::load(p + i + k), classes_at(model.channels + i + k, model.tokens[t]), model);
+        }
+      }
+      total += total_of(costs);
+    }
+    return total;
+  });
+}
+
+// Both streams are written from their ends. Their counts are those of the free space, before and after.
+template <class E>
+bool encode_as(const typename E::T* x, int64_t count, int64_t width, const EntropyModel model, EntropyStreams& streams) {
+  uint16_t* words = streams.words + streams.word_count;
+  const uint16_t* const last_words = streams.words + 3 * kGroup;  // for a group and the states
+  for (int64_t block = (count - 1) / streams.block_tokens; block >= 0; --block) {
+    const int64_t first = block * streams.block_tokens;
+    const uint16_t* const end = words;
+    vi states[kVectors];
+    for (vi& state : states) state = splat(kLeastState);
+    for (int64_t t = std::min(count, first + streams.block_tokens); t-- > first;) {
+      const typename E::T* const p = x + t * width;
+      const int32_t token = model.tokens[t];
+      for (int64_t i = width; (i -= kGroup) >= 0;) {
+        if (words < last_words) return false;
+        TW_UNROLLED for (int k = kVectors - 1; k >= 0; --k) {
+          const vf values = E::load(p + i + k * W);
+          const vi entry = entries_of(values, classes_at(model.channels + i + k * W, token), model);
+          if (__builtin_expect(any_negative(entry), 0)) {
+            if (streams.escape_count < W) return false;
+            for (int j = W; j--;)
+              if (entry[j] < 0) streams.escapes[--streams.escape_count] = values[j];
+          }
+          const vi frequency = (entry >> kSlotBits) & (kSlots - 1);
+          const vf inverse = 0.999999f / to_float(frequency);  // so that the quotient is exact, or one short
+          const vi is_full = states[k] >= frequency << (31 - kSlotBits);
+          words = pushed(words, states[k], is_full);
+          const vi state = is_full ? states[k] >> 16 : states[k];
+          const vi quotient = truncate(to_float(state) * inverse), rest = state - quotient * frequency;
+          const vi carry = (rest >= frequency) & (kSlots - frequency);
+          states[k] = (quotient << kSlotBits) + (entry & (kSlots - 1)) + rest + carry;
+        }
+      }
+    }
+    words -= 2 * kGroup;
+    std::memcpy(words, states, sizeof states);
+    streams.block_words[block] = end - words;
+  }
+  streams.word_count = words - streams.words;
+  return true;
+}
+
+inline bool encode(const Tokens& x, const EntropyModel& model, EntropyStreams& streams) {
+  return with_values(x, [&](auto e, const auto* p) { return encode_as<decltype(e)>(p, x.count, x.width, model, streams); });
+}
+
+// The blocks' words add up to word_count, are at least the states, and are followed by a group of padding.
+template <class E>
+bool decode_as(const EntropyStreams& streams, const EntropyModel model, typename E::T* y, int64_t count, int64_t width) {
+  const uint16_t* words = streams.words;
+  int64_t escapes = 0;
+  for (int64_t first = 0, block = 0; first < count; first += streams.block_tokens, ++block) {
+    const uint16_t* const end = words + streams.block_words[block];
+    vi states[kVectors];
+    std::memcpy(states, words, sizeof states);
+    words += 2 * kGroup;
+    for (const vi state : states)
+      if (any_negative(state < kLeastState)) return false;
+    for (int64_t t = first; t < std::min(count, first + streams.block_tokens); ++t) {
+      typename E::T* const p = y + t * width;
+      const int32_t token = model.tokens[t];
+      for (int64_t i = 0; i < width; i += kGroup) {
+        TW_UNROLLED for (int k = 0; k < kVectors; ++k) {
+          const vi classes = classes_at(model.channels + i + k * W, token);
+          const vi entry = gathered(model.table, (classes << kSlotBits) + (states[k] & (kSlots - 1)));
+          const vi state = ((entry >> kSlotBits) & (kSlots - 1)) * (states[k] >> kSlotBits) + (entry & (kSlots - 1));
+          const vi is_low = state < kLeastState, refilled = (state << 16) | pulled(words, is_low);
+          states[k] = is_low ? refilled : state;
+          const vi symbols = entry >> 24;
+          E::store(p + i + k * W, clamped(to_float(symbols) * model.factor, kLargest));
+          if (__builtin_expect(any_negative(symbols == kEscape), 0))
+            for (int j = 0; j < W; ++j) {
+              if (symbols[j] != kEscape) continue;
+              if (escapes == streams.escape_count) return false;
+              store_part<E>(p + i + k * W + j, splat(streams.escapes[escapes++]), 1);
+            }
+        }
+        if (words > end) return false;
+      }
+    }
+    for (const vi state : states)
+      if (any_negative(state != kLeastState)) return false;
+    if (words != end) return false;
+  }
+  return escapes == streams.escape_count;
+}
+
+inline bool decode(const EntropyStreams& streams, const EntropyModel& model, const Tokens& y) {
+  return with_values(y, [&](auto e, auto* p) { return decode_as<decltype(e)>(streams, model, p, y.count, y.width); });
+}
+
+}  // namespace entropy
+}  // namespace TW_NS
+}  // namespace tw

@@ -1,0 +1,118 @@
+"""The ends of ``predicted(entropy:BITS,by=mean)``, which pass over a tensor as seldom as possible.
+
+They subtract and add the channels' means without a gain, and learn them from a sample of each
+message's tokens. The sender does not have to decode for that: both ends round the sample to the
+message's step, which gives the same values before and after coding. Dense steps, and tensors other
+than [rows, positions, width], take the general path.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from thinwire.codecs.base import saturated, unfit_value
+from thinwire.codecs.entropy import rounded
+from thinwire.codecs.finite import all_finite
+from thinwire.errors import FrameError, NonFiniteError
+from thinwire.frame import Kind, Section
+from thinwire.schemes.base import Visit, expect_sections
+from thinwire.schemes.closed_loop.end import LoopEnd
+from thinwire.schemes.closed_loop.receiver import LoopReceiver
+from thinwire.schemes.closed_loop.sender import LoopSender
+from thinwire.schemes.prediction import RowGroup
+
+_SAMPLE = 48  # tokens of a message, at most
+_SINK = 8  # times the median of the tokens' largest magnitudes
+
+
+class _CenteringEnd(LoopEnd):
+    def centers(self, shape: tuple[int, ...], visit: Visit) -> bool:
+        """Return whether a tensor consists of whole tokens, and takes this path."""
+        has_tokens = len(shape) == 3 and visit.values > 0
+        return has_tokens and not self._dense and not any(n % shape[2] for n in visit.lengths)
+
+    def mean(self, shape: tuple[int, ...]) -> Tensor | None:
+        """Return the means of the channels, or None if nothing has been learned."""
+        assert self.learned is not None
+        tables = self.learned.tables_for(shape, change=False)
+        return tables[0][1] if tables and len(tables[0]) > 1 else None  # row 0 stands for no id
+
+    def observe(self, centered: Tensor, payload: Tensor, microbatch: int, visit: Visit) -> None:
+        """Learn from a sample of the tokens ``centered``, as they are before or after coding."""
+        assert self.learned is not None
+        _, positions, width = shape = tuple(centered.shape)
+        places = [
+            row * positions + k for row, n in enumerate(visit.lengths) for k in range(n // width)
+        ]
+        count = min(_SAMPLE, len(places))
+        chosen = [places[(2 * k + 1) * len(places) // (2 * count)] for k in range(count)]
+        sample = rounded(centered.view(-1, width)[chosen], payload)
+        if (mean := self.mean(shape)) is not None:
+            sample += mean
+        largest = sample.abs().amax(1)
+        is_ordinary = largest.isfinite() & (largest <= _SINK * largest.kthvalue((count + 1) // 2)[0])
+        sample = sample[is_ordinary]
+        group = RowGroup(microbatch, Kind.VALUE, [0], (1, *sample.shape), {}, 1.0, None)
+        if len(sample):
+            self.learned.note(group, self.learned.without(group), sample.view(1, -1))
+
+    def restored(self, centered: Tensor, microbatch: int, visit: Visit) -> Tensor:
+        """Add the means to the valid tokens of a decoded tensor, in place."""
+        if (mean := self.mean(tuple(centered.shape))) is not None:
+            for row, n in zip(centered, visit.lengths, strict=True):
+                row[: n // len(mean)] += mean
+        if self.keeps:
+            self.hold(microbatch, centered.flatten(1))
+        return centered
+
+
+class CenteringSender(_CenteringEnd, LoopSender):
+    _memory = torch.empty(0)  # reused, since new pages cost more than the arithmetic
+
+    def encode(
+        self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
+    ) -> list[Section]:
+        shape, rows, coder = tuple(x.shape), len(visit.lengths), self.coding.first
+        if not self.centers(shape, visit):
+            return super().encode(x, microbatch, visit, out)
+        if len(self._memory) < x.numel() or self._memory.device != x.device:
+            self._memory = torch.empty(x.numel(), device=x.device)
+        mean, centered = self.mean(shape), self._memory[: x.numel()].view(shape)
+        if mean is None:
+            centered.copy_(x.detach())
+        elif x.dtype == torch.float32:
+            torch.sub(x.detach(), mean, out=centered)
+        else:
+            centered.copy_(x.detach()).sub_(mean)
+        try:
+            payload = coder.encode(centered, rows, visit.valid, visit.seeds, out)
+        except NonFiniteError:
+            raise unfit_value(x, coder, visit.valid, rows) from None
+        if self.measuring or self.keeps:
+            y = coder.decode(payload, shape, torch.float32, rows, visit.valid)
+            y = self.restored(y, microbatch, visit)
+            self.sent = y if self.measuring else None
+        self.observe(centered, payload, microbatch, visit)
+        name = self.name(Kind.VALUE)
+        return [Section(Kind.VALUE, name, x.dtype, shape, payload, predicted=mean is not None)]
+
+
+class CenteringReceiver(_CenteringEnd, LoopReceiver):
+    def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
+        if not sections or not self.centers(sections[0].shape, visit):
+            return super().decode(sections, microbatch, visit)
+        rows, coder, head = len(visit.lengths), self.coding.first, sections[0]
+        shape = expect_sections(sections, (Kind.VALUE,), rows, "a centered tensor")
+        if len(sections) > 1 or head.codec != self.name(Kind.VALUE):
+            raise FrameError(f"coded as {head.codec!r}; this end uses {self.coding.name}")
+        if head.predicted != (self.mean(shape) is not None):
+            raise FrameError("only one end of the link has learned the means of the channels")
+        try:
+            y = coder.decode(head.payload, shape, torch.float32, rows, visit.valid)
+        except ValueError as error:
+            raise FrameError(f"a VALUE section: {error}") from None
+        self.observe(y, head.payload, microbatch, visit)
+        if not all_finite(self.restored(y, microbatch, visit)):
+            raise FrameError(f"codec {coder}: the payload holds values beyond float32")
+        return saturated(y, head.dtype).to(head.dtype)

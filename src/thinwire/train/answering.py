@@ -1,0 +1,86 @@
+"""Generates greedy answers with the stages of a run, without compression on the links."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+import thinwire as tw
+from thinwire.models import TextGenerator
+from thinwire.models.cut_search import evaluating
+from thinwire.network.sealed.group import transport_of
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.train.build import Run
+
+
+class _Joined(nn.Module):
+    """All stages of a model, which are in one process, as a single stage."""
+
+    stage_index, num_stages = 0, 1
+
+    def __init__(self, stages: Sequence[Any]) -> None:
+        super().__init__()
+        self.stages: Any = nn.ModuleList(stages)
+        self.config = getattr(stages[0], "config", None)
+
+    def new_cache(self) -> list[Any]:
+        return [stage.new_cache() for stage in self.stages]
+
+    def forward(self, x: Tensor, *, cache: list[Any]) -> Tensor:
+        for stage, own in zip(self.stages, cache, strict=True):
+            x = stage(x, cache=own)
+        return x
+
+
+def obstacle(run: Run) -> str | None:
+    """Return why the stages of a run can't generate text, or None if they can."""
+    stage: Any = run.stages[0]
+    if len(run.stages) not in (1, run.config.num_stages):
+        return "a process has several stages"
+    try:
+        stage.new_cache()
+    except ValueError as error:
+        return str(error)
+    return None
+
+
+class Answerer:
+    """Generates with the stages of the first replica. Creating it is collective."""
+
+    def __init__(self, run: Run) -> None:
+        self._run, self._deadline = run, run.config.pipeline.first_deadline
+        self._transport: tw.Transport = (
+            tw.MemoryTransport()
+            if run.config.ranks == 1
+            else transport_of(run.place.pipeline_ranks, self._deadline)
+        )
+        stage: Any = run.stages[0]
+        config = stage._whole_config.get_text_config()
+        #: The most tokens that a prompt and its answer may have.
+        self.limit: int = getattr(config, "max_position_embeddings", 1 << 30)
+
+    @contextlib.contextmanager
+    def generator(self) -> Iterator[TextGenerator | None]:
+        """Yield the generator on the first rank, and None on the others once they have served."""
+        run = self._run
+        if run.place.shard:
+            yield None
+            return
+        stage: Any = run.stages[0] if len(run.stages) == 1 else _Joined(run.stages)
+        generator = TextGenerator(stage, self._transport, "raw", deadline=self._deadline)
+        with evaluating(stage), contextlib.closing(generator):
+            if run.place.position:
+                generator.serve()
+            yield None if run.place.position else generator
+
+    def close(self) -> None:
+        """Close the links."""
+        self._transport.close()
+
+
+def ends_of(tokenizer: Tokenizer) -> set[int]:
+    """Return the tokens with which training ends an answer."""
+    return {end for end in (tokenizer.end, tokenizer.end_of_turn) if end is not None}

@@ -1,0 +1,130 @@
+"""Scores generated answers to held-out prompts by exact match, for ``thinwire eval --generate``."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from thinwire import ranks
+from thinwire.console.bar import tracked
+from thinwire.console.words import counted
+from thinwire.models import TextGenerator
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.pretrained.prompts import Prompt, prompt_of
+from thinwire.tasks.pretrained.texts import Texts, held_out_records
+from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.train.answering import Answerer, ends_of, obstacle
+from thinwire.train.build import Run
+
+_BEYOND = 8  # tokens more than the expected answer has, after which an answer is cut
+_ROWS, _POSITIONS = 32, 1024  # of a batch of prompts, for all of which logits are computed
+
+
+def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
+    """Answer up to ``most`` prompts of a split greedily, and compare with the data (collective).
+
+    Returns:
+        On the first rank, the counts and all answers as JSON values. It is empty on the others.
+
+    Raises:
+        ConfigError: On all ranks, if the model can't generate or the split has no prompts.
+    """
+    if reason := obstacle(run):
+        raise ConfigError(f"--generate is not possible here, since {reason}")
+    with contextlib.closing(Answerer(run)) as answerer:
+        prompts: list[Prompt] = []
+        left_out, fault = 0, None
+        try:
+            if run.place.rank == 0:
+                prompts, left_out = _prompts(run, split, most, answerer.limit)
+        except ConfigError as error:
+            fault = str(error)
+        if fault := ranks.gather_json(fault)[0]:
+            raise ConfigError(fault)
+        with answerer.generator() as generator:
+            if generator is None:
+                return {}
+            answers = _answers(generator, prompts, Tokenizer.of(run.config), answerer.limit)
+    matches = sum(answer["exact"] for answer in answers)
+    share = matches / len(answers)
+    return {
+        "prompts": len(answers),
+        "matches": matches,
+        "exact_match": share,
+        "standard_error": math.sqrt(share * (1 - share) / len(answers)),
+        "left_out": left_out,
+        "answers": answers,
+    }
+
+
+def described(found: dict[str, Any], split: str) -> list[str]:
+    """Return the lines that report a result of ``exact_match``."""
+    lines = [
+        f"{split} exact match with codec off: {100 * found['exact_match']:.1f} % ± "
+        f"{100 * found['standard_error']:.1f} ({found['matches']:,} of "
+        f"{counted(found['prompts'], 'prompt')})"
+    ]
+    if wrong := next((answer for answer in found["answers"] if not answer["exact"]), None):
+        texts = (wrong[key] for key in ("prompt", "answer", "expected"))
+        prompt, answer, expected = (repr(t[:200]) + " …" * (len(t) > 200) for t in texts)
+        lines.append(f"first mismatch: {prompt} gave {answer} instead of {expected}")
+    if found["left_out"]:
+        lines.append(
+            f"note: left out {counted(found['left_out'], 'row')} without a prompt and an answer "
+            "that fit the model's context"
+        )
+    return lines
+
+
+def _prompts(run: Run, split: str, most: int, limit: int) -> tuple[list[Prompt], int]:
+    """Return the first prompts of a split, and the number of rows among them that have none."""
+    assert isinstance(run.data, Texts)
+    tokenizer, prompts, left_out = Tokenizer.of(run.config), list[Prompt](), 0
+    for record in held_out_records(run.config, run.data, split):
+        prompt = prompt_of(record, tokenizer)
+        if prompt is None or len(prompt.ids) + len(prompt.answer) > limit:
+            left_out += 1
+        else:
+            prompts.append(prompt)
+        if len(prompts) == most:
+            break
+    if not prompts:
+        raise ConfigError(
+            f"--generate: the {split} split has no prompt with an answer that fits the model's "
+            "context; it needs chats, or columns with prompts and completions"
+        )
+    return prompts, left_out
+
+
+def _batches(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
+    """Yield the indices of prompts of equal length, which need no padding."""
+    order = sorted(range(len(prompts)), key=lambda k: (len(prompts[k].ids), len(prompts[k].answer)))
+    for length, group in itertools.groupby(order, lambda k: len(prompts[k].ids)):
+        rows = min(_ROWS, max(1, _POSITIONS // length))
+        while batch := list(itertools.islice(group, rows)):
+            yield batch
+
+
+def _answers(
+    generator: TextGenerator, prompts: Sequence[Prompt], tokenizer: Tokenizer, limit: int
+) -> list[dict[str, Any]]:
+    ends, batches, found = ends_of(tokenizer), list(_batches(prompts)), {}
+
+    def text(ids: list[int]) -> str:
+        kept = [*itertools.takewhile(lambda token: token not in ends, ids)]
+        return str(tokenizer.own.decode(kept, skip_special_tokens=True)).strip()
+
+    for batch in tracked("generating", batches, len(batches)):
+        ids = torch.tensor([prompts[k].ids for k in batch])
+        most = min(len(prompts[batch[-1]].answer) + _BEYOND, limit - ids.shape[1])
+        for k, tokens in zip(batch, generator.answers(ids, most, ends), strict=True):
+            expected = text(prompts[k].answer)
+            answer = text(tokens[: len(prompts[k].answer) + _BEYOND])
+            texts = {"prompt": prompts[k].text, "expected": expected, "answer": answer}
+            found[k] = {**texts, "exact": answer == expected}
+    return [found[k] for k in range(len(prompts))]
