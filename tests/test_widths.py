@@ -6,6 +6,7 @@ import itertools
 import random
 from collections.abc import Sequence
 
+from thinwire.planning import budgets
 from thinwire.planning.simulation import Compute, Host, Job, Message, Network
 from thinwire.planning.simulation.widths import (
     CHANGES,
@@ -125,3 +126,16 @@ def test_a_hidden_edge_beside_a_slow_one_sends_no_more_than_pays() -> None:
     assert (
         bits_of(chosen[1][0]) < 8
     )  # which loses less than a hundredth of what the other edge does
+
+
+def test_budgets_go_down_to_the_measured_ones_only_where_the_link_bounds() -> None:
+    widths = measured(1e5, 1e8, 1e5)
+    pairs = budgets.pairs_for(4)
+    widths.ladders = [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+    specs = itertools.chain(*pairs)
+    widths.coded = {spec: [Message(VALUES * budgets.bits_of(spec) / 8)] * 3 for spec in specs}
+    widths.errors[0, 1] = "tokenwise:2", 0.4
+    chosen = widths.choose(dict.fromkeys(range(3), pairs[-1]))
+    assert chosen[0][0] == "predicted(entropy:3.5,by=mean)"
+    assert budgets.bits_of(chosen[0][1]) <= 3
+    assert budgets.bits_of(chosen[1][0]) > 3.5

@@ -117,11 +117,19 @@ def stored() -> dict[Case, dict[int, dict[str, Any]]]:
 def table() -> str:
     """Return the results in Markdown. Errors of losses are standard errors over seeds, and those of
     exact matches are binomial, for one model on all prompts."""
-    lines = [
-        "| Model | Epochs | Stages | Forward | Backward | Bits | Seeds | Loss | Above `raw` "
-        "| Exact, % |",
-        "|---" * 10 + "|",
+    names = [
+        "Model",
+        "Epochs",
+        "Stages",
+        "Forward",
+        "Backward",
+        "Bits",
+        "Seeds",
+        "Loss",
+        "Above `raw`",
+        "Exact in %",
     ]
+    lines = ["| " + " | ".join(names) + " |", "|---" * len(names) + "|"]
     found = stored()
     for case in filter(found.__contains__, CASES):
         rows = found[case].values()
@@ -129,7 +137,9 @@ def table() -> str:
             {seed: row["loss"] for seed, row in found.get(one, {}).items()}
             for one in (case, case.baseline)
         )
-        bits = [statistics.fmean(row["bits"][way] for row in rows) for way in ("forward", "backward")]
+        bits = [
+            statistics.fmean(row["bits"][way] for row in rows) for way in ("forward", "backward")
+        ]
         share = statistics.fmean(row["matches"] / row["prompts"] for row in rows)
         cells = (
             *(case.model.partition("/")[2], case.epochs, case.stages),
@@ -148,7 +158,9 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time (default 2)")
     options = parser.parse_args()
     found = stored()
-    missing = [(c, s) for c, seeds in CASES.items() for s in range(seeds) if s not in found.get(c, ())]
+    missing = [
+        (c, s) for c, seeds in CASES.items() for s in range(seeds) if s not in found.get(c, ())
+    ]
 
     def run(case_and_seed: tuple[Case, int]) -> None:
         line = json.dumps(measure(*case_and_seed))

@@ -56,6 +56,10 @@ CODECS = {
     "tile": "8ff4b5e9affea392",
     "tile:bits=3": "5b880888e32787f3",
     "tile:bits=8": "1eecf3019bae702c",
+    "entropy:1": "6f81a1e163ec0f7e",
+    "entropy:2.5": "fff99f18523f1514",
+    "tokenwise:1.5": "3aecfbc823b33196",
+    "tokenwise:6": "efde58b6faeb27f6",
     "topk:0.1": "def7006da40bc1c9",
     "topk:0.01": "f2c883b2cd67e079",
     "topk:0.3": "b507da020b514574",
@@ -68,6 +72,7 @@ SCHEMES = {
     "delta(int3:round=stochastic,ref=bf16)": "aad21a985ad7da52",
     "delta(topk:0.1,first=int6,ref=int4)": "4ca357c050eaad40",
     "delta(int8:symmetric,first=fp16)": "b5e04c45e8235f45",
+    "delta(entropy:2,first=entropy:4)": "73670635e3b41763",
 }
 
 

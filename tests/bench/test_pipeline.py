@@ -42,10 +42,14 @@ needs_namespaces = pytest.mark.skipif(not possible(), reason="no namespaces can 
 @pytest.mark.timeout(300)
 @pytest.mark.long
 def test_rows_have_what_was_sent_taken_and_predicted(tmp_path: Path) -> None:
-    plans = ["--plan", "stock bf16", "--plan", "int4 / int8"]
+    plans = ["--plan", "stock bf16", "--plan", "int4 / int8", "--plan", "fsdp2 lora"]
     shown = done(*COMMAND, *plans, "--json", cwd=tmp_path, timeout=250).stdout
     document: dict[str, Any] = json.loads(shown)
-    stock, ours = document["rows"]
+    sharded, stock, ours = document["rows"]
+    # A host sends its half of the bfloat16 weights twice a step, and gloo may send more.
+    assert 1 <= sharded["bytes_forward"] / (2 * 24 * 12 * 128**2) < 2.5
+    gain = ours["x_pipelining"] * ours["x_compression"]
+    assert gain == pytest.approx(sharded["step_ms"] / ours["step_ms"])
     assert (stock["plan"], ours["plan"]) == ("stock bf16", "int4 / int8")
     assert {row["rate_mbit"] for row in document["rows"]} == {20.0}
     assert stock["bytes_forward"] == stock["bytes_backward"] == 2 * 4 * 4 * 256 * 128
@@ -53,7 +57,7 @@ def test_rows_have_what_was_sent_taken_and_predicted(tmp_path: Path) -> None:
     # so many bytes can't cross a link of 20 Mbit/s any faster
     assert stock["step_ms"] > 8 * stock["bytes_forward"] / 20e6 * 1e3
     assert ours["step_ms"] < 0.6 * stock["step_ms"]
-    for row in document["rows"]:
+    for row in (stock, ours):
         assert row["predicted_ms"] == pytest.approx(row["step_ms"], rel=0.5)
 
 
@@ -91,7 +95,7 @@ def test_rows_are_null_where_no_link_can_be_shaped(
     shown = capfd.readouterr()
     assert "no link can be shaped here: unshare: Operation not permitted" in shown.err
     rows = json.loads(shown.out)["rows"]
-    assert len(rows) == 6
+    assert len(rows) == 7
     assert {row["step_ms"] for row in rows} == {row["predicted_ms"] for row in rows} == {None}
 
 
@@ -105,6 +109,7 @@ def test_rows_are_null_where_no_link_can_be_shaped(
         (["--plan", "int4 / itn8"], "unknown codec or scheme 'itn8'; did you mean"),
         (["--schedule", "1F2B"], "--schedule: unknown schedule '1F2B'"),
         (["--compute", "5ms"], "--compute: '5ms' is not two times"),
+        (["--model", "nowhere"], "--model: nowhere is not a folder with a config.json"),
         (["--shape", "4x0x9"], "--shape: '4x0x9' is not a shape"),
         (["--microbatches", "1", "--schedule", "1F1B"], "--microbatches: 1F1B needs"),
         (["--rats", "1mbit"], "unknown option --rats; did you mean '--rate'?"),

@@ -35,6 +35,8 @@ LOSSY = [
     "int4:hadamard",
     "int4:zstd",
     "tile",
+    "entropy:2.5",
+    "tokenwise:1.5",
     "topk:0.1",
     "randk:0.2",
     "randk:0.5/int8,unbiased",

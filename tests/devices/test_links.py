@@ -72,6 +72,7 @@ PLANS = [
     (PREDICTED, "predicted(int4,by=target+activation)"),
     ("ef(topk:0.3)", "topk:0.3,mask=shared"),
     ("delta(int2)", "sign"),
+    ("predicted(entropy:4,by=mean)", "tokenwise:3"),
 ]
 
 

@@ -20,6 +20,13 @@
 #include "fuzz_input.h"
 
 extern "C" {
+int64_t tw_tokens_norms(const tw::Tokens* x, float* factors, float* energies);
+int64_t tw_entropy_encode(const tw::Tokens* x, const tw::EntropyModel* model, tw::EntropyStreams* streams);
+int64_t tw_entropy_decode(const tw::EntropyStreams* streams, const tw::EntropyModel* model, const tw::Tokens* y);
+void tw_tokenwise_encode(const tw::Tokens* x, const float* factors, const uint8_t* bits, int64_t seed, float* scales,
+                         uint8_t* planes);
+void tw_tokenwise_decode(const uint8_t* planes, const float* scales, const uint8_t* bits, int64_t seed,
+                         const tw::Tokens* y);
 int tw_level_count();
 const char* tw_level_name(int index);
 int tw_set_level(const char* name);
@@ -588,6 +595,98 @@ bool fuzz_tile_decode(Random& random) {
   return noted(answer, answer < 0, {&first});
 }
 
+// Tokens of made-up values, and their factors if all are finite.
+struct DrawnTokens {
+  const int dtype;
+  const int64_t count, width;
+  Memory memory;
+  const tw::Tokens tokens;
+  std::vector<float> factors, energies;
+  bool is_finite;
+
+  explicit DrawnTokens(Random& random)
+      : dtype(static_cast<int>(random.below(3))), count(random.within(1, 9)), width(64 * random.within(1, 11)),
+        memory(random, count * width * itemsize(dtype), 4), tokens{dtype, memory.data(), count, width},
+        factors(count), energies(count) {
+    fill_values(random, memory.data(), count * width, dtype);
+    is_finite = tw_tokens_norms(&tokens, factors.data(), energies.data());
+  }
+};
+
+// Runs `work` at every level, and requires that it leaves the same answer and the same `results`.
+template <class F>
+bool alike_at_every_level(const char* complaint, std::initializer_list<const Memory*> results, const F& work) {
+  std::vector<uint8_t> first;
+  bool answer = false;
+  at_every_level([&](bool is_first) {
+    const bool accepted = work();
+    std::vector<uint8_t> found;
+    for (const Memory* memory : results)
+      if (accepted) found.insert(found.end(), memory->data(), memory->data() + memory->nbytes());
+    if (is_first) answer = accepted, first = found;
+    require(accepted == answer && found == first, complaint);
+  });
+  return noted(answer, answer, results);
+}
+
+// A round trip with equal slots for all symbols, of which the words may be damaged.
+bool fuzz_entropy(Random& random) {
+  static std::vector<int32_t> codes, symbols;
+  for (int k = static_cast<int>(codes.size()); k < 20 * 257; ++k)
+    codes.push_back(k % 257 % 256 ? k % 257 * 16 | 16 << 12 : INT32_MIN | 16 << 12);
+  for (uint32_t k = static_cast<uint32_t>(symbols.size()); k < 20 * 4096; ++k)
+    symbols.push_back(static_cast<int32_t>(k % 16 | 16 << 12 | (k / 16 + 128) << 24));
+  const DrawnTokens x(random);
+  if (!x.is_finite) return false;
+  const int64_t values = x.count * x.width, block_tokens = random.within(1, 4);
+  const int64_t room = random.once_in(8) ? random.within(96, values + 96) : values + 64 * x.count + 96;
+  std::vector<int32_t> tokens(x.count), channels(x.width);
+  for (int32_t& one : tokens) one = static_cast<int32_t>(random.within(-128, 127));
+  for (int32_t& one : channels) one = static_cast<int32_t>(random.below(16));
+  std::vector<int64_t> block_words(x.count);
+  Memory words(random, 2 * room, 2), escapes(random, 4 * room, 4), y(random, x.memory.nbytes(), 4);
+  tw::EntropyStreams free{};
+  const tw::EntropyModel coding{tokens.data(), channels.data(), codes.data(), std::min(x.factors[0], 1e30f) * 64};
+  const bool fits = alike_at_every_level("tw_entropy_encode: levels disagree", {&words, &escapes}, [&] {
+    std::memset(escapes.data(), 0, static_cast<size_t>(escapes.nbytes()));
+    free = {words.as<uint16_t>(), room, escapes.as<float>(), room, block_words.data(), block_tokens};
+    const bool accepted = tw_entropy_encode(&x.tokens, &coding, &free);
+    if (accepted) std::memset(words.data(), 0, static_cast<size_t>(2 * free.word_count));
+    return accepted;
+  });
+  if (!fits) return false;
+  const int64_t used = room - free.word_count;
+  Memory padded(random, 2 * (used + 32), 2);
+  std::memcpy(padded.data(), free.words + free.word_count, static_cast<size_t>(2 * used));
+  const bool is_damaged = random.once_in(2);
+  if (is_damaged) padded.data()[random.below(2 * used)] ^= static_cast<uint8_t>(random.within(1, 255));
+  const tw::EntropyStreams streams{padded.as<uint16_t>(),    used, free.escapes + free.escape_count,
+                                   room - free.escape_count, block_words.data(), block_tokens};
+  const tw::EntropyModel decoding{tokens.data(), channels.data(), symbols.data(), 0.5f};
+  const tw::Tokens target{x.dtype, y.data(), x.count, x.width};
+  const bool accepted = alike_at_every_level("tw_entropy_decode: levels disagree", {&y},
+                                             [&] { return tw_entropy_decode(&streams, &decoding, &target) != 0; });
+  require(accepted || is_damaged, "tw_entropy_decode: refuses what was encoded");
+  return accepted;
+}
+
+bool fuzz_tokenwise(Random& random) {
+  const DrawnTokens x(random);
+  if (!x.is_finite) return false;
+  std::vector<uint8_t> bits(x.count);
+  int64_t sent = 0, total = 0;
+  for (uint8_t& one : bits) total += one = static_cast<uint8_t>(random.below(9)), sent += one > 0;
+  Memory planes(random, total * x.width / 8, 1), scales(random, 4 * sent * __builtin_popcountll(x.width), 4);
+  Memory y(random, x.memory.nbytes(), 4);
+  const int64_t seed = random.below(int64_t{1} << 32);
+  const tw::Tokens target{x.dtype, y.data(), x.count, x.width};
+  return alike_at_every_level("tokenwise: levels disagree", {&planes, &scales, &y}, [&] {
+    tw_tokenwise_encode(&x.tokens, x.factors.data(), bits.data(), seed, scales.as<float>(), planes.data());
+    tw_tokenwise_decode(planes.data(), scales.as<float>(), bits.data(), seed, &target);
+    return true;
+  });
+}
+
 // Returns whether the input was accepted.
 struct Target {
   const char* name;
@@ -604,6 +703,8 @@ Target targets[] = {
     {"tile_encode", fuzz_tile_encode, 0, 0},
     {"tile_decode", fuzz_tile_decode, 0, 0},
     {"expected", fuzz_expected, 0, 0},
+    {"entropy", fuzz_entropy, 0, 0},
+    {"tokenwise", fuzz_tokenwise, 0, 0},
 };
 constexpr uint64_t kTargets = sizeof targets / sizeof *targets;
 

@@ -19,7 +19,7 @@ _LONG = 40_000  # values, over which torch's reductions use several threads
 @requirement("rows", "a row's bytes and decoded values do not depend on the other rows")
 def rows(codec: Codec) -> str | None:
     if codec.together:
-        raise NotApplicable("it says that it codes rows together")
+        raise NotApplicable("it codes rows together, so that a row's bytes depend on the others")
     for count, n in ((2, 1), (2, 9), (3, 40), (5, 300), (20, 5)):
         x = normal(count, n) * torch.logspace(-3, 3, count)[:, None]
         with on(describe(x)):

@@ -49,12 +49,13 @@ def shapes(codec: Codec) -> None:
     for rows in (1, 24):
         with on(describe(x, rows=rows)):
             payload_of_rows, reshaped = codec.encode(x.clone(), rows=rows), x.reshape(rows, -1)
+            shaped = codec.for_shape(x.shape)
             need(
-                torch.equal(payload_of_rows, encoded(codec, reshaped)),
+                torch.equal(payload_of_rows, encoded(shaped, reshaped)),
                 f"other bytes than of {describe(reshaped)}",
             )
             y = codec.decode(payload_of_rows, x.shape, x.dtype, rows=rows)
-            need(torch.equal(y.view_as(reshaped), round_trip(codec, reshaped)), "other values")
+            need(torch.equal(y.view_as(reshaped), round_trip(shaped, reshaped)), "other values")
 
 
 def _check_tensor(y: Tensor, x: Tensor) -> None:

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from thinwire import devices
+from thinwire.codecs.finite import all_finite
 from thinwire.codecs.valid import row_major
 from thinwire.compatibility import renamed
 from thinwire.errors import NonFiniteError
@@ -397,13 +398,17 @@ class Codec(Named):
         m = ref_format.read(before, sizes, n)
         change = values - m
         payload = self.encode(change, rows, lengths, seed, out)
-        y = m + self.decode(payload, change.shape, torch.float32, rows, lengths)
-        if not bool(torch.isfinite(y).all()):
+        energies = [self._energies(v) for v in (change, values)]
+        y = m.add_(self.decode(payload, change.shape, torch.float32, rows, lengths, change))
+        if not all_finite(y):
             raise NonFiniteError("a reference would exceed float32")
         for target, row in zip(after, ref_format.keep(y, sizes), strict=True):
             target.copy_(row)
-        energies = [delta_reference.energies(v).tolist() for v in (change, values)]
         return payload, list(zip(*energies, strict=True))
+
+    def _energies(self, x: Tensor) -> list[float]:
+        """Return the sum of squares of each row of ``x``, with the same bits on all machines."""
+        return delta_reference.energies(x).tolist()
 
     @renamed(keeping="ref_format")
     def decode_change(
@@ -433,8 +438,8 @@ class Codec(Named):
         rows, n = y.shape
         sizes = row_sizes(lengths, rows, n)
         m = ref_format.read(before, sizes, n)
-        total = m + self.decode(payload, (rows, n), torch.float32, rows, lengths)
-        if not bool(torch.isfinite(total).all()):
+        total = m.add_(self.decode(payload, (rows, n), torch.float32, rows, lengths))
+        if not all_finite(total):
             raise ValueError(f"codec {self}: the payload takes a reference beyond float32")
         for target, row in zip(after, ref_format.keep(total, sizes), strict=True):
             target.copy_(row)

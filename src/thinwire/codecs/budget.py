@@ -56,8 +56,9 @@ class BudgetCodec(Codec):
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return math.ceil(self.bits * n / 8) + _SLACK if n else 0
 
-    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
-        return n // (4 * _WIDEST)
+    def _check_payload(self, payload: Tensor, shape: Sequence[int], least: int, total: int) -> None:
+        # No value adds more than 1 + _SLACK to the total, and each token takes half a byte.
+        super()._check_payload(payload, shape, total // ((1 + _SLACK) * 2 * _WIDEST), total)
 
     def for_shape(self, shape: Sequence[int]) -> Self:
         width = max(1, shape[-1]) if len(shape) > 1 and shape[-1] <= _WIDEST else _PIECE
@@ -94,8 +95,12 @@ class BudgetCodec(Codec):
             return None
         budget = int(self.bits * len(values) / 8) - WIDTH.size
         parts = [WIDTH.pack(width), *self._encode_tokens(tokens, norms, budget, seeds)]
-        payload = torch.from_numpy(np.concatenate([np.frombuffer(p, np.uint8) for p in parts]))
-        out[: len(payload)] = payload
+        parts = [np.frombuffer(part, np.uint8) for part in parts]
+        payload = out[: sum(map(len, parts))]
+        if payload.is_cpu:
+            np.concatenate(parts, out=payload.numpy())
+        else:
+            payload.copy_(torch.from_numpy(np.concatenate(parts)))
         return len(payload)
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
@@ -118,6 +123,11 @@ class BudgetCodec(Codec):
             fill_valid(y2, sizes, saturated(tokens[:, :width].flatten()[:total], y2.dtype))
         return True
 
+    def _energies(self, x: Tensor) -> list[float]:
+        tokens = as_tokens(valid_values(x, None), x.shape[1]) if x.numel() else None
+        norms = None if tokens is None else token_kernels.norms(tokens)
+        return super()._energies(x) if norms is None else np.square(norms.rms(1)).tolist()
+
     @abstractmethod
     def _encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
         """Return the buffers that code the finite tokens ``x`` in ``budget`` bytes."""
@@ -139,7 +149,7 @@ def as_tokens(values: Tensor, width: int) -> Tensor:
 def nibbles(values: NDArray[Any]) -> NDArray[np.uint8]:
     """Pack numbers from 0 to 15 in pairs, the first of each in the low bits."""
     padded = np.append(values, [0] * (len(values) % 2)).astype(np.uint8)
-    return padded[::2] | padded[1::2] << 4
+    return (padded[::2] | padded[1::2] << 4).astype(np.uint8)
 
 
 class Reader:
@@ -159,7 +169,7 @@ class Reader:
         if nbytes > self.left:
             raise EOFError
         part, self._rest = self._rest[:nbytes], self._rest[nbytes:]
-        return part.copy().view(dtype)
+        return np.frombuffer(part.copy(), dtype)
 
     def nibbles(self, count: int) -> NDArray[np.uint8]:
         """Return the next ``count`` numbers that ``nibbles`` has packed."""

@@ -64,7 +64,14 @@ class Entropy(BudgetCodec):
         header = _HEADER.pack(step, len(streams.escapes))
         channels = [nibbles(model.channels)] if count >= _FEW_TOKENS else []
         sizes = streams.block_words.astype(np.uint32)
-        return [header, model.tokens.astype(np.int8), *channels, sizes, streams.words, streams.escapes]
+        return [
+            header,
+            model.tokens.astype(np.int8),
+            *channels,
+            sizes,
+            streams.words,
+            streams.escapes,
+        ]
 
     def _decode_tokens(self, reader: Reader, y: Tensor) -> bool:
         count, width = y.shape
@@ -112,7 +119,9 @@ class _Message:
 
     def model(self, step: int) -> Model:
         """Return the classes for the step whose logarithm is ``step``."""
-        classes = (self._magnitudes + (_CLASS // 2 - step)) // _CLASS + (UNIT_CLASS - _USUAL_CHANNEL)
+        classes = (self._magnitudes + (_CLASS // 2 - step)) // _CLASS + (
+            UNIT_CLASS - _USUAL_CHANNEL
+        )
         return Model(classes.clip(-16, CLASSES).astype(np.int32), self._channels, _step_size(step))
 
     def finest_step(self, nbytes: int) -> int:

@@ -45,6 +45,7 @@ _RATIOS = np.arange(_LOWEST, _FURTHER[-1] + 1)
 _CHANCES = (power(np.minimum(_RATIOS - _ALWAYS, 0)) * _CERTAIN).astype(np.int64)
 _BITS = (1 + _FURTHER.searchsorted(_RATIOS, "right")).astype(np.uint8)
 _TURNS = 64  # tokens of equal norms get their next bit in this many turns
+_LEAST_BYTES = 128  # for the tokens of a very small message
 _SINK = 5  # times the median root mean square of the activations
 _LARGEST_SCALE = float(np.uint32(0x7F7F0000).view(np.float32))  # in bfloat16
 
@@ -78,14 +79,16 @@ class Tokenwise(BudgetCodec):
         bits = bits * is_sent
         scales, planes = token_kernels.tokenwise_encode(x, norms.factors, bits, seed)
         gains = _CERTAIN / chances[is_sent] / norms.factors[is_sent]
-        words = np.minimum(scales * gains[:, None], _LARGEST_SCALE).astype(np.float32).view(np.uint32)
+        words = (
+            np.minimum(scales * gains[:, None], _LARGEST_SCALE).astype(np.float32).view(np.uint32)
+        )
         rounded = ((words + 0x7FFF + (words >> 16 & 1)) >> 16).astype(np.uint16)
         return [_SEED.pack(seed), nibbles(bits), rounded.ravel(), planes]
 
     def _decode_tokens(self, reader: Reader, y: Tensor) -> bool:
         count, width = y.shape
         seed, bits = int(reader.take(np.uint32, 1)[0]), reader.nibbles(count)
-        words = reader.take(np.uint16, np.count_nonzero(bits) * width.bit_count())
+        words = reader.take(np.uint16, int(np.count_nonzero(bits)) * width.bit_count())
         planes = reader.take(np.uint8, int(bits.sum(dtype=np.int64)) * width // 8)
         if bits.max() > 8 or (words >= 0x7F80).any():
             return False
@@ -104,19 +107,17 @@ def _allocation(
         return chances, bits
     keys = levels[has_values] * _TURNS + np.arange(has_values.sum()) % _TURNS
     plane, smallest = width // 8, width // 8 + 2 * width.bit_count()
+    room = max(nbytes, smallest, _LEAST_BYTES)
     # Only tokens of one bit are drawn, so each further bit is paid with certainty.
     costs = _CHANCES * smallest + (_BITS.astype(np.int64) - 1) * plane * _CERTAIN
 
-    def places(price: int) -> NDArray[np.int64]:
-        return (keys - price) // _TURNS
-
     def fits(price: int) -> bool:
-        at = places(price)
+        at = (keys - price) // _TURNS
         drawn = int(_CHANCES.take(at, mode="clip").sum())
         rounding = -drawn % _CERTAIN * smallest
-        return int(costs.take(at, mode="clip").sum()) + rounding <= max(nbytes, smallest) * _CERTAIN
+        return int(costs.take(at, mode="clip").sum()) + rounding <= room * _CERTAIN
 
     prices = range(int(keys.min()) - len(_RATIOS) * _TURNS, int(keys.max()) + 1)
-    at = places(prices[bisect.bisect_left(prices, True, hi=len(prices) - 1, key=fits)])
+    at = (keys - prices[bisect.bisect_left(prices, True, hi=len(prices) - 1, key=fits)]) // _TURNS
     chances[has_values], bits[has_values] = (t.take(at, mode="clip") for t in (_CHANCES, _BITS))
     return chances, bits

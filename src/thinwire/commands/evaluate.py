@@ -53,7 +53,8 @@ def score(
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to evaluate")
     for line in lines:
         say(screen, f"note: {line}", whole=True)
-    scores, generated = [], {}
+    scores: list[dict[str, Any]] = []
+    generated: dict[str, Any] = {}
     for codec in request.codecs:
         plan = evaluation_plan(trained, codec)
         codec_config = ResolvedConfig.of(config, plan=plan, ref=RefConfig())

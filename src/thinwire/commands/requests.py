@@ -96,7 +96,8 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     config, folder = _run_of(options)
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(
-            f"--generate needs a pretrained causal language model, but the run has {config.model.kind}"
+            f"--generate needs a pretrained causal language model, but the run has "
+            f"the kind {config.model.kind}"
         )
     return config, folder, request
 

@@ -43,7 +43,7 @@ class Model(NamedTuple):
 
 
 def inverse(step: float) -> float:
-    """Return the factor that turns values into steps; 0 for a step that is too large for float32."""
+    """Return the factor that turns values into steps, or 0 if float32 cannot hold it."""
     return float(np.float32(1 / step)) if step <= 2.0**126 else 0.0
 
 

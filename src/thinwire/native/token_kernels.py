@@ -45,7 +45,7 @@ def _declared(name: str, count: int) -> Callable[..., int]:
 
 
 def _address(array: NDArray[Any]) -> int:
-    assert array.flags.c_contiguous and array.flags.aligned
+    assert array.flags.c_contiguous
     address: int = array.__array_interface__["data"][0]
     return address
 
@@ -84,7 +84,12 @@ def entropy_cost(x: Tensor, model: Model, stride: int) -> int:
     """See ``entropy.cost``."""
     if library.library() is None:
         return entropy.cost(x, model, stride)
-    return _call("entropy_cost", x, _model(model, entropy.tables().costs, entropy.inverse(model.step)), stride)
+    return _call(
+        "entropy_cost",
+        x,
+        _model(model, entropy.tables().costs, entropy.inverse(model.step)),
+        stride,
+    )
 
 
 def entropy_encode(x: Tensor, model: Model, room: int) -> Streams | None:
@@ -93,10 +98,15 @@ def entropy_encode(x: Tensor, model: Model, room: int) -> Streams | None:
         return entropy.encode(x, model, room)
     count, width = x.shape
     words = np.empty(room // 2 + _WORD_PADDING, np.uint16)
-    escapes = np.empty(room // 4 + tokens.GROUP, np.float32)
+    escapes = np.empty(room // 4, np.float32)
     block_words = np.empty(-(-count // entropy.block_tokens(width)), np.int64)
     free = _streams(Streams(words, block_words, escapes), len(words), width)
-    if not _call("entropy_encode", x, _model(model, entropy.tables().codes, entropy.inverse(model.step)), free):
+    if not _call(
+        "entropy_encode",
+        x,
+        _model(model, entropy.tables().codes, entropy.inverse(model.step)),
+        free,
+    ):
         return None
     return Streams(words[free[1] :], block_words, escapes[free[3] :])
 

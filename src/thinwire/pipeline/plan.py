@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from thinwire.codecs.topk import TopK
 from thinwire.data_parallel.exchanges import Exchange, exchange
 from thinwire.errors import SpecError
-from thinwire.schemes import Scheme, scheme
+from thinwire.schemes import Scheme, Value, scheme
 from thinwire.schemes.base import LATER
 
 _LOG = logging.getLogger(__name__)
@@ -117,7 +117,7 @@ class Plan:
 
 def _check_pair(forward: Scheme, backward: Scheme) -> None:
     """Raise SpecError if one link needs information that the other does not have."""
-    if forward.by_activations:
+    if forward.by_activations and not isinstance(forward, Value):  # a codec can do without
         raise SpecError(
             f"{forward}: by=activation predicts gradients, not activations; use it backward"
         )

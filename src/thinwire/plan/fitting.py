@@ -13,6 +13,7 @@ from thinwire.plan.candidates import Candidate, Fixed
 from thinwire.plan.search import EXACT, Search
 from thinwire.plan.sites import Sites
 from thinwire.plan.work import Work, in_blocks, work_of
+from thinwire.planning import budgets
 from thinwire.planning.choosing import planned
 from thinwire.settings.config import BY_EPOCHS, Config, ConfigError
 from thinwire.tasks.base import Data, Model
@@ -135,13 +136,16 @@ def plans_of(
         ram: The least free RAM of any machine, in which references have to fit.
         is_fixed: Whether only the schemes of ``config`` are allowed.
     """
-    plan, forward = config.plan, planned(config, data).plan.forward
+    plan, chosen = config.plan, planned(config, data).plan
+    forward = chosen.forward
+    if budgets.bits_of(forward) is not None:
+        return [(forward, chosen.backward)] if is_fixed else [*EXACT, *budgets.PAIRS]
     forward = tw.default_forward(config.train.epochs) if forward == "off" else forward
     values = work.first_steps * work.batch * math.prod(work.blocks[0].shape)
     values = values * (work.extent.longest or 1) // (work.extent.usual or 1)
     if plan.forward == BY_EPOCHS and 4 * values > _REFERENCES * ram:
         forward = tw.default_forward(1)
-    own = (plan.forward, plan.forward) if plan.forward == "off" else (forward, plan.backward)
+    own = (plan.forward, plan.forward) if plan.forward == "off" else (forward, chosen.backward)
     return (
         [own] if is_fixed else [*dict.fromkeys([*EXACT, (forward, "int8"), own, (forward, "int4")])]
     )

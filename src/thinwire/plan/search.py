@@ -20,6 +20,7 @@ from thinwire.plan.balancing import Balancer
 from thinwire.plan.candidates import OFF, Candidate, Fixed, Layout
 from thinwire.plan.sites import Site, Sites
 from thinwire.plan.work import MachineCosts, Work
+from thinwire.planning import budgets
 from thinwire.planning.simulation import Job, simulate
 from thinwire.resolving.replication import V_SHAPED
 from thinwire.tasks.cuts import span
@@ -76,7 +77,7 @@ class Search:
             alone = layout.order[0] if len(layout.order) == 1 else None
             for candidate in self.balancer.candidates(layout):
                 if not candidate.missing:
-                    usual = replace(candidate, plan=self.plans[-1] if candidate.cuts else OFF)
+                    usual = replace(candidate, plan=self._plans_for(candidate)[-1])
                     promising[len(layout.order), layout.replicas, alone].append(usual)
         ways: list[Candidate] = []
         for candidates in promising.values():
@@ -98,6 +99,12 @@ class Search:
             return len(candidate.layout.order), loss, candidate.seconds
 
         return min(fast, key=complexity)
+
+    def _plans_for(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
+        """Return the plans with enough bits for a candidate's stages; one plan is the user's."""
+        stages = len(candidate.cuts) + 1
+        enough = [plan for plan in self.plans if budgets.suffices(plan, stages)]
+        return (enough or self.plans) if candidate.cuts else [OFF]
 
     def _layouts(self) -> Iterator[Layout]:
         """Yield the layouts; each machine takes part with its first devices, or not at all."""
@@ -169,7 +176,7 @@ class Search:
             exchanges = [] if self.fixed.every else [(spec, 1) for spec in self._exchanges]
             if not self._tied(candidate):
                 exchanges.append((self._of_local_steps, self.fixed.every or _LOCAL_STEPS))
-        for plan in self.plans if candidate.cuts else [OFF]:
+        for plan in self._plans_for(candidate):
             deep = self._deepened(replace(candidate, plan=plan))
             for spec, every in exchanges:
                 yield self._with_waits(self._simulated(replace(deep, gradients=spec, every=every)))

@@ -9,11 +9,18 @@ import thinwire as tw
 from thinwire import optimizers
 from thinwire.console.words import listed
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
-from thinwire.planning import step_time, storage
+from thinwire.planning import budgets, step_time, storage
 from thinwire.planning.placement import TILE_ON_A_V, V, placed
 from thinwire.resolving.replication import unused_settings
 from thinwire.resolving.traffic import small_ones_raw
-from thinwire.settings.config import BY_EPOCHS, BY_REPLICAS, Config, ResolvedConfig
+from thinwire.settings.config import (
+    BY_EPOCHS,
+    BY_FORWARD,
+    BY_REPLICAS,
+    Config,
+    PlanConfig,
+    ResolvedConfig,
+)
 from thinwire.settings.quantities import min_bytes
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import BatchSampler, Samples
@@ -27,7 +34,7 @@ def planned(
 ) -> ResolvedConfig:
     """Fill in the settings that the user has left open.
 
-    The forward scheme follows from the number of epochs, the schedule from the model, and the
+    The schemes follow from the numbers of epochs and stages, the schedule from the model, and the
     exchange from how replicas synchronize. ``say`` is called with the first two choices and their
     reasons.
     """
@@ -45,7 +52,7 @@ def planned(
     config = placed(config, data, say)
     if min_bytes(config):
         config = small_ones_raw(config, task_of(config).model(config, data), say)
-    return ResolvedConfig.of(_with_forward(config, data, say))
+    return ResolvedConfig.of(_with_backward(_with_forward(config, data, say)))
 
 
 def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Config:
@@ -59,6 +66,7 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
     if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
         visits /= config.parallel.data
     model, tokens = task.model(config, data), task.predicts and "token" in task.context
+    one_epoch = tw.default_forward(1, tokens=tokens)
     forward, if_skipped = (
         tw.default_forward(visits, resting=r, tokens=tokens) for r in (False, True)
     )
@@ -79,14 +87,27 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
         for rank in range(config.ranks)
     )
     if most > _MAX_CACHED_BYTES:
-        forward = tw.default_forward(1, tokens=tokens)
+        forward = one_epoch
         why = f"caching {len(training):,} samples would take {most / 1e9:,.0f} GB a rank"
     if forward == "tile" and config.pipeline.schedule == V:
         forward = TILE_ON_A_V
         why += f" and {V} crosses each link twice"
+    caches = forward == if_skipped != one_epoch
+    if budgets.apply_to(config) and not (caches and may_rest(config, model)):
+        forward = budgets.pairs_for(config.num_stages)[-1][0]
+        why = f"that suffices for LoRA in {config.num_stages} stages"
     if config.num_stages > 1 and "forward" not in config.plan.auto.split():
         say(f"forward {forward}, since {why}")
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+
+
+def _with_backward(config: Config) -> Config:
+    plan = config.plan
+    if plan.backward != BY_FORWARD:
+        return config
+    has_budget = budgets.bits_of(plan.forward) is not None
+    backward = budgets.pairs_for(config.num_stages)[-1][1] if has_budget else PlanConfig.backward
+    return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 
 
 def may_rest(config: Config, model: Model) -> bool:

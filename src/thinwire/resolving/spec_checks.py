@@ -10,7 +10,15 @@ from collections.abc import Iterable
 
 from thinwire.console.words import counted, one_line
 from thinwire.resolving import combinations, replication, traffic
-from thinwire.settings.config import BY_EPOCHS, IMAGE_CLASSIFIER, KINDS, LAYERS, Config, ConfigError
+from thinwire.settings.config import (
+    BY_EPOCHS,
+    BY_FORWARD,
+    IMAGE_CLASSIFIER,
+    KINDS,
+    LAYERS,
+    Config,
+    ConfigError,
+)
 from thinwire.settings.plans import plan_of
 from thinwire.settings.traffic import with_merging
 from thinwire.spec import nearest
@@ -60,7 +68,7 @@ def _check_links(config: Config) -> None:
         forward = "tile"
     for direction, spec in (("forward", forward), ("backward", backward)):
         try:
-            if spec != "off":
+            if spec not in ("off", BY_FORWARD):
                 lacking = tw.scheme(spec).takes - task_of(config).context
                 if lacking:
                     raise ConfigError(

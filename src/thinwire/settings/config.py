@@ -33,6 +33,7 @@ from thinwire.settings.traffic import TrafficConfig
 from thinwire.settings.training import TrainConfig as TrainConfig
 
 BY_EPOCHS = "default"  # the forward scheme that suits the number of epochs
+BY_FORWARD = "default"  # the backward codec that suits the forward scheme
 BY_REPLICAS = "default"  # the exchange that suits gradients or local steps
 AUTO = "auto"  # chosen by measuring the links and the stages
 LAYERS = "layers"  # in plan.auto: the codec of the gradients may differ from layer to layer
@@ -335,13 +336,16 @@ class LinkConfig:
 class PlanConfig:
     forward: str = setting(
         BY_EPOCHS,
-        "The codec or scheme of the activations; auto chooses by the measured links. The default "
-        "is delta(int4) from 3 epochs on (from 2 if frozen stages can be skipped), and otherwise "
-        "tile, for the built-in GPT with a per-token prediction",
+        "The codec or scheme of the activations; auto chooses by the measured links. For a causal "
+        "language model with LoRA, the default is predicted(entropy:2.5,by=mean), with more bits "
+        "in more than two stages. Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
+        "stages can be skipped), and else tile, for the built-in GPT with a per-token prediction",
     )
     backward: str = setting(
         "int8",
-        "The codec or scheme of the activations' gradients; auto chooses by the measured links",
+        "The codec or scheme of the activations' gradients; auto chooses by the measured links. "
+        "default is tokenwise:1.5 or more if the activations use entropy, and int8 otherwise",
+        otherwise={CAUSAL: BY_FORWARD},
     )
     gradients: str = setting(
         BY_REPLICAS,

@@ -6,15 +6,16 @@ from collections.abc import Mapping
 
 import thinwire as tw
 from thinwire.console.words import one_line
-from thinwire.settings.config import ConfigError, PlanConfig
+from thinwire.settings.config import BY_FORWARD, ConfigError, PlanConfig
 
 OFF = "off"
 
 
 def plan_of(plan: PlanConfig) -> tw.Plan:
     """The schemes of every edge; raises ConfigError."""
+    backward = PlanConfig.backward if plan.backward == BY_FORWARD else plan.backward
     try:
-        return tw.Plan(plan.forward, plan.backward, read_edges(plan.edges or ""), plan.tied)
+        return tw.Plan(plan.forward, backward, read_edges(plan.edges or ""), plan.tied)
     except tw.SpecError as error:
         raise ConfigError(
             f"--forward, --backward, --plan.edges, --plan.tied: {one_line(error)}"

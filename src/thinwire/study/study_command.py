@@ -168,7 +168,10 @@ def check_specs(grid: Grid) -> None:
         forward = settings.get("plan.forward", "raw")
         backward = settings.get("plan.backward", "raw" if forward == "off" else "int8")
         try:
-            tw.Plan("raw" if forward == "default" else forward, backward)
+            forward, backward = (
+                "raw" if spec == "default" else spec for spec in (forward, backward)
+            )
+            tw.Plan(forward, backward)
         except tw.SpecError as error:
             raise ConfigError(f"the plan '{plan.name}': {one_line(error)}") from None
 

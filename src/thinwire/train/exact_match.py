@@ -64,11 +64,9 @@ def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
 
 def described(found: dict[str, Any], split: str) -> list[str]:
     """Return the lines that report a result of ``exact_match``."""
-    lines = [
-        f"{split} exact match with codec off: {100 * found['exact_match']:.1f} % ± "
-        f"{100 * found['standard_error']:.1f} ({found['matches']:,} of "
-        f"{counted(found['prompts'], 'prompt')})"
-    ]
+    share = f"{100 * found['exact_match']:.1f} % ± {100 * found['standard_error']:.1f}"
+    counts = f"{found['matches']:,} of {counted(found['prompts'], 'prompt')}"
+    lines = [f"{split} exact match with codec off: {share} ({counts})"]
     if wrong := next((answer for answer in found["answers"] if not answer["exact"]), None):
         texts = (wrong[key] for key in ("prompt", "answer", "expected"))
         prompt, answer, expected = (repr(t[:200]) + " …" * (len(t) > 200) for t in texts)

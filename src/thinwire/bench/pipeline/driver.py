@@ -9,8 +9,10 @@ from __future__ import annotations
 import dataclasses
 import random
 import statistics
+import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire.bench.hosts import Ranks, Say, limit, two_hosts
@@ -25,7 +27,12 @@ STOCK = {"stock fp32": 1.0, "stock bf16": 0.5}
 AHEAD = "Ahead1F1B"
 AUTO = "auto"
 #: Plans by their short names.
-NAMED = {"fp32": "raw / raw", "bf16": "bf16 / bf16"}
+NAMED = {
+    "fp32": "raw / raw",
+    "bf16": "bf16 / bf16",
+    "four bits": "predicted(entropy:2.5,by=mean) / tokenwise:1.5",
+}
+FSDP = "fsdp2 lora"
 _RANK = "thinwire.bench.pipeline.rank"
 _STEPS = 3  # per measurement; the first one, after a pause of the connection, is not counted
 _UNSHAPED_RATE = 100e9  # bit/s of the kernel's link when the ranks emulate a slower one
@@ -49,6 +56,18 @@ def links(
 ) -> Iterator[tuple[list[dict[str, Any]], dict[str, Any]]]:
     """Run the benchmark; yields for each link its rows, and the measurements behind the
     predictions."""
+    from thinwire.bench.pipeline import activations
+
+    with tempfile.TemporaryDirectory(prefix="thinwire-") as folder:
+        say("recording activations", False)
+        activations.record(course.workload.model, recorded := Path(folder) / "recorded.safetensors")
+        yield from _links(course, recorded, say)
+
+
+def _links(
+    course: PipelineBenchmark, recorded: Path, say: Say
+) -> Iterator[tuple[list[dict[str, Any]], dict[str, Any]]]:
+    work = dataclasses.asdict(course.workload) | {"recorded": str(recorded)}
     for latency in course.latencies:
         reason = None if latency == 0 else shaped.why_no_latency()
         if reason is not None:
@@ -56,7 +75,7 @@ def links(
                 f"{reason}: {1e3 * latency:g} ms is emulated in the ranks, stock torch left out",
                 True,
             )
-        work, delay = dataclasses.asdict(course.workload), 0.0 if reason else latency
+        delay = 0.0 if reason else latency
         with two_hosts(_RANK, work, max(course.rates), delay, course.busy) as (ports, ranks):
             for rate in course.rates:
                 limit(ports, _UNSHAPED_RATE if reason else rate)
@@ -78,7 +97,10 @@ def nothing(course: PipelineBenchmark) -> Iterator[dict[str, Any]]:
 
 def _cells(course: PipelineBenchmark) -> list[tuple[str, str]]:
     cells = ((plan, schedule) for plan in course.plans for schedule in course.schedules)
-    return [(plan, name) for plan, name in cells if plan not in STOCK or name != AHEAD]
+    piped = [
+        cell for cell in cells if cell[0] != FSDP and (cell[0] not in STOCK or cell[1] != AHEAD)
+    ]
+    return [(FSDP, "")] * (FSDP in course.plans) + piped
 
 
 def _row(rate: float, latency: float, plan: str, schedule: str, **results: Any) -> dict[str, Any]:
@@ -95,6 +117,8 @@ def _row(rate: float, latency: float, plan: str, schedule: str, **results: Any) 
         "bytes_backward": None,
         "predicted_ms": None,
         "x_stock": None,
+        "x_pipelining": None,
+        "x_compression": None,
         "emulated": False,
         **results,
     }
@@ -125,8 +149,8 @@ def _link(
     parts: dict[str, Any] = {name: ranks.tell(do=name) for name in ("link", "compute")}
     parts |= {"rate_mbit": rate / 1e6, "latency_ms": 1e3 * latency}
     costs = PartTimes(course.workload, parts["link"], parts["compute"])
-    cells = [cell for cell in _cells(course) if not (emulated and cell[0] in STOCK)]
-    for plan in dict.fromkeys(plan for plan, _ in cells if plan not in (*STOCK, AUTO)):
+    cells = [cell for cell in _cells(course) if not (emulated and cell[0] in (*STOCK, FSDP))]
+    for plan in dict.fromkeys(plan for plan, _ in cells if plan not in (*STOCK, FSDP, AUTO)):
         costs.add(plan, _coding(ranks, specs(plan)))
     plans = {cell: NAMED.get(cell[0], cell[0]) for cell in cells}
     if AUTO in course.plans:
@@ -141,8 +165,9 @@ def _link(
     jobs = {
         (plan, schedule): costs.job(plans[AUTO, schedule] if plan == AUTO else plan, schedule)
         for plan, schedule in cells
+        if plan != FSDP
     }
-    say(f"{link}: {len(cells)} rows predicted", True)
+    say(f"{link}: {len(jobs)} rows predicted", True)
     seconds: dict[tuple[str, str], list[float]] = {cell: [] for cell in cells}
     sent: dict[tuple[str, str], list[float]] = {}
     for number in range(course.rounds):
@@ -153,7 +178,7 @@ def _link(
                 do="steps",
                 plan=plans[cell],
                 schedule=schedule,
-                ahead=jobs[cell].ahead,
+                ahead=jobs[cell].ahead if cell in jobs else None,
                 steps=_STEPS,
             )
             sent[cell] = [host["bytes"] / _STEPS for host in timings]
@@ -167,7 +192,21 @@ def _link(
         if seconds.get(cell):
             row |= _results(course.workload.tokens, seconds[cell], sent[cell])
         rows.append(_row(rate, latency, *cell, **row))
-    return with_speedups(rows), parts
+    return _with_gains(with_speedups(rows)), parts
+
+
+def _with_gains(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Split each row's speed-up over FSDP2 in two factors: what its schedule gains in bfloat16, and
+    what its plan gains over that."""
+    times = {(row["plan"], row["schedule"]): row["step_ms"] for row in rows}
+    sharded = times.get((FSDP, ""))
+    for row in rows:
+        casts = [times.get((plan, row["schedule"])) for plan in ("stock bf16", "bf16")]
+        if row["step_ms"] and any(casts):
+            cast = min(filter(None, casts))
+            row["x_pipelining"] = sharded and sharded / cast
+            row["x_compression"] = cast / row["step_ms"]
+    return rows
 
 
 def specs(plan: str) -> tuple[str, str]:

@@ -11,13 +11,13 @@ from typing import Any
 from thinwire.bench.link_command import Columns, LinkCommand, cell
 from thinwire.bench.option_values import number, values_of
 from thinwire.bench.pipeline import driver
-from thinwire.bench.pipeline.driver import AHEAD, AUTO, NAMED, STOCK, PipelineBenchmark
+from thinwire.bench.pipeline.driver import AHEAD, AUTO, FSDP, NAMED, STOCK, PipelineBenchmark
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
 from thinwire.spec import nearest
 from thinwire.units import parse_latency
 
-_PLANS = (*STOCK, *NAMED, "delta(int4) / int8", "int4 / int4")
+_PLANS = (FSDP, *STOCK, *NAMED, "delta(int4) / int8")
 _SCHEDULES = ("1F1B", "Interleaved1F1B", "GPipe", AHEAD)
 _MAX_ROUNDS, _MAX_MICROBATCHES = 1000, 1024
 _MAX_VALUES = 1 << 26
@@ -27,6 +27,8 @@ _OPTIONS = {
     "--schedule": f"schedules (default {','.join(_SCHEDULES)})",
     "--compute": "forward and backward of a stage for one micro-batch (default 6ms,12ms)",
     "--shape": "rows, positions and features of a micro-batch's activation (default 4x256x128)",
+    "--model": "the folder of a causal language model, whose activations, width and size are "
+    "used (default: the built-in GPT's activations, and 24 blocks for FSDP2)",
     "--microbatches": "parts of a batch (default 8)",
     "--rounds": "rounds, in each of which a row is timed twice (default 5); 0: predict alone",
 }
@@ -42,9 +44,11 @@ _DESCRIPTION = (
 _COLUMNS: Columns = {
     "plan": cell("plan"),
     "schedule": lambda row: row["schedule"] + (f" ({row['ahead']})" if row["ahead"] else ""),
-    "ms a step": cell("step_ms", ",.0f"),
-    "predicted": cell("predicted_ms", ",.0f"),
+    "ms": cell("step_ms", ",.0f"),
+    "est.": cell("predicted_ms", ",.0f"),
     "x stock": cell("x_stock", ".2f"),
+    "x pipe": cell("x_pipelining", ".1f"),
+    "x codec": cell("x_compression", ".1f"),
     "MB out": cell("bytes_forward", ".2f", 1e6),
     "back": cell("bytes_backward", ".2f", 1e6),
 }
@@ -61,7 +65,10 @@ def run(arguments: Sequence[str]) -> int:
         raise ConfigError(f"--schedule: torch alone has no {AHEAD}; name another one, or --plan")
     title = (
         f"two stages that wait {1e3 * work.forward:g} and {1e3 * work.backward:g} ms for each of "
-        f"{work.microbatches} micro-batches; activations {list(work.shape)}"
+        f"{work.microbatches} micro-batches; activations {list(work.shape)} of "
+        f"{work.model or 'the built-in GPT'}\n"
+        "ms: measured step; est.: predicted step; x stock: speed-up over torch's best pipeline\n"
+        "x pipe: of the schedule in bf16 over FSDP2; x codec: of the plan over bf16"
     )
     return command.run(partial(driver.links, course), empty, vars(work), title, _COLUMNS)
 
@@ -88,8 +95,14 @@ def _course(command: LinkCommand) -> PipelineBenchmark:
     if options.microbatches is not None:
         settings["microbatches"] = number("--microbatches", options.microbatches, _MAX_MICROBATCHES)
     rounds = 0 if options.rounds == "0" else number("--rounds", options.rounds or "5", _MAX_ROUNDS)
-    from thinwire.bench.pipeline.workload import Workload  # torch takes seconds
+    from thinwire.bench.pipeline import activations  # torch takes seconds
+    from thinwire.bench.pipeline.workload import Workload
 
+    if options.model is not None:
+        sizes_of_model = activations.sizes_of(options.model)
+        if settings.get("features", sizes_of_model["features"]) != sizes_of_model["features"]:
+            raise ConfigError(f"--shape: the model has {sizes_of_model['features']} features")
+        settings |= {**sizes_of_model, "model": options.model}
     workload = Workload(**settings)
     schedules = _schedules(options.schedule, workload.microbatches)
     return PipelineBenchmark(
@@ -125,12 +138,13 @@ def _plans(texts: Sequence[str] | None) -> list[str]:
     plans = []
     for text in texts or _PLANS:
         plan = " / ".join(part.strip() for part in text.split("/"))
-        if plan not in (*STOCK, AUTO):
+        if plan not in (FSDP, *STOCK, AUTO):
             forward, backward = driver.specs(plan)
             if not backward:
                 raise ConfigError(
                     f"--plan: '{text}' is not a known plan; write "
-                    f"{', '.join((*STOCK, *NAMED, AUTO))}, or both schemes, as 'delta(int4) / int8'"
+                    f"{', '.join((FSDP, *STOCK, *NAMED, AUTO))}, or both schemes, as "
+                    "'delta(int4) / int8'"
                 )
             try:
                 tw.Plan(forward, backward)

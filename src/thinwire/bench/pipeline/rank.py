@@ -8,12 +8,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.distributed import pipelining
 
 import thinwire as tw
 from thinwire.bench.hosts import serve
-from thinwire.bench.pipeline.driver import STOCK
+from thinwire.bench.pipeline.driver import FSDP, STOCK
+from thinwire.bench.pipeline.sharded import sent_by_host, sharded_model
 from thinwire.bench.pipeline.workload import Computing, Workload, measured
 from thinwire.pipeline import OFF
 from thinwire.pipeline.engine import SCHEDULES
@@ -26,8 +28,13 @@ _BATCHES = 2
 class Host:
     """One of the two hosts, with its pipelines by plan and schedule."""
 
-    def __init__(self, rank: int, **workload: Any) -> None:
+    def __init__(self, rank: int, recorded: str, **workload: Any) -> None:
         self.rank, self.workload = rank, Workload(**workload)
+        tensors = load_file(recorded)
+        self.batches, self.targets = (
+            [self.workload.batch(tensors[name], number) for number in range(_BATCHES)]
+            for name in ("activations", "gradients")
+        )
         self._own_group = [dist.new_group([member]) for member in range(2)][rank]
         self._emulated: tuple[float, float] | None = None
         self._transport = self.transport()
@@ -68,7 +75,8 @@ class Host:
         """Train ``steps`` steps; returns the seconds of each, and the bytes sent by this host."""
         key = plan, schedule
         if key not in self._pipelines:
-            make = _TorchPipeline if plan in STOCK else _ThinwirePipeline
+            make: Any = _TorchPipeline if plan in STOCK else _ThinwirePipeline
+            make = _Sharded if plan == FSDP else make
             self._pipelines[key] = make(self, plan, schedule)
             self._pipelines[key].warm_up()
         if ahead is not None:
@@ -84,9 +92,8 @@ class _TimedPipeline:
     def __init__(self, host: Host, plan: str, schedule: str) -> None:
         work, rank = host.workload, host.rank
         self.work, self.rank, self.done = work, rank, 0
-        self.batches = [work.batch(seed) for seed in range(_BATCHES)]
-        self.targets = [batch / batch.numel() for batch in self.batches]
-        self.module = Computing(work)
+        self.batches, self.targets = host.batches, host.targets
+        self.module: nn.Module = Computing(work)
         self.input_meta = torch.empty(work.shape, device="meta", requires_grad=rank > 0)
         self.output_meta = torch.empty(work.shape, device="meta", requires_grad=True)
 
@@ -181,6 +188,23 @@ class _TorchPipeline(_TimedPipeline):
 
     def sent(self) -> int:
         return self.done * self.work.microbatches * self.nbytes
+
+
+class _Sharded(_TimedPipeline):
+    """FSDP2 with LoRA, in place of a pipeline."""
+
+    def __init__(self, host: Host, plan: str, schedule: str) -> None:
+        super().__init__(host, plan, schedule)
+        self.module = sharded_model(self.work)
+
+    def warm_up(self) -> None:
+        """Do nothing, since the first step of each round is not counted."""
+
+    def step(self, x: Tensor, target: Tensor, number: int) -> None:
+        self.module(torch.zeros(1, requires_grad=True)).sum().backward()
+
+    def sent(self) -> int:
+        return sent_by_host()
 
 
 class _Cast(nn.Module):

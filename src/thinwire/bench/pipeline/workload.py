@@ -16,7 +16,12 @@ from thinwire.planning.doctor.coding import Through
 
 @dataclass(frozen=True)
 class Workload:
-    """Seconds of a stage per micro-batch, and the shape of its activations."""
+    """Seconds of a stage per micro-batch, and the shape of its activations.
+
+    ``model`` is the folder of the model whose activations are sent, or None for the built-in GPT.
+    ``blocks`` and ``weights`` are the size of the model that FSDP2 shards; with no ``weights``, a
+    block has 12 times the square of ``features``.
+    """
 
     forward: float = 0.006
     backward: float = 0.012
@@ -24,6 +29,9 @@ class Workload:
     positions: int = 256
     features: int = 128
     microbatches: int = 8
+    model: str | None = None
+    blocks: int = 24
+    weights: int = 0
 
     @property
     def shape(self) -> tuple[int, int, int]:
@@ -40,15 +48,19 @@ class Workload:
         """Bytes of a micro-batch's activation in float32."""
         return 4 * math.prod(self.shape)
 
-    def batch(self, seed: int) -> Tensor:
-        """Return random inputs of a whole batch, [rows, positions, features]."""
-        generator = torch.Generator().manual_seed(seed)
-        return torch.randn(
-            self.rows * self.microbatches, self.positions, self.features, generator=generator
-        )
+    @property
+    def block_weights(self) -> int:
+        """Number of weights in a block of the model."""
+        return self.weights // self.blocks or 12 * self.features**2
+
+    def batch(self, recorded: Tensor, number: int) -> Tensor:
+        """Return a whole batch, [rows, positions, features], which repeats ``recorded`` values."""
+        values = recorded.roll(number, 0).flatten()
+        count = self.tokens * self.features
+        return values.repeat(-(-count // len(values)))[:count].view(-1, *self.shape[1:])
 
 
-class _Compute(torch.autograd.Function):
+class Delay(torch.autograd.Function):
     """The identity, after a delay."""
 
     @staticmethod
@@ -71,7 +83,7 @@ class Computing(Through):
         self.workload = workload
 
     def forward(self, x: Tensor) -> Tensor:
-        y: Tensor = _Compute.apply(  # type: ignore[no-untyped-call]
+        y: Tensor = Delay.apply(  # type: ignore[no-untyped-call]
             super().forward(x), self.workload.forward, self.workload.backward
         )
         return y

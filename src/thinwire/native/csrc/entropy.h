@@ -1,6 +1,7 @@
 // The kernels of the codec entropy: rANS with 32 interleaved states, as native/entropy.py defines it.
 #pragma once
 
+#include "scratch.h"
 #include "tokens.h"
 
 namespace tw {
@@ -16,7 +17,14 @@ TW_INLINE vi gathered(const int32_t* table, vi index) {
 #if defined(__AVX512F__)
   return reinterpret_cast<vi>(_mm512_i32gather_epi32(reinterpret_cast<__m512i>(index), table, 4));
 #elif defined(__AVX2__)
-  return reinterpret_cast<vi>(_mm256_i32gather_epi32(table, reinterpret_cast<__m256i>(index), 4));
+  // Eight loads take less time than the gather instruction on AMD's processors.
+  alignas(32) int32_t at[W];
+  store(at, index);
+  asm("" : "+m"(at));
+  const auto one = [&](int k) { return _mm256_set1_epi32(table[at[k]]); };
+  const __m256i a = _mm256_blend_epi32(_mm256_blend_epi32(one(0), one(1), 2), _mm256_blend_epi32(one(2), one(3), 8), 12);
+  const __m256i b = _mm256_blend_epi32(_mm256_blend_epi32(one(4), one(5), 32), _mm256_blend_epi32(one(6), one(7), 128), 192);
+  return reinterpret_cast<vi>(_mm256_blend_epi32(a, b, 240));
 #else
   vi found;
   for (int k = 0; k < W; ++k) found[k] = table[index[k]];
@@ -135,6 +143,7 @@ inline int64_t cost(const Tokens& x, const EntropyModel& model, int64_t stride) 
 // Both streams are written from their ends. Their counts are those of the free space, before and after.
 template <class E>
 bool encode_as(const typename E::T* x, int64_t count, int64_t width, const EntropyModel model, EntropyStreams& streams) {
+  int32_t* const entries = static_cast<int32_t*>(scratch(kValueSlot, 4 * width));
   uint16_t* words = streams.words + streams.word_count;
   const uint16_t* const last_words = streams.words + 3 * kGroup;  // for a group and the states
   for (int64_t block = (count - 1) / streams.block_tokens; block >= 0; --block) {
@@ -145,16 +154,23 @@ bool encode_as(const typename E::T* x, int64_t count, int64_t width, const Entro
     for (int64_t t = std::min(count, first + streams.block_tokens); t-- > first;) {
       const typename E::T* const p = x + t * width;
       const int32_t token = model.tokens[t];
+      vi any{};  // The symbols come first, in a loop of their own, so that the states stay in registers.
+      for (int64_t i = 0; i < width; i += W) {
+        const vi entry = entries_of(E::load(p + i), classes_at(model.channels + i, token), model);
+        store(entries + i, entry);
+        any |= entry;
+      }
+      for (int64_t i = any_negative(any) ? width : 0; (i -= W) >= 0;)
+        for (uint32_t lanes = signs_of(load<vi>(entries + i)); lanes;) {
+          const int j = 31 - __builtin_clz(lanes);
+          if (!streams.escape_count) return false;
+          streams.escapes[--streams.escape_count] = E::load(p + i)[j];
+          lanes ^= 1u << j;
+        }
       for (int64_t i = width; (i -= kGroup) >= 0;) {
         if (words < last_words) return false;
         TW_UNROLLED for (int k = kVectors - 1; k >= 0; --k) {
-          const vf values = E::load(p + i + k * W);
-          const vi entry = entries_of(values, classes_at(model.channels + i + k * W, token), model);
-          if (__builtin_expect(any_negative(entry), 0)) {
-            if (streams.escape_count < W) return false;
-            for (int j = W; j--;)
-              if (entry[j] < 0) streams.escapes[--streams.escape_count] = values[j];
-          }
+          const vi entry = load<vi>(entries + i + k * W);
           const vi frequency = (entry >> kSlotBits) & (kSlots - 1);
           const vf inverse = 0.999999f / to_float(frequency);  // so that the quotient is exact, or one short
           const vi is_full = states[k] >= frequency << (31 - kSlotBits);

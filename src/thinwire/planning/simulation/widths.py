@@ -21,6 +21,7 @@ import torch
 from thinwire.codecs import codec
 from thinwire.data_parallel.exchanges.knapsack import fewest_bytes
 from thinwire.pipeline import OFF
+from thinwire.planning import budgets
 from thinwire.planning.simulation.costs import Edge, Job, Message
 from thinwire.planning.simulation.depth import with_depth
 from thinwire.planning.simulation.run import simulate
@@ -45,6 +46,9 @@ _FIRST = (str(FIRST_VISIT), "int6", "int4")
 #: admits three bits, which reach a loss sooner than four where the link bounds, but not two.
 _MOST_ERROR, _OF_FOUR_BITS, _OF_CHANGES = 0.25, 0.1, 0.3
 _UNTRIED_BITS = 4  # the minimum until then
+#: A ladder of budgets ends where training was found to be unharmed, and has no limit of the error.
+#: This nominal error at no bits only makes more bits preferable where they cost little time.
+_OF_BUDGETS = 0.4
 #: How much longer a step may take to avoid a squared error. Larger than what small models need to
 #: reach the same loss (benchmarks/quality), since others gain less from longer training.
 _COST = 1.0
@@ -254,6 +258,8 @@ class Widths:
 
     def _error(self, edge: int, direction: int, spec: str) -> float:
         """Return a scheme's relative error, measured or estimated."""
+        if (bits := budgets.bits_of(spec)) is not None:
+            return _OF_BUDGETS * math.pow(2, -bits)
         used, error = self.errors.get((edge, direction), ("", 0.0))
         if used:
             return _scaled(error, used, spec)
@@ -280,7 +286,8 @@ def _tolerable(specs: Sequence[str], used: str, error: float) -> list[str]:
     tolerable = [
         spec
         for spec in specs
-        if (_scaled(error, used, spec) <= _MOST_ERROR if used else bits_of(spec) >= _UNTRIED_BITS)
+        if budgets.bits_of(spec) is not None
+        or (_scaled(error, used, spec) <= _MOST_ERROR if used else bits_of(spec) >= _UNTRIED_BITS)
     ]
     return tolerable or [specs[0]]
 

@@ -51,7 +51,9 @@ class _CenteringEnd(LoopEnd):
         if (mean := self.mean(shape)) is not None:
             sample += mean
         largest = sample.abs().amax(1)
-        is_ordinary = largest.isfinite() & (largest <= _SINK * largest.kthvalue((count + 1) // 2)[0])
+        is_ordinary = largest.isfinite() & (
+            largest <= _SINK * largest.kthvalue((count + 1) // 2)[0]
+        )
         sample = sample[is_ordinary]
         group = RowGroup(microbatch, Kind.VALUE, [0], (1, *sample.shape), {}, 1.0, None)
         if len(sample):

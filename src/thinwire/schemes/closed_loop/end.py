@@ -88,6 +88,8 @@ class LoopEnd(End):
     def succeed(self, other: End) -> None:
         assert isinstance(other, LoopEnd)
         self.store, self._repaired = other.store, other._repaired
+        if self.coding.by == other.coding.by:
+            self.learned = other.learned
 
     def _plan_visits(self, store: ReferenceStore, visits: Sequence[Visit], dense: bool) -> None:
         microbatches = [(keys_of(v), v.lengths) for v in visits]

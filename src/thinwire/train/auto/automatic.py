@@ -24,6 +24,7 @@ from rich.console import Console
 import thinwire as tw
 from thinwire import ranks
 from thinwire.data_parallel.reducer import DEFAULT
+from thinwire.planning import budgets
 from thinwire.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
@@ -216,8 +217,10 @@ def ladders(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     """Return the forward and backward schemes to choose from, the finest first; a scheme that was
     set is the only choice."""
     plan, automatic = config.plan, config.plan.auto.split()
-    forward = CHANGES if tw.scheme(plan.forward).has_first else VALUES
-    backward = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
+    forward: Sequence[str] = CHANGES if tw.scheme(plan.forward).has_first else VALUES
+    backward: Sequence[str] = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
+    if budgets.bits_of(plan.forward) is not None:
+        forward, backward = zip(*budgets.pairs_for(config.num_stages), strict=True)
     return (
         forward if "forward" in automatic else [str(tw.scheme(plan.forward))],
         backward if "backward" in automatic else [str(tw.scheme(plan.backward))],
