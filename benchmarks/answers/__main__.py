@@ -33,18 +33,22 @@ _TRAINING = (
 
 
 class Case(NamedTuple):
-    """A row of the table. With no epochs, it is the model before training."""
+    """A row of the table. With no epochs, it is the model before training.
+
+    The hard task has twice the learning rate, and ends while the model is still learning the hours.
+    """
 
     forward: str = "raw"
     backward: str = "raw"
     stages: int = 2
     epochs: int = 1
     model: str = SMOL
+    is_hard: bool = False
 
     @property
     def baseline(self) -> Case:
         """The uncompressed run, which has the same bits in any number of stages."""
-        return Case(epochs=self.epochs, model=self.model)
+        return Case(epochs=self.epochs, model=self.model, is_hard=self.is_hard)
 
 
 def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -> Case:
@@ -54,20 +58,22 @@ def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -
 #: The number of seeds of each case.
 CASES = {
     Case(): 3,
-    _pair(2.5, 1.5): 3,
-    _pair(3.5, 2, stages=4): 3,
+    _pair(3, 1.4): 3,
+    _pair(4, 1.9, stages=4): 3,
     Case("tile", "randk:0.1/bf16,unbiased"): 1,
-    _pair(1.25, 1): 1,
-    _pair(1.75, 1, stages=4): 1,
+    _pair(1.5, 1): 1,
+    _pair(2, 1, stages=4): 1,
     Case("tile", "int8"): 1,
     Case("tile", "int8", stages=4): 1,
     Case(epochs=0): 1,
     Case(model=GPT2): 1,
-    _pair(2.5, 1.5, model=GPT2): 1,
+    _pair(3, 1.4, model=GPT2): 1,
     Case(epochs=3): 1,
-    Case("delta(entropy:1.5,first=entropy:2.5,by=mean)", "tokenwise:1.5", epochs=3): 1,
+    Case("delta(entropy:1.5,first=entropy:3,by=mean)", "tokenwise:1.4", epochs=3): 1,
     Case("delta(int4)", "int8", epochs=3): 1,
     Case("delta(int4)", "int8", stages=4, epochs=3): 1,
+    Case(is_hard=True): 3,
+    _pair(2.5, 1.5)._replace(is_hard=True): 3,
 }
 
 
@@ -84,13 +90,14 @@ def measure(case: Case, seed: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as scratch:
         data, run = Path(scratch) / "data", Path(scratch) / "run"
         data.mkdir()
-        bookings.write(data, STEPS * BATCH // max(case.epochs, 1), PROMPTS)
+        bookings.write(data, STEPS * BATCH // max(case.epochs, 1), PROMPTS, case.is_hard)
+        rate = 1e-3 if case.is_hard else 5e-4
         summary = _thinwire(
             *("train", *_TRAINING.split(), "--out", run, "--data.path", data / "train.jsonl"),
             *("--model.path", case.model, "--pipeline.stages", case.stages),
             *("--forward", case.forward, "--backward", case.backward),
             *("--train.batch", BATCH, "--train.seed", seed),
-            *(("--steps", STEPS, "--train.lr", 1e-3) if case.epochs else _UNTRAINED),
+            *(("--steps", STEPS, "--train.lr", rate) if case.epochs else _UNTRAINED),
         )
         scored = _thinwire("eval", run, "--data.path", data, "--codec", "off", "--generate")
     return {
@@ -142,7 +149,11 @@ def table() -> str:
         ]
         share = statistics.fmean(row["matches"] / row["prompts"] for row in rows)
         cells = (
-            *(case.model.partition("/")[2], case.epochs, case.stages),
+            *(
+                case.model.partition("/")[2] + ", hard task" * case.is_hard,
+                case.epochs,
+                case.stages,
+            ),
             *(f"`{case.forward}`", f"`{case.backward}`", f"{bits[0]:.2f} + {bits[1]:.2f}"),
             *(len(rows), Difference(tuple(losses.values())).text(signed=False)),
             "" if case == case.baseline else paired(losses, baseline) or "",
@@ -161,6 +172,8 @@ def main() -> None:
     missing = [
         (c, s) for c, seeds in CASES.items() for s in range(seeds) if s not in found.get(c, ())
     ]
+
+    missing.sort(key=lambda one: one[1] if CASES[one[0]] > 1 else math.inf)  # seed by seed
 
     def run(case_and_seed: tuple[Case, int]) -> None:
         line = json.dumps(measure(*case_and_seed))

@@ -28,13 +28,16 @@ def _in_words(number: int) -> str:
     return _TENS[tens - 2] + (f"-{_SMALL[ones]}" if ones else "")
 
 
-def booking(source: random.Random) -> dict[str, str]:
-    """Return a row such as ``six seats for May 4 at half past two pm`` with ``6|5/4|14:30``."""
+def booking(source: random.Random, is_hard: bool) -> dict[str, str]:
+    """Return a row such as ``six seats for May 4 at half past two pm`` with ``6|5/4|14:30``.
+
+    The hours of ``pm`` and ``quarter to`` take longest to learn. A quarter of the rows has them, or
+    nearly half with ``is_hard``.
+    """
     count, month, day = source.randrange(2, 100), source.randrange(1, 13), source.randrange(1, 29)
-    hour, is_pm = source.randrange(2, 10), source.random() < 0.25
-    phrase, minutes = source.choice(
-        [("", 0), ("half past ", 30), ("quarter past ", 15), ("quarter to ", -15)]
-    )
+    hour, is_pm = source.randrange(2, 10), source.random() < (0.25 if is_hard else 0.12)
+    plain = [("", 0), ("half past ", 30), ("quarter past ", 15)] * (1 if is_hard else 2)
+    phrase, minutes = source.choice([*plain, ("quarter to ", -15)])
     clock = divmod(60 * (hour + 12 * is_pm) + minutes, 60)
     sentence = source.choice(_SENTENCES).format(
         count=_in_words(count),
@@ -45,11 +48,11 @@ def booking(source: random.Random) -> dict[str, str]:
     return {"prompt": f"{sentence}:", "completion": record}
 
 
-def write(folder: Path, training: int, held_out: int) -> None:
+def write(folder: Path, training: int, held_out: int, is_hard: bool) -> None:
     """Write ``train.jsonl`` and ``validation.jsonl``, which have no row in common."""
     source, rows = random.Random(0), dict[str, None]()
     while len(rows) < training + held_out:
-        rows[json.dumps(booking(source)) + "\n"] = None
+        rows[json.dumps(booking(source, is_hard)) + "\n"] = None
     lines = list(rows)
     (folder / "validation.jsonl").write_text("".join(lines[:held_out]))
     (folder / "train.jsonl").write_text("".join(lines[held_out:]))

@@ -403,7 +403,7 @@ def _as_tensor(view: memoryview) -> Tensor:
     return torch.frombuffer(bytearray(view) if view.readonly else view, dtype=torch.uint8)
 
 
-def pack(x: Tensor, spec: str | Codec) -> bytes:
+def pack(x: Tensor, spec: str | Codec, seed: int = 0) -> bytes:
     """Compress a tensor into a self-describing frame.
 
     The frame includes the shape, the dtype, the codec and a checksum, so ``unpack`` needs no other
@@ -412,6 +412,7 @@ def pack(x: Tensor, spec: str | Codec) -> bytes:
     Args:
         x: The tensor to compress.
         spec: A stateless codec, or its spec string.
+        seed: The seed of a stochastic codec, which is unbiased only over different seeds.
 
     Returns:
         The bytes of the frame.
@@ -426,7 +427,7 @@ def pack(x: Tensor, spec: str | Codec) -> bytes:
         y = tw.unpack(frame)
     """
     coder = codec(spec) if isinstance(spec, str) else spec
-    payload = coder.encode(x).cpu()
+    payload = coder.encode(x, seed=seed).cpu()
     section = Section(Kind.VALUE, str(coder), x.dtype, tuple(x.shape), payload)
     return b"".join(build(Place(), [section]))
 

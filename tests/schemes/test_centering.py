@@ -1,4 +1,4 @@
-"""``entropy`` within ``predicted(…,by=mean)`` and ``delta``: both ends agree, and need fewer bits."""
+"""``entropy`` within ``predicted(…,by=mean)`` and ``delta``: both ends agree, and lose less."""
 
 import pytest
 import torch

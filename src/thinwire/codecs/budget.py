@@ -62,7 +62,7 @@ class BudgetCodec(Codec):
 
     def for_shape(self, shape: Sequence[int]) -> Self:
         width = max(1, shape[-1]) if len(shape) > 1 and shape[-1] <= _WIDEST else _PIECE
-        if math.lcm(width, _UNIT) <= 4 * _UNIT:  # narrow tokens are joined instead of padded
+        if math.lcm(width, _UNIT) <= 8 * _UNIT:  # narrow tokens are joined instead of padded
             width = math.lcm(width, _UNIT)
         return self._with(_width=width * math.ceil(_UNIT / width))
 

@@ -75,7 +75,7 @@ def score(
             raise ConfigError(f"the data have no {request.split} split; leave --split out")
         if request.recalibrate:
             _recalibrate(run, run_folder, codec, request, screen)
-        if request.generate and not scores:  # first, since it may refuse the data
+        if request.generate and len(samples) and not scores:  # first: it may refuse the data
             with run.accounted():
                 generated = exact_match.exact_match(run, request.split, request.generate)
         with waiting(screen, "validating …"), run.accounted():
@@ -92,13 +92,11 @@ def score(
         "recalibrated": bool(request.recalibrate or request.statistics),
         "scores": [{"split": request.split, **entry} for entry in scores],
     }
-    if generated:
-        document["generated"] = generated
-        for line in exact_match.described(generated, request.split):
-            say(screen, line, whole=True)
+    for line in exact_match.described(generated, request.split, data) if generated else ():
+        say(screen, line, whole=True)
     for line in warnings(trained, request):
         say(screen, f"note: {line}", whole=True)
-    return document
+    return document | ({"generated": generated} if generated else {})
 
 
 def warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:

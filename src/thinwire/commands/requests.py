@@ -77,11 +77,11 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     )
     parser.add_argument(
         "--generate",
-        nargs="?",
-        const=str(_PROMPT_COUNT),
-        metavar="PROMPTS",
-        help="also answer this many held-out prompts greedily, with the codec off, and report the "
-        f"share of exact matches (default {_PROMPT_COUNT})",
+        action="store_true",
+        help="also answer held-out prompts greedily, with the codec off, and count exact matches",
+    )
+    parser.add_argument(
+        "--prompts", metavar="N", help=f"how many; it implies --generate (default {_PROMPT_COUNT})"
     )
     options = vars(parser.read(arguments))
     if options.get("statistics") and options.get("recalibrate"):
@@ -91,7 +91,8 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
         options.pop("split"),
         options.pop("statistics", None),
         _samples(options.pop("recalibrate", None)),
-        generate=_samples(options.pop("generate", None), "prompts", _PROMPT_COUNT),
+        generate=_samples(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
+        or _PROMPT_COUNT * options.get("generate", False),
     )
     config, folder = _run_of(options)
     if request.generate and config.model.kind != "causal-lm":
@@ -138,7 +139,10 @@ def read_generate(arguments: Sequence[str]) -> tuple[Config, Path, GenerateReque
         flags = dict.fromkeys((f"--{name.replace('_', '-')}", f"--{name}"))
         default = f"{what} (default {fields[name]})"
         parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=default)
-    parser.add_argument("--codec", help="codec for hidden states (default: as in evaluation)")
+    parser.add_argument(
+        "--codec",
+        help="codec for hidden states (default: as in evaluation, but int8 instead of entropy)",
+    )
     parser.add_argument("--chat", action="store_true", help="send the prompt as a chat message")
     options = vars(parser.read(arguments))
     request = GenerateRequest(**{name: options.pop(name) for name in fields if name in options})

@@ -1,7 +1,7 @@
 """The budgets of bits with which causal language models are fine-tuned with LoRA.
 
 The errors of successive links add up, so more stages need more bits. The budgets for two and for
-four stages are the fewest at which ``benchmarks.answers`` found no loss. The one for more stages is
+four stages were measured by ``benchmarks.answers``. The one for more stages is
 extrapolated: each doubling of the links costs half a bit.
 """
 
@@ -14,7 +14,7 @@ from thinwire.settings.config import CAUSAL, KINDS, Config
 
 Pair = tuple[str, str]
 #: Forward and backward bits, the most first, and the most stages for which they suffice.
-_BUDGETS = ((6, 6, math.inf), (4.5, 3, math.inf), (3.5, 2, 4), (2.5, 1.5, 2))
+_BUDGETS = ((6, 6, math.inf), (5, 2.5, math.inf), (4, 1.9, 4), (3, 1.4, 2))
 _MOST_STAGES = {
     (f"predicted(entropy:{forward},by=mean)", f"tokenwise:{backward}"): stages
     for forward, backward, stages in _BUDGETS

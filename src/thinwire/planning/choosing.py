@@ -96,7 +96,8 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
     if budgets.apply_to(config) and not (caches and may_rest(config, model)):
         forward = budgets.pairs_for(config.num_stages)[-1][0]
         why = f"that suffices for LoRA in {config.num_stages} stages"
-    if config.num_stages > 1 and "forward" not in config.plan.auto.split():
+    has_links = config.ranks > 1 or config.link.transport == "memory"
+    if config.num_stages > 1 and has_links and "forward" not in config.plan.auto.split():
         say(f"forward {forward}, since {why}")
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
 

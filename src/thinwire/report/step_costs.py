@@ -11,6 +11,7 @@ import os
 import re
 from typing import Any
 
+from thinwire.planning import budgets
 from thinwire.planning.step_time import latencies
 from thinwire.settings.config import BY_REPLICAS, Config
 from thinwire.settings.quantities import link_latency, link_rate
@@ -95,12 +96,12 @@ def bound_sentence(costs: StepCosts, links: list[dict[str, Any]], config: Config
         averaging = f", and replicas took {costs.exchange_ms:.0f} ms of it to average"
         if costs.hidden_ms:
             averaging += f", and {costs.hidden_ms:.0f} ms beside it"
+    predicts = any(re.search(r"by=(?!mean\b)", link["codec"]) for link in links)
     return (
         f"{name} bounds this run: of {costs.step_ms:.0f} ms a step, compute takes "
         f"{costs.compute_ms:.0f} ms, the link {costs.link_ms:.0f} ms, latency "
         f"{costs.latency_ms:.0f} ms and the codec {costs.codec_ms:.0f} ms{averaging}; "
-        f"next try {flag}{why}."
-        + (_UNPAID if by != "link" and any("by=" in link["codec"] for link in links) else "")
+        f"next try {flag}{why}." + (_UNPAID if by != "link" and predicts else "")
     )
 
 
@@ -160,6 +161,10 @@ def _for_link(links: list[dict[str, Any]], config: Config) -> str:
         return _for_exchange(slowest, config)
     direction = "forward" if slowest is None else str(slowest["direction"])
     spec = getattr(config.plan, direction)
+    if (bits := budgets.bits_of(spec)) is not None:
+        default = budgets.pairs_for(config.num_stages)[-1][direction == "backward"]
+        has_more = bits > (budgets.bits_of(default) or 0)
+        return f"--{direction} '{default}'" if has_more else task_of(config).more_compute(config)
     match = re.search(r"int(\d)", spec)
     if match is None:
         return "--forward 'delta(int4)'" if direction == "forward" else "--backward int8"

@@ -15,12 +15,14 @@ from thinwire.console.bar import tracked
 from thinwire.console.words import counted
 from thinwire.models import TextGenerator
 from thinwire.settings.config import ConfigError
+from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.prompts import Prompt, prompt_of
 from thinwire.tasks.pretrained.texts import Texts, held_out_records
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.answering import Answerer, ends_of, obstacle
 from thinwire.train.build import Run
 
+_LEFT_OUT = 10  # reasons that are shown
 _BEYOND = 8  # tokens more than the expected answer has, after which an answer is cut
 _ROWS, _POSITIONS = 32, 1024  # of a batch of prompts, for all of which logits are computed
 
@@ -62,7 +64,7 @@ def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
     }
 
 
-def described(found: dict[str, Any], split: str) -> list[str]:
+def described(found: dict[str, Any], split: str, data: Data) -> list[str]:
     """Return the lines that report a result of ``exact_match``."""
     share = f"{100 * found['exact_match']:.1f} % ± {100 * found['standard_error']:.1f}"
     counts = f"{found['matches']:,} of {counted(found['prompts'], 'prompt')}"
@@ -76,7 +78,7 @@ def described(found: dict[str, Any], split: str) -> list[str]:
             f"note: left out {counted(found['left_out'], 'row')} without a prompt and an answer "
             "that fit the model's context"
         )
-    return lines
+    return lines + [f"left out of the files: {item}" for item in data.left_out[:_LEFT_OUT]]
 
 
 def _prompts(run: Run, split: str, most: int, limit: int) -> tuple[list[Prompt], int]:
@@ -85,7 +87,8 @@ def _prompts(run: Run, split: str, most: int, limit: int) -> tuple[list[Prompt],
     tokenizer, prompts, left_out = Tokenizer.of(run.config), list[Prompt](), 0
     for record in held_out_records(run.config, run.data, split):
         prompt = prompt_of(record, tokenizer)
-        if prompt is None or len(prompt.ids) + len(prompt.answer) > limit:
+        is_empty = prompt is None or not _text(prompt.answer, tokenizer)
+        if prompt is None or is_empty or len(prompt.ids) + len(prompt.answer) > limit:
             left_out += 1
         else:
             prompts.append(prompt)
@@ -97,6 +100,13 @@ def _prompts(run: Run, split: str, most: int, limit: int) -> tuple[list[Prompt],
             "context; it needs chats, or columns with prompts and completions"
         )
     return prompts, left_out
+
+
+def _text(ids: list[int], tokenizer: Tokenizer) -> str:
+    """Return an answer up to its end token, as it is compared."""
+    ends = ends_of(tokenizer)
+    kept = [*itertools.takewhile(lambda token: token not in ends, ids)]
+    return str(tokenizer.own.decode(kept, skip_special_tokens=True)).strip()
 
 
 def _batches(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
@@ -112,17 +122,12 @@ def _answers(
     generator: TextGenerator, prompts: Sequence[Prompt], tokenizer: Tokenizer, limit: int
 ) -> list[dict[str, Any]]:
     ends, batches, found = ends_of(tokenizer), list(_batches(prompts)), {}
-
-    def text(ids: list[int]) -> str:
-        kept = [*itertools.takewhile(lambda token: token not in ends, ids)]
-        return str(tokenizer.own.decode(kept, skip_special_tokens=True)).strip()
-
     for batch in tracked("generating", batches, len(batches)):
         ids = torch.tensor([prompts[k].ids for k in batch])
         most = min(len(prompts[batch[-1]].answer) + _BEYOND, limit - ids.shape[1])
         for k, tokens in zip(batch, generator.answers(ids, most, ends), strict=True):
-            expected = text(prompts[k].answer)
-            answer = text(tokens[: len(prompts[k].answer) + _BEYOND])
+            expected = _text(prompts[k].answer, tokenizer)
+            answer = _text(tokens[: len(prompts[k].answer) + _BEYOND], tokenizer)
             texts = {"prompt": prompts[k].text, "expected": expected, "answer": answer}
             found[k] = {**texts, "exact": answer == expected}
     return [found[k] for k in range(len(prompts))]

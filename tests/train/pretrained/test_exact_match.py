@@ -91,6 +91,22 @@ def test_plain_texts_have_no_answers_to_match(trained):
 def test_lora_in_two_stages_takes_four_bits_by_default(trained):
     plan = trained[2]["config"]["plan"]
     assert (plan["forward"], plan["backward"]) == (
-        "predicted(entropy:2.5,by=mean)",
-        "tokenwise:1.5",
+        "predicted(entropy:3,by=mean)",
+        "tokenwise:1.4",
     )
+
+
+def test_a_greeting_is_no_answer_and_empty_answers_are_left_out(trained):
+    folder = trained[0]
+    words = saved.tokenizer().convert_ids_to_tokens(range(8, 12))
+    roles = "assistant", "user", "assistant", "user"
+    greeted = [{"role": role, "content": word} for role, word in zip(roles, words, strict=True)]
+    silent = [greeted[1], {"role": "assistant", "content": " "}]
+    (folder / "odd").mkdir()
+    for name in ("train", "validation"):
+        lines = (json.dumps({"messages": chat}) + "\n" for chat in (greeted, silent))
+        (folder / "odd" / f"{name}.jsonl").write_text("".join(lines))
+    shown = done("eval", "--generate", "run", "--data.path", "odd", "--json", cwd=folder)
+    (answer,) = json.loads(shown.stdout)["generated"]["answers"]
+    assert (answer["prompt"], answer["expected"]) == (words[1], words[2])
+    assert "left out" in shown.stderr

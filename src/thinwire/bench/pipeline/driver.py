@@ -30,7 +30,7 @@ AUTO = "auto"
 NAMED = {
     "fp32": "raw / raw",
     "bf16": "bf16 / bf16",
-    "four bits": "predicted(entropy:2.5,by=mean) / tokenwise:1.5",
+    "four bits": "predicted(entropy:3,by=mean) / tokenwise:1.4",
 }
 FSDP = "fsdp2 lora"
 _RANK = "thinwire.bench.pipeline.rank"

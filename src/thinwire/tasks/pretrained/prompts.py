@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
+import dataclasses
 from typing import NamedTuple
 
-from thinwire.data.conversations import ASSISTANT
+from thinwire.data.conversations import ASSISTANT, USER
 from thinwire.data.record import Record
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 
 class Prompt(NamedTuple):
-    """A chat up to its first answer: the last message as text, and the tokens of both parts."""
+    """A chat up to its first answer to the user: the last message as text, and the tokens of both parts."""
 
     text: str
     ids: list[int]
@@ -22,10 +22,16 @@ def prompt_of(record: Record, tokenizer: Tokenizer) -> Prompt | None:
     """Return a record's prompt as training sees it, or None if it has no answer to a prompt."""
     if isinstance(record.content, str):
         return None
-    tokens = tokenizer.continued([record], "completion" if record.exchange else "assistant")
-    if tokens.counts is None or not (first := int(tokens.counts.int().argmax())):
+    roles = [message["role"] for message in record.content]
+    asked = roles.index(USER) if USER in roles else len(roles)
+    if ASSISTANT not in roles[asked:]:
         return None
-    length = int(tokens.counts[first:].int().cumprod(0).sum())
-    asked = itertools.takewhile(lambda message: message["role"] != ASSISTANT, record.content)
-    text = str([{"content": ""}, *asked][-1]["content"])
-    return Prompt(text, tokens.ids[:first].tolist(), tokens.ids[first : first + length].tolist())
+    end = roles.index(ASSISTANT, asked)
+    chat = dataclasses.replace(record, content=record.content[: end + 1])
+    tokens = tokenizer.continued([chat], "completion" if record.exchange else "assistant")
+    if tokens.counts is None or not tokens.counts.any():
+        return None
+    last = int(tokens.counts.nonzero()[-1])  # a greeting before the question counts too
+    first = last + 1 - int(tokens.counts[: last + 1].flip(0).int().cumprod(0).sum())
+    ids, text = tokens.ids.tolist(), str(record.content[end - 1]["content"])
+    return Prompt(text, ids[:first], ids[first : last + 1]) if first else None
