@@ -4,7 +4,7 @@
 
 Activations and gradients come from the middle of the causal language model in FOLDER, or of the
 built-in GPT. For the speed, the channels of its 1,024 tokens are repeated. Each time is the
-least of 20, on one thread, and the last column is the part of it that each kernel takes.
+least of 100, on one thread, and the last column is the part of it that each kernel takes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from thinwire.bench import machine
 from thinwire.bench.pipeline import activations
 from thinwire.native import library, token_kernels
 
-FORWARD, BACKWARD = "entropy:3", "tokenwise:1.4"
+FORWARD, BACKWARD = "entropy:4", "tokenwise:1.9"
 WIDTH = 4096
 CODINGS = 1000
 
@@ -43,7 +43,7 @@ def timed(name: str, x: Tensor, work: Callable[[], object]) -> None:
         return result
 
     with mock.patch.object(token_kernels, "_call", counted):
-        for _ in range(20):
+        for _ in range(100):
             runs.append(collections.defaultdict[str, float](float))
             start = time.perf_counter()
             work()
@@ -114,7 +114,7 @@ def main() -> None:
     time_codec(FORWARD, wide["activations"])
     time_codec(BACKWARD, wide["gradients"])
     time_scheme(f"predicted({FORWARD},by=mean)", wide["activations"])
-    time_scheme(f"delta(entropy:1.5,first={FORWARD})", wide["activations"])
+    time_scheme(f"delta(entropy:2,first={FORWARD})", wide["activations"])
     measure_bias(recorded["gradients"][:1])
 
 

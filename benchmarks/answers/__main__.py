@@ -58,19 +58,20 @@ def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -
 #: The number of seeds of each case.
 CASES = {
     Case(): 3,
-    _pair(3, 1.4): 3,
     _pair(4, 1.9, stages=4): 3,
+    Case("tile", "int8"): 1,
+    _pair(4, 1.9): 3,
+    _pair(3, 1.4): 3,
     Case("tile", "randk:0.1/bf16,unbiased"): 1,
     _pair(1.5, 1): 1,
-    _pair(2, 1, stages=4): 1,
-    Case("tile", "int8"): 1,
-    Case("tile", "int8", stages=4): 1,
-    Case(epochs=0): 1,
     Case(model=GPT2): 1,
-    _pair(3, 1.4, model=GPT2): 1,
+    _pair(4, 1.9, model=GPT2): 1,
+    Case(epochs=0): 1,
     Case(epochs=3): 1,
-    Case("delta(entropy:1.5,first=entropy:3,by=mean)", "tokenwise:1.4", epochs=3): 1,
+    Case("delta(entropy:2,first=entropy:4,by=mean)", "tokenwise:1.9", epochs=3): 1,
     Case("delta(int4)", "int8", epochs=3): 1,
+    Case("tile", "int8", stages=4): 1,
+    _pair(2, 1, stages=4): 1,
     Case("delta(int4)", "int8", stages=4, epochs=3): 1,
     Case(is_hard=True): 3,
     _pair(2.5, 1.5)._replace(is_hard=True): 3,
@@ -173,7 +174,6 @@ def main() -> None:
         (c, s) for c, seeds in CASES.items() for s in range(seeds) if s not in found.get(c, ())
     ]
 
-    missing.sort(key=lambda one: one[1] if CASES[one[0]] > 1 else math.inf)  # seed by seed
 
     def run(case_and_seed: tuple[Case, int]) -> None:
         line = json.dumps(measure(*case_and_seed))

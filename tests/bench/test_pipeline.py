@@ -95,7 +95,7 @@ def test_rows_are_null_where_no_link_can_be_shaped(
     shown = capfd.readouterr()
     assert "no link can be shaped here: unshare: Operation not permitted" in shown.err
     rows = json.loads(shown.out)["rows"]
-    assert len(rows) == 7
+    assert len(rows) == 8
     assert {row["step_ms"] for row in rows} == {row["predicted_ms"] for row in rows} == {None}
 
 

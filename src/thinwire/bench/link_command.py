@@ -137,4 +137,6 @@ def _show(title: str, rows: Rows, columns: Columns) -> None:
             table.add_column(name, justify="left" if is_text else "right", no_wrap=is_text)
         for row in of_link:
             table.add_row(*(text(row) for text in columns.values()))
+        needed = screen.measure(table, options=screen.options.update(width=1000)).maximum
+        screen.width = max(screen.width, needed)  # or rich would cut figures short
         screen.print(table)

@@ -86,13 +86,13 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     options = vars(parser.read(arguments))
     if options.get("statistics") and options.get("recalibrate"):
         raise ConfigError("--statistics and --recalibrate exclude each other; give one")
+    prompts = _samples(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
     request = EvalRequest(
         tuple(dict.fromkeys(options.pop("codec", None) or (OFF, AS_TRAINED))),
         options.pop("split"),
         options.pop("statistics", None),
         _samples(options.pop("recalibrate", None)),
-        generate=_samples(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
-        or _PROMPT_COUNT * options.get("generate", False),
+        generate=prompts or (_PROMPT_COUNT if options.get("generate") else 0),
     )
     config, folder = _run_of(options)
     if request.generate and config.model.kind != "causal-lm":

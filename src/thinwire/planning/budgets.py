@@ -1,8 +1,7 @@
 """The budgets of bits with which causal language models are fine-tuned with LoRA.
 
-The errors of successive links add up, so more stages need more bits. The budgets for two and for
-four stages were measured by ``benchmarks.answers``. The one for more stages is
-extrapolated: each doubling of the links costs half a bit.
+The last budget is the smallest at which ``benchmarks.answers`` found no loss, in two and in four
+stages. The errors of successive links add up, so the one for more stages is extrapolated.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from thinwire.settings.config import CAUSAL, KINDS, Config
 
 Pair = tuple[str, str]
 #: Forward and backward bits, the most first, and the most stages for which they suffice.
-_BUDGETS = ((6, 6, math.inf), (5, 2.5, math.inf), (4, 1.9, 4), (3, 1.4, 2))
+_BUDGETS = ((6, 6, math.inf), (5, 2.5, math.inf), (4, 1.9, 4))
 _MOST_STAGES = {
     (f"predicted(entropy:{forward},by=mean)", f"tokenwise:{backward}"): stages
     for forward, backward, stages in _BUDGETS

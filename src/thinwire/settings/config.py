@@ -337,14 +337,14 @@ class PlanConfig:
     forward: str = setting(
         BY_EPOCHS,
         "The codec or scheme of the activations; auto chooses by the measured links. For a causal "
-        "language model with LoRA, the default is predicted(entropy:3,by=mean), with more bits "
-        "in more than two stages. Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
+        "language model with LoRA, the default is predicted(entropy:4,by=mean), with more bits "
+        "in more than four stages. Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
         "stages can be skipped), and else tile, for the built-in GPT with a per-token prediction",
     )
     backward: str = setting(
         "int8",
         "The codec or scheme of the activations' gradients; auto chooses by the measured links. "
-        "default is tokenwise:1.4 or more if the activations use entropy, and int8 otherwise",
+        "default is tokenwise:1.9 or more if the activations use entropy, and int8 otherwise",
         otherwise={CAUSAL: BY_FORWARD},
     )
     gradients: str = setting(

@@ -88,11 +88,11 @@ def test_plain_texts_have_no_answers_to_match(trained):
     assert "--generate: the val split has no prompt with an answer" in shown.stderr
 
 
-def test_lora_in_two_stages_takes_four_bits_by_default(trained):
+def test_lora_in_two_stages_takes_the_measured_budgets_by_default(trained):
     plan = trained[2]["config"]["plan"]
     assert (plan["forward"], plan["backward"]) == (
-        "predicted(entropy:3,by=mean)",
-        "tokenwise:1.4",
+        "predicted(entropy:4,by=mean)",
+        "tokenwise:1.9",
     )
 
 

@@ -30,7 +30,8 @@ AUTO = "auto"
 NAMED = {
     "fp32": "raw / raw",
     "bf16": "bf16 / bf16",
-    "four bits": "predicted(entropy:3,by=mean) / tokenwise:1.4",
+    "5.9 bits": "predicted(entropy:4,by=mean) / tokenwise:1.9",
+    "4.4 bits": "predicted(entropy:3,by=mean) / tokenwise:1.4",
 }
 FSDP = "fsdp2 lora"
 _RANK = "thinwire.bench.pipeline.rank"

@@ -46,10 +46,10 @@ _COLUMNS: Columns = {
     "schedule": lambda row: row["schedule"] + (f" ({row['ahead']})" if row["ahead"] else ""),
     "ms": cell("step_ms", ",.0f"),
     "est.": cell("predicted_ms", ",.0f"),
-    "x stock": cell("x_stock", ".2f"),
-    "x pipe": cell("x_pipelining", ".1f"),
-    "x codec": cell("x_compression", ".1f"),
-    "MB out": cell("bytes_forward", ".2f", 1e6),
+    "x\nstock": cell("x_stock", ".2f"),
+    "x\npipe": cell("x_pipelining", ".1f"),
+    "x\ncodec": cell("x_compression", ".1f"),
+    "MB\nout": cell("bytes_forward", ".2f", 1e6),
     "back": cell("bytes_backward", ".2f", 1e6),
 }
 

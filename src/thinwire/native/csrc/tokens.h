@@ -55,6 +55,7 @@ inline bool norms(const Tokens& x, float* factors, float* energies) {
       if (exponent == 255) return false;
       const float factor = factors[t] = float_of((254 - std::min(exponent, 253)) << 23);
       energies[t] = lane_sum(width, [&](int64_t i) {
+        __builtin_prefetch(p + width + i);  // the next token
         const vf v = E::load(p + i) * factor;
         return v * v;
       });

@@ -70,8 +70,8 @@ class LoopCoding:
     def only_centers(self) -> bool:
         """Whether the channels' means are subtracted as they are, for the codec ``entropy``.
 
-        It sends outliers apart itself, within its budget. Outliers would distort
-        the gain of a row, which is therefore 1.
+        It sends outliers apart itself, within its budget. They would distort the gain of a row,
+        which is therefore 1.
         """
         return self.by == "mean" and all(isinstance(coder, Entropy) for coder in self.codecs)
 

@@ -188,18 +188,15 @@ class LoopSender(LoopEnd, Sender):
         """Code ``rows``, or ``x`` in their place, as changes from the references in
         ``operands``."""
         room = message.space.rest
-        payload, energies = (
-            self.coder(kind)
-            .for_shape(message.shape)
-            .encode_change(
-                rows_at(message.values, rows) if x is None else x,
-                lengths_at(message.visit, rows),
-                seeds_at(message.visit, rows),
-                operands.before,
-                operands.after,
-                operands.ref_format,
-                room if steps is None or room is None else room[len(rows) :],
-            )
+        coder = self.coder(kind).for_shape(message.shape)
+        payload, energies = coder.encode_change(
+            rows_at(message.values, rows) if x is None else x,
+            lengths_at(message.visit, rows),
+            seeds_at(message.visit, rows),
+            operands.before,
+            operands.after,
+            operands.ref_format,
+            room if steps is None or room is None else room[len(rows) :],
         )
         if steps is not None:
             payload = joined(steps, payload, room)

@@ -11,7 +11,7 @@ from thinwire.tasks.pretrained.tokens import Tokenizer
 
 
 class Prompt(NamedTuple):
-    """A chat up to its first answer to the user: the last message as text, and the tokens of both parts."""
+    """A chat's last message before its first answer, and the tokens before and of that answer."""
 
     text: str
     ids: list[int]
