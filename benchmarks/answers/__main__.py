@@ -25,11 +25,13 @@ from thinwire.study.paired import Difference, paired
 
 RESULTS = Path(__file__).parents[1] / "results" / "answers.jsonl"
 SMOL, GPT2 = "HuggingFaceTB/SmolLM2-135M-Instruct", "openai-community/gpt2"
+_NAMES = {SMOL: "SmolLM2", GPT2: "GPT-2"}
 STEPS, BATCH, PROMPTS = 150, 4, 200
 _TRAINING = (
     "--data.validation 0 --data.loss completion --data.pack false --lora.rank 8 "
     "--lora.targets all-linear --pipeline.microbatches 1 --link.transport memory --link.rate none"
 )
+_UNTRAINED = ("--steps", 1, "--train.lr", 1e-30)
 
 
 class Case(NamedTuple):
@@ -57,22 +59,22 @@ def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -
 
 #: The number of seeds of each case.
 CASES = {
+    Case(epochs=0): 1,
     Case(): 3,
-    _pair(4, 1.9, stages=4): 3,
-    Case("tile", "int8"): 1,
     _pair(4, 1.9): 3,
     _pair(3, 1.4): 3,
-    Case("tile", "randk:0.1/bf16,unbiased"): 1,
     _pair(1.5, 1): 1,
-    Case(model=GPT2): 1,
-    _pair(4, 1.9, model=GPT2): 1,
-    Case(epochs=0): 1,
+    Case("tile", "int8"): 1,
+    Case("tile", "randk:0.1/bf16,unbiased"): 1,
+    _pair(4, 1.9, stages=4): 3,
+    _pair(2, 1, stages=4): 1,
+    Case("tile", "int8", stages=4): 1,
     Case(epochs=3): 1,
     Case("delta(entropy:2,first=entropy:4,by=mean)", "tokenwise:1.9", epochs=3): 1,
     Case("delta(int4)", "int8", epochs=3): 1,
-    Case("tile", "int8", stages=4): 1,
-    _pair(2, 1, stages=4): 1,
     Case("delta(int4)", "int8", stages=4, epochs=3): 1,
+    Case(model=GPT2): 1,
+    _pair(4, 1.9, model=GPT2): 1,
     Case(is_hard=True): 3,
     _pair(2.5, 1.5)._replace(is_hard=True): 3,
 }
@@ -109,9 +111,6 @@ def measure(case: Case, seed: int) -> dict[str, Any]:
         "prompts": scored["generated"]["prompts"],
         "matches": scored["generated"]["matches"],
     }
-
-
-_UNTRAINED = ("--steps", 1, "--train.lr", 1e-30)
 
 
 def stored() -> dict[Case, dict[int, dict[str, Any]]]:
@@ -151,7 +150,7 @@ def table() -> str:
         share = statistics.fmean(row["matches"] / row["prompts"] for row in rows)
         cells = (
             *(
-                case.model.partition("/")[2] + ", hard task" * case.is_hard,
+                _NAMES[case.model] + ", hard task" * case.is_hard,
                 case.epochs,
                 case.stages,
             ),
@@ -173,7 +172,6 @@ def main() -> None:
     missing = [
         (c, s) for c, seeds in CASES.items() for s in range(seeds) if s not in found.get(c, ())
     ]
-
 
     def run(case_and_seed: tuple[Case, int]) -> None:
         line = json.dumps(measure(*case_and_seed))
