@@ -51,12 +51,12 @@ class Entropy(BudgetCodec):
         blocks = -(-count // entropy.block_tokens(width))
         side = _HEADER.size + count + (count >= _FEW_TOKENS) * width // 2 + 4 * blocks
         states = 2 * STATE_WORDS * blocks
-        room = max(budget - side, states + budget // 2 + 32)  # for a very small message
-        step = message.finest_step(room - states)
+        capacity = max(budget - side, states + budget // 2 + 32)  # for a very small message
+        step = message.finest_step(capacity - states)
         for attempt in itertools.count():
             model = message.model(step)
-            streams = token_kernels.entropy_encode(x, model, room)
-            if streams is not None and streams.words.nbytes + streams.escapes.nbytes <= room:
+            streams = token_kernels.entropy_encode(x, model, capacity)
+            if streams is not None and streams.words.nbytes + streams.escapes.nbytes <= capacity:
                 break
             assert step < _COARSEST
             step = min(step + (1 << attempt), _COARSEST)

@@ -107,7 +107,7 @@ def _allocation(
         return chances, bits
     keys = levels[has_values] * _TURNS + np.arange(has_values.sum()) % _TURNS
     plane, smallest = width // 8, width // 8 + 2 * width.bit_count()
-    room = max(nbytes, smallest, _LEAST_BYTES)
+    capacity = max(nbytes, smallest, _LEAST_BYTES)
     # Only tokens of one bit are drawn, so each further bit is paid with certainty.
     costs = _CHANCES * smallest + (_BITS.astype(np.int64) - 1) * plane * _CERTAIN
 
@@ -115,7 +115,7 @@ def _allocation(
         at = (keys - price) // _TURNS
         drawn = int(_CHANCES.take(at, mode="clip").sum())
         rounding = -drawn % _CERTAIN * smallest
-        return int(costs.take(at, mode="clip").sum()) + rounding <= room * _CERTAIN
+        return int(costs.take(at, mode="clip").sum()) + rounding <= capacity * _CERTAIN
 
     prices = range(int(keys.min()) - len(_RATIOS) * _TURNS, int(keys.max()) + 1)
     at = (keys - prices[bisect.bisect_left(prices, True, hi=len(prices) - 1, key=fits)]) // _TURNS

@@ -141,8 +141,8 @@ def _by_step(values: Tensor, padding: int) -> Tensor:
     return padded.view(-1, tokens * width // GROUP, GROUP).transpose(0, 1).contiguous()
 
 
-def encode(x: Tensor, model: Model, room: int) -> Streams | None:
-    """Code the tokens ``x``; the result may be None if it takes more than ``room`` bytes."""
+def encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
+    """Code the tokens ``x``; the result may be None if it takes more than ``capacity`` bytes."""
     entries = _entries(x, _classes(model), model, tables().codes)
     frequencies = _by_step(entries >> _SLOT_BITS & _SLOTS - 1, _SLOTS).long()  # keeps a state
     starts = _by_step(entries & _SLOTS - 1, 0)

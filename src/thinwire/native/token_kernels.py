@@ -84,29 +84,21 @@ def entropy_cost(x: Tensor, model: Model, stride: int) -> int:
     """See ``entropy.cost``."""
     if library.library() is None:
         return entropy.cost(x, model, stride)
-    return _call(
-        "entropy_cost",
-        x,
-        _model(model, entropy.tables().costs, entropy.inverse(model.step)),
-        stride,
-    )
+    costs = _model(model, entropy.tables().costs, entropy.inverse(model.step))
+    return _call("entropy_cost", x, costs, stride)
 
 
-def entropy_encode(x: Tensor, model: Model, room: int) -> Streams | None:
+def entropy_encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
     """See ``entropy.encode``."""
     if library.library() is None:
-        return entropy.encode(x, model, room)
+        return entropy.encode(x, model, capacity)
     count, width = x.shape
-    words = np.empty(room // 2 + _WORD_PADDING, np.uint16)
-    escapes = np.empty(room // 4, np.float32)
+    words = np.empty(capacity // 2 + _WORD_PADDING, np.uint16)
+    escapes = np.empty(capacity // 4, np.float32)
     block_words = np.empty(-(-count // entropy.block_tokens(width)), np.int64)
     free = _streams(Streams(words, block_words, escapes), len(words), width)
-    if not _call(
-        "entropy_encode",
-        x,
-        _model(model, entropy.tables().codes, entropy.inverse(model.step)),
-        free,
-    ):
+    codes = _model(model, entropy.tables().codes, entropy.inverse(model.step))
+    if not _call("entropy_encode", x, codes, free):
         return None
     return Streams(words[free[1] :], block_words, escapes[free[3] :])
 

@@ -40,18 +40,19 @@ def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
         raise ConfigError(f"--generate is not possible here, since {reason}")
     with contextlib.closing(Answerer(run)) as answerer:
         prompts: list[Prompt] = []
-        left_out, fault = 0, None
+        tokenizer, left_out, fault = None, 0, None
         try:
             if run.place.rank == 0:
-                prompts, left_out = _prompts(run, split, most, answerer.limit)
+                tokenizer = Tokenizer.of(run.config)
+                prompts, left_out = _prompts(run, tokenizer, split, most, answerer.limit)
         except ConfigError as error:
             fault = str(error)
         if fault := ranks.gather_json(fault)[0]:
             raise ConfigError(fault)
         with answerer.generator() as generator:
-            if generator is None:
+            if generator is None or tokenizer is None:
                 return {}
-            answers = _answers(generator, prompts, Tokenizer.of(run.config), answerer.limit)
+            answers = _answers(generator, prompts, tokenizer, answerer.limit)
     matches = sum(answer["exact"] for answer in answers)
     share = matches / len(answers)
     return {
@@ -81,17 +82,18 @@ def described(found: dict[str, Any], split: str, data: Data) -> list[str]:
     return lines + [f"left out of the files: {item}" for item in data.left_out[:_LEFT_OUT]]
 
 
-def _prompts(run: Run, split: str, most: int, limit: int) -> tuple[list[Prompt], int]:
+def _prompts(
+    run: Run, tokenizer: Tokenizer, split: str, most: int, limit: int
+) -> tuple[list[Prompt], int]:
     """Return the first prompts of a split, and the number of rows among them that have none."""
     assert isinstance(run.data, Texts)
-    tokenizer, prompts, left_out = Tokenizer.of(run.config), list[Prompt](), 0
+    prompts, left_out = list[Prompt](), 0
     for record in held_out_records(run.config, run.data, split):
         prompt = prompt_of(record, tokenizer)
-        is_empty = prompt is None or not _text(prompt.answer, tokenizer)
-        if prompt is None or is_empty or len(prompt.ids) + len(prompt.answer) > limit:
-            left_out += 1
-        else:
+        if prompt and _text(prompt.answer, tokenizer) and len(prompt.ids + prompt.answer) <= limit:
             prompts.append(prompt)
+        else:
+            left_out += 1
         if len(prompts) == most:
             break
     if not prompts:

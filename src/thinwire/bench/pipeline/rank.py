@@ -75,8 +75,8 @@ class Host:
         """Train ``steps`` steps; returns the seconds of each, and the bytes sent by this host."""
         key = plan, schedule
         if key not in self._pipelines:
-            make: Any = _TorchPipeline if plan in STOCK else _ThinwirePipeline
-            make = _Sharded if plan == FSDP else make
+            rivals = {FSDP: _Sharded, **dict.fromkeys(STOCK, _TorchPipeline)}
+            make = rivals.get(plan, _ThinwirePipeline)
             self._pipelines[key] = make(self, plan, schedule)
             self._pipelines[key].warm_up()
         if ahead is not None:
