@@ -35,7 +35,7 @@ def made(folder: Path, *words: str) -> tuple[Config, Data, Split, Model]:
     [
         ((), "forward delta(int4), since 3 epochs are planned"),
         (
-            ("--train.epochs=1", "--pipeline.schedule=V1F1B", "--nproc=1"),
+            ("--train.epochs=1", "--pipeline.schedule=V1F1B", "--model.kind=resnet18"),
             "forward tile:bits=6, since 1 epoch is planned and V1F1B crosses each link twice",
         ),
         (
