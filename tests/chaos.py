@@ -42,7 +42,7 @@ class Cluster(contextlib.ExitStack):
 
     def typed(self, machine, *words, **environment):
         (home := self.folder / machine).mkdir(parents=True, exist_ok=True)
-        words += (f"--link.ports={self.port}",)
+        words = _with(words, f"--link.ports={self.port}")
         process = forks.thinwire(*words, cwd=home, more={"THINWIRE_KEY": KEY} | environment)
         self.started.append(self.enter_context(process))
         return process
@@ -50,7 +50,7 @@ class Cluster(contextlib.ExitStack):
     def start(self, *words):
         self.proxy = Proxy(("127.0.0.1", self.port))
         self.callback(self.proxy.close)
-        return self.typed("first", "start", *words, "--address=127.0.0.1")
+        return self.typed("first", *_with(("start", *words), "--address=127.0.0.1"))
 
     def train(self, *words):
         self.folder.mkdir(exist_ok=True)
@@ -83,6 +83,12 @@ class Cluster(contextlib.ExitStack):
         self.until(lambda: all(p.poll() is not None for p in processes), 100)
         assert not any(p.poll() for p in processes), self.shown()
         assert "Traceback" not in self.shown(), self.shown()
+
+
+def _with(words, option):
+    """Add an option before the words that are for a script."""
+    end = [*words, "--"].index("--")
+    return (*words[:end], option, *words[end:])
 
 
 def disturb(cluster, fault, machines, draw):

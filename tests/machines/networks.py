@@ -10,9 +10,12 @@ import signal
 import time
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from tests.chaos import KEY
 from tests.distributed.runs import TINY, digests, run, text_in
+from tests.machines.test_scripts import EXAMPLES, RESULTS, under_torchrun
 from tests.network.nets import Net
 from thinwire.checkpoint.metrics import read_metrics
 
@@ -63,6 +66,18 @@ def test_two_homes_train_as_one_network_does_though_the_relay_restarts(net, pool
     words = [*TINY, f"--data.path={text_in(net.folder)}", "--steps=200"]
     pool.run(run, words, str(net.folder / "plain"), world_size=2)
     assert digests(one.folder / "run", ("model",)) == digests(net.folder / "plain", ("model",))
+
+
+@pytest.mark.parametrize("name", RESULTS)
+def test_a_script_in_two_homes_ends_with_the_weights_of_torchrun(net, name):
+    public, one, other = net.public("public"), net.home("one"), net.home("other")
+    words, expected = under_torchrun(net.folder, name)
+    relay_on(public)
+    words = [str(EXAMPLES / name), f"--via={public.outer}:4000", "--threads=1", "--", *words]
+    first = one.typed("start", *words, THINWIRE_RELAY_TOKEN=TOKEN)
+    net.completes(first, other.joins(one, "--threads=1"))
+    for home in (one, other):
+        torch.testing.assert_close(load_file(home.folder / RESULTS[name]), expected, rtol=0, atol=0)
 
 
 def test_three_homes_reach_each_other_directly(net):

@@ -151,29 +151,6 @@ def _has_ended_on_a_full_disk(machine, disk):
     return machine.poll() is not None
 
 
-SCRIPT = """
-import torch, torch.distributed as dist, thinwire as tw
-dist.init_process_group("gloo")
-model, total = torch.nn.Linear(1, 1), torch.tensor(dist.get_rank() + 1.0)
-steps = tw.LocalSteps(model, 1)
-steps.step()
-dist.all_reduce(total)
-dist.all_gather_object(both := [None, None], model.weight.item())
-print(total.item(), both[0] == both[1], flush=True)
-dist.barrier()
-torch.nn.parallel.DistributedDataParallel(model)
-"""
-
-
-def test_a_script_comes_over_and_ddp_is_refused(cluster, tmp_path):
-    (tmp_path / "first").mkdir()
-    (tmp_path / "first/own.py").write_text(SCRIPT)
-    for machine in (cluster.start("own.py"), cluster.join()):
-        out, err = machine.communicate(60)
-        assert (machine.returncode, "3.0 True" in out) == (2, True), err
-        assert "DDP and FSDP need" in err.splitlines()[-1]
-
-
 def test_a_run_resumes_without_the_folder_of_a_replica(pool, tmp_path):
     words, folder = (
         [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"],

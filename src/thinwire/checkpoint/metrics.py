@@ -20,11 +20,11 @@ from thinwire.settings.spelling import CONFIG_FILE, to_toml
 METRICS, SUMMARY = "metrics.jsonl", "summary.json"
 
 
-def create_folder(config: Config) -> Path:
+def create_folder(config: Config, label: str = "") -> Path:
     """Make the run folder and write the settings there, which claims it for this run.
 
-    Without ``--out`` it is a new one under ``runs/``, named by time and plan. Raises ConfigError
-    where another run has claimed it.
+    Without ``--out`` it is a new one under ``runs/``, named by the time and the ``label`` or the
+    plan. Raises ConfigError where another run has claimed it.
     """
     if config.out is not None:
         folder = Path(config.out)
@@ -32,7 +32,7 @@ def create_folder(config: Config) -> Path:
             raise ConfigError(f"--out {folder} is in use by another run; name a new folder")
         return folder
     chosen = "auto" if config.plan.auto else f"{config.plan.forward} {config.plan.backward}"
-    plan = re.sub(r"[^a-z0-9]+", "-", chosen).strip("-")
+    plan = re.sub(r"[^a-z0-9]+", "-", label.lower() or chosen).strip("-")
     now = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
     name = f"{now}-{plan[:40]}"
     folder = Path("runs") / name

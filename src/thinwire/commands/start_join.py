@@ -29,7 +29,8 @@ _EXAMPLES = """examples:
 """
 OPTIONS = {
     "nodes": "machines to begin with, this one included (default 2)",
-    "send": "data, model or data,model: let machines fetch what they lack of these",
+    "send": "data, model or data,model: let machines fetch what they lack of these; code: a "
+    "script's folder",
     "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
     "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
@@ -48,6 +49,7 @@ _COMMON = ("model.path", "data.path", "out", "train.epochs", "train.batch", "dev
 _JOIN_EXAMPLES = """examples:
   thinwire join office:29500 --key KEY             as thinwire start has shown it
   thinwire join office --key KEY --device cuda:1   with one of this machine's GPUs
+  thinwire join office --key KEY -- --data mine    with further options for a script
 """
 _DEADLINE_S = 600.0  # long enough for a machine to boot and join again
 
@@ -64,7 +66,9 @@ def start(arguments: Sequence[str]) -> int:
     if "resume" in own and path:
         raise ConfigError(f"--resume {own['resume']} has its own settings; leave {path} out")
     values = in_file(None if script else path, values)
-    values |= {"parallel.elastic": False} if script or examines else {}
+    values |= {"parallel.elastic": False} if examines else {}
+    if passed and not script:
+        raise ConfigError("the words after -- are for a script; name one that ends in .py")
     is_arranged = arranges(own, values)
     if is_arranged and (script or examines):
         raise ConfigError("--arrange auto is for training, not for a script or the doctor")
@@ -108,8 +112,8 @@ def lead(
     from thinwire.launch import meeting  # which imports torch
 
     sent = own.get("send", "").replace(",", " ").split()
-    if not {*sent} <= {"data", "model"}:
-        raise ConfigError(f"--send {own['send']}: write data, model or data,model")
+    if not {*sent} <= {"data", "model", *(["code"] if script else [])}:
+        raise ConfigError(f"--send {own['send']}: write data, model or both, or code for a script")
     resume = Path(own["resume"]) if "resume" in own else None
     before = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
     nodes = nodes_of(own.get("nodes") or str((before | values).get("machines") or 2))
@@ -199,8 +203,9 @@ def join(arguments: Sequence[str]) -> int:
         parser.add_argument(
             f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=entry.help
         )
-    options = parser.read(arguments)
+    words = [*arguments, "--"]
+    options, passed = parser.read(words[: words.index("--")]), words[words.index("--") + 1 : -1]
     own = {n: spelling.from_text(known[n], text) for n, text in vars(options).items() if n in known}
     from thinwire.launch import meeting  # which imports torch
 
-    return meeting.join(options.host, options.key, own)
+    return meeting.join(options.host, options.key, own, passed)

@@ -47,6 +47,8 @@ class CompressedDDP(Averages):
     Attributes:
         skipped: Whether a gradient of the last step was not finite on some rank. All gradients of
             that step are then NaN on all ranks, and the residuals are unchanged.
+        samples: The number of samples behind this rank's gradients, by which they are weighted.
+            Each step resets it to 0. It is None on all ranks by default, for equal weights.
     """
 
     def __init__(
@@ -62,7 +64,8 @@ class CompressedDDP(Averages):
         self._waiting: list[tuple[GradBucket, Future[Tensor]]] = []
         self._gradients: dict[int, Tensor] = {}  # in torch's buckets, by parameter number
         self._n_buckets = 0  # of ours, begun in this step
-        self._scale = 1.0
+        self._scale = self._weight = 1.0
+        self.samples: int | None = None
         self._failed: str | None = None
 
     def mark_used(self, parameter: Tensor) -> None:
@@ -90,6 +93,10 @@ class CompressedDDP(Averages):
             averager.begin()
             self._gradients, self._n_buckets = {}, 0
             self._scale = float(self._scale_of())
+            if self.samples is not None:
+                total = sum(averager.peers.tell(self.samples)())
+                self._weight = self.samples * averager.peers.size / total if total else 1.0
+                self.samples = 0
         self._waiting.append((bucket, future))
         if bucket.buffer().is_sparse:
             raise ValueError(
@@ -108,7 +115,8 @@ class CompressedDDP(Averages):
         """Return the unscaled gradient of a parameter; None if this rank has not used it."""
         gradient = self._gradients[number]
         used = number in self._used or bool(gradient.any())
-        return flat(gradient, self._scale) if used else None
+        weighted = gradient if self._weight == 1 else gradient * self._weight
+        return flat(weighted, self._scale) if used else None
 
     def _finish(self) -> None:
         self._used.clear()

@@ -48,7 +48,8 @@ class Guest(Conversation):
         is_named: Whether all machines have been told that it is silent.
         store: The port of torch's store, at rank 0 of a run that uses gloo.
         kinds: Whether each of the run's input files is data, a model's or code.
-        transferred: The bytes of files that were sent and their sizes, by kind.
+        transferred: The bytes that were sent and their sizes, by kind: of a machine's files, or of
+            the messages of a script's rank.
         sent_to_ranks: The bytes that this rank has sent to others, and those sent again.
         paths: Whether this rank's link to each other one is relayed.
         awaited: The ranks from which this one has heard nothing for a while, each with whether
@@ -133,6 +134,9 @@ class Guest(Conversation):
 
     def on_links(self, sent: int, resent: int, paths: dict[str, bool]) -> None:
         self.sent_to_ranks, self.paths = (int(sent), int(resent)), dict(paths)
+
+    def on_kinds(self, kinds: dict[str, list[int]]) -> None:
+        self.transferred = {printable(k)[:64]: [int(x[0]), int(x[1])] for k, x in kinds.items()}
 
     def on_waiting(self, name: str, is_connected: bool) -> None:
         self.awaited[name] = is_connected

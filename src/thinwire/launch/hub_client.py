@@ -45,6 +45,7 @@ class HubClient:
         source: The IP address to dial from, or "" for any.
         attempt: The number under which the hub has started this rank.
         follows: Whether other replicas have the model.
+        is_whole: Whether each rank holds the whole model, so that a roster has all ranks.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class HubClient:
         source: str,
         attempt: int,
         follows: bool,
+        is_whole: bool = False,
     ) -> None:
+        self._size, self._is_whole = size, is_whole
         self.slot, self._position = divmod(rank, size)
         self.follows, self._uses_gloo = follows, key is None
         self._key, self._deadline = (
@@ -73,18 +76,18 @@ class HubClient:
             if name := interfaces.interface_of(host):
                 os.environ[interfaces.GLOO] = name
             self._store = None if rank else self._connect_store(host, 0)
-        self._node = Node(
+        self.node = Node(
             self._key, (relay[0], relay[1]), host, link_ports(config.link) or [0], source
         )
 
         async def connect() -> _Line:
-            line = _Line(self._node, connects=not self._uses_gloo)
+            line = _Line(self.node, connects=not self._uses_gloo)
             dialling.Caller(line.link, (address[0], address[1]), self._key, source)
             store = self._store.port if self._store else 0
-            line.tell("rank", attempt=attempt, rank=rank, card=self._node.card, store=store)
+            line.tell("rank", attempt=attempt, rank=rank, card=self.node.card, store=store)
             return line
 
-        self._line: _Line = self._node.run(connect())
+        self._line: _Line = self.node.run(connect())
 
     def _connect_store(self, host: str, port: int) -> Any:
         timeout = datetime.timedelta(seconds=self._deadline)
@@ -92,14 +95,29 @@ class HubClient:
             host, port, is_master=not port, timeout=timeout, wait_for_workers=False
         )
 
+    def names(self) -> list[str]:
+        """Wait for the ranks of this one's process group, and return the names of their nodes."""
+        self._wait(lambda: self._line.cards, self._deadline)
+        self.node.run(asyncio.sleep(0))  # after which their links exist
+        return [card.name for card in self._line.cards]
+
+    def names_in(self, roster: Roster) -> dict[int, str]:
+        """Return the names of the nodes in a roster of whole models, by rank."""
+        assert isinstance(roster.transport, SealedTransport)
+        ranks = (slot * self._size + k for slot in roster.members for k in range(self._size))
+        return dict(zip(ranks, roster.transport.names, strict=True))
+
+    def report_kinds(self, kinds: dict[str, list[int]]) -> None:
+        """Tell the hub the bytes that were sent, and those before compression, by kind."""
+        self._tell("kinds", kinds=kinds)
+
     def meet(self) -> None:
         """Wait for the other ranks of this one's process group, and create that."""
-        line = self._line
-        self._wait(lambda: line.cards, self._deadline)
+        line, names = self._line, self.names()
         if not self._uses_gloo:
-            group.init_process_group(self._node, [card.name for card in line.cards], self._deadline)
+            group.init_process_group(self.node, names, self._deadline)
             return
-        if not self._node.run(self._reaches_all()):
+        if not self.node.run(self._reaches_all()):
             self._wait(lambda: False, self._deadline)  # for the hub to end the run, with the reason
         dist.init_process_group(
             "gloo",
@@ -131,7 +149,7 @@ class HubClient:
             time.sleep(TICK_S / 5)
 
     def _tell(self, kind: str, **values: Any) -> None:
-        self._node.call(lambda: self._line.tell(kind, **values))
+        self.node.call(lambda: self._line.tell(kind, **values))
 
     def join(self, step: int) -> Roster:
         self._tell("knock", step=step)
@@ -140,7 +158,7 @@ class HubClient:
 
     def roster(self, step: int) -> Roster | None:
         try:
-            answer = self._node.run(self._line.ask("roster", step=step))
+            answer = self.node.run(self._line.ask("roster", step=step))
         except OSError:
             raise LinkError("the other replicas have gone on without this one") from None
         return self._roster(**answer) if answer else None
@@ -149,15 +167,16 @@ class HubClient:
         self._tell("finish")
 
     def _roster(self, members: list[Any], generation: int, is_first: bool) -> Roster:
-        names = [names[self._position] for _, names in members]
-        transport = _Reporting(self._node, names, f"roster {generation}")
+        own = slice(None) if self._is_whole else slice(self._position, self._position + 1)
+        names = [name for _, names in members for name in names[own]]
+        transport = _Reporting(self.node, names, f"roster {generation}")
         transport.report = lambda name: self._tell("overdue", name=name)
         return Roster(transport, [slot for slot, _ in members], generation, is_first)
 
     def close(self) -> None:
         """Leave all links, once everything that was sent has arrived."""
-        self._node.call(self._line.report)
-        self._node.close()
+        self.node.call(self._line.report)
+        self.node.close()
 
 
 class _Line(Conversation):

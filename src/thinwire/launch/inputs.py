@@ -17,6 +17,7 @@ from thinwire.data.files import Entry, data_files, entries, matching
 from thinwire.data.places import slashed
 from thinwire.launch.conversation import Conversation, below
 from thinwire.launch.receiving import Expected, receive
+from thinwire.launch.script import code
 from thinwire.settings.config import Config, ConfigError
 
 #: The endings of a model's configuration, its weights, and the files of its tokenizer.
@@ -59,12 +60,13 @@ class Source(NamedTuple):
 def sources(
     config: Config, script: str | None, sent: Collection[str], screen: Console
 ) -> list[Source]:
-    """List all inputs; code is always sent, ``data`` and ``model`` if they are in ``sent``."""
-    named = [("script", script, ""), *(("plugin", file, "") for file in config.plugin)]
+    """List all inputs. Scripts and plugins are always sent, the others if they are in ``sent``."""
+    found = [_code(Path(script))] if script and "code" in sent else []
+    named = [("script", None if found else script, "")]
+    named += [("plugin", file, "") for file in config.plugin]
     named += [("model.path", config.model.path, ""), ("data.path", config.data.path, "")]
     named += [("data.validation", config.data.validation_path, "")]
     named += [("data.mix", p, f":{w}") for p, w in config.data.weights.items() if config.data.mix]
-    found = []
     for setting, path, suffix in named:
         if path is None:
             continue
@@ -81,6 +83,12 @@ def sources(
                 Source(setting, text, suffix, listed, *facts, number, one.suffix, sent_split)
             )
     return found
+
+
+def _code(script: Path) -> Source:
+    folder = (script := script.absolute()).parent
+    files = {p.relative_to(folder).as_posix(): fingerprint(p) or [] for p in code.files_of(script)}
+    return Source("code", folder.as_posix(), "", {folder.as_posix(): files}, False, True, ".", [])
 
 
 def _listings(
@@ -198,7 +206,7 @@ def _difference(source: Source, text: str) -> str | None:
         for name, expected in files.items():
             if (found := fingerprint(below(root, name))) != expected:
                 return f"{root / name} {'differs' if found else 'is missing'} here"
-        for path in data_files(root) if source.setting != "model.path" else ():
+        for path in data_files(root) if source.setting not in ("model.path", "code") else ():
             if path.relative_to(root).as_posix() not in files:
                 return f"{path} is here, but not on the starting machine"
     return None

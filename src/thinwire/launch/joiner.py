@@ -7,8 +7,8 @@ import contextlib
 import dataclasses
 import itertools
 import time
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from pathlib import Path, PureWindowsPath
 from typing import Any
 
 from thinwire.console import plugins
@@ -16,6 +16,7 @@ from thinwire.console.screen import console
 from thinwire.launch import inputs, preparing, processes, receiving
 from thinwire.launch.conversation import SILENT_S, Wanted, below
 from thinwire.launch.member import Member
+from thinwire.launch.script import checks, code
 from thinwire.launch.workers import Workers
 from thinwire.network import interfaces
 from thinwire.network.sealed.dialling import NoRun, WrongKey
@@ -41,11 +42,18 @@ class Joiner(Member):
         key: The run's key.
         own: The settings that this machine has chosen for itself.
         folder: The run folder, if the run has been started on this machine.
+        arguments: Further arguments for the run's script on this machine.
     """
 
     def __init__(
-        self, hub: Address, key: Key, own: Mapping[str, Any], folder: Path | None = None
+        self,
+        hub: Address,
+        key: Key,
+        own: Mapping[str, Any],
+        folder: Path | None = None,
+        arguments: Sequence[str] = (),
     ) -> None:
+        self._arguments = arguments
         super().__init__(hub, key, "" if folder else address_of(own.get("link.interface")))
         self._own, self._starts, self._folder = own, folder is not None, folder or Path()
         self._began, self._reasons = time.monotonic(), set[str]()
@@ -115,8 +123,16 @@ class Joiner(Member):
         sources = [inputs.Source(*source) for source in offer["sources"]]
         values |= {**self._own, **await inputs.localized(sources, self._own, self, console(True))}
         self._stages = inputs.stage_folder(sources, values.get("model.path"))
-        offer["script"][:1] = [values.pop("script")] if offer["script"] else []
+        script, folder = values.pop("script", None), values.pop("code", None)
         config = by_name.build(values | {"out": None})
+        if offer["script"]:
+            name, *words = offer["script"]
+            script = script or str(below(Path(folder), PureWindowsPath(name).name))
+            words = [code.localized(word, Path(folder)) for word in words] if folder else words
+            offer["script"] = [script, *words, *self._arguments]
+            checks.check(Path(script), config)
+        elif self._arguments:
+            raise ConfigError("the words after -- are for a script, but this run has none")
         self._config = load_and_check(config, not offer["script"], "device" in self._own)
         if self._config.device != config.device:
             self.on_say(f"note: there is no {config.device} here; --device auto is used")
@@ -219,10 +235,14 @@ class Joiner(Member):
         await self.fetch(
             {n: Wanted(below(self.checkpoints, n), size) for n, size in copies.items()}
         )
-        if self._config.parallel.elastic:  # so that it gets the same data shard next time
+        if (
+            self._config.parallel.elastic and self._offer["run"]
+        ):  # so that it gets the same data shard next time
             run_folder.note(self._folder, slot=orders["slot"])
         offer = {name: self._offer[name] for name in ("script", "revision", "has_own_head")}
-        with Workers(self._config, machine=int(orders["slot"])) as workers:
+        with Workers(
+            self._config, machine=int(orders["slot"]), is_script=bool(offer["script"])
+        ) as workers:
             await self._run(
                 workers,
                 orders,

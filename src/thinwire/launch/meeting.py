@@ -24,6 +24,7 @@ from thinwire.launch import inputs, preparing, processes
 from thinwire.launch.joiner import Joiner, load_and_check
 from thinwire.launch.messages import say
 from thinwire.launch.requests import ArrangeRequest, DoctorRequest, Request, as_json
+from thinwire.launch.script import checks
 from thinwire.network import interfaces
 from thinwire.network.sealed import dialling, sockets
 from thinwire.network.sealed.key import Key, is_weak
@@ -50,7 +51,7 @@ class StartRequest:
     Attributes:
         nodes: The number of machines to begin with.
         address: The name and port at which the others reach this machine.
-        sent: Which of ``data`` and ``model`` other machines may fetch.
+        sent: Which of ``data``, ``model`` and ``code`` other machines may fetch.
         script: A file and its arguments, to run instead of training.
         examines: Whether to measure, as ``doctor`` does, instead of training.
         listen: The port to listen at, if it differs from that of ``address``.
@@ -90,10 +91,11 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
         sockets.run(_check_relay(point, request.token, key))
     with waiting(console(config.json), "loading torch …"):
         processes.preload(["numpy", "thinwire.launch.arranging_hub"])
-        if not request.script:
-            config = resolve(config, Launcher(nodes=request.nodes), say)
+        config = _resolved(config, request)
         load_and_check(config, trains=not request.script)
     from thinwire.checkpoint import run_folder
+    from thinwire.launch.script import closing
+    from thinwire.launch.script.hub import ScriptHub
 
     check(config)
     if not request.script and (line := device.unused(config.device)):
@@ -105,9 +107,7 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
         offer |= {"run": run_folder.read(folder)["run"], "folder": folder.absolute().name}
         offer["again"] = _again(folder, request)
         _keep_key(key, folder / _KEY_FILE)
-    _invite(request, point, listener.getsockname()[1], key)
-    if config.parallel.elastic and offer["run"]:
-        say("training is elastic: replicas may leave and join, and the others go on")
+    _invite(request, point, listener.getsockname()[1], key, bool(config.parallel.elastic))
     hubs: list[RecoveringHub] = []
 
     async def lead() -> int:
@@ -121,6 +121,8 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
         return (await asyncio.gather(own.attend(), hub.lead()))[0]
 
     code, config = sockets.run(lead()), hubs[0].config
+    if isinstance(hubs[0], ScriptHub) and not code:
+        closing.conclude(config, request.script, hubs[0].totals, time.monotonic() - hubs[0].began)
     if offer["run"]:
         _note_totals(folder, hubs[0], bool(config.parallel.elastic))
     if code and offer["run"] and request.resume is None:
@@ -130,26 +132,42 @@ def start(config: Config, request: StartRequest, check: Callable[[Config], None]
     )
 
 
+def _resolved(config: Config, request: StartRequest) -> Config:
+    if not request.script:
+        return resolve(config, Launcher(nodes=request.nodes), say)
+    config = checks.resolved(config, request.nodes, say)
+    local = checks.check(script := Path(request.script[0]), config)
+    if local and "code" not in request.sent:
+        say(f"note: {script.name} imports {local[0]} from its folder, which only --send code sends")
+    return config
+
+
 def _hub(
     config: Config, offer: Mapping[str, Any], own: Joiner, folder: Path, request: StartRequest
 ) -> RecoveringHub:
     from thinwire.launch.arranging_hub import ArrangingHub
     from thinwire.launch.recovering_hub import RecoveringHub
+    from thinwire.launch.script.hub import ScriptHub
 
     def again(nodes: int) -> str:
         return _again(folder, dataclasses.replace(request, nodes=nodes))
 
     if request.arranges:
         return ArrangingHub(config, offer, own, folder, request.nodes, again)
-    return RecoveringHub(config, offer, own, folder, request.nodes)
+    kind = ScriptHub if request.script else RecoveringHub
+    return kind(config, offer, own, folder, request.nodes)
 
 
-def _invite(request: StartRequest, point: MeetingPoint, port: int, key: Key) -> None:
+def _invite(
+    request: StartRequest, point: MeetingPoint, port: int, key: Key, is_elastic: bool
+) -> None:
     """Show the line for the other machines, and what may keep them from reaching ``port``."""
     others = counted(request.nodes - 1, "other machine") if request.nodes > 1 else "others"
     say(f"type on {others}: thinwire join {shlex.quote(point.typed)} --key {key.text}")
     if not request.via and (line := _reachability(point, port, request)):
         say(f"note: {line}")
+    if is_elastic:
+        say("training is elastic: replicas may leave and join, and the others go on")
 
 
 def _note_totals(folder: Path, hub: RecoveringHub, is_elastic: bool) -> None:
@@ -243,7 +261,9 @@ def _keep_key(key: Key, path: Path) -> None:
 
 
 @lasting()
-def join(address: str, key_text: str | None, own: Mapping[str, Any]) -> int:
+def join(
+    address: str, key_text: str | None, own: Mapping[str, Any], arguments: Sequence[str] = ()
+) -> int:
     """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
     point = parse(address, "join", may_be_here=True)
     link_ports(by_name.build({"link.ports": own.get("link.ports")}).link)
@@ -251,7 +271,7 @@ def join(address: str, key_text: str | None, own: Mapping[str, Any]) -> int:
     key = _key(key_text or os.environ.get(KEY) or _asked_key())
 
     async def attend() -> int:
-        return await Joiner((point.host, point.port), key, own).attend()
+        return await Joiner((point.host, point.port), key, own, None, arguments).attend()
 
     return sockets.run(attend())
 

@@ -217,13 +217,13 @@ def apart(work: Callable[[], Any]) -> Any:
 
 def start(
     words: Sequence[str],
-    run: Callable[[], int],
+    run: Callable[[], int] | None,
     stderr: Path | None,
     others: Iterable[IO[bytes]],
 ) -> Process:
     """Start ``run`` in a process that shares nothing; ``words`` are the arguments of ``thinwire``
-    that do the same. The rest is as ``Forked`` has it."""
-    if can_fork():
+    that do the same, and that are always used without ``run``. The rest is as for ``Forked``."""
+    if run is not None and can_fork():
         return Forked(run, stderr, others)
     command = [sys.executable, "-m", "thinwire", *words]
     # Ctrl-C reaches all processes of a console on Windows, except those in a group of their own

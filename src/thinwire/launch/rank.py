@@ -5,15 +5,12 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import os
-import runpy
 import signal
-import sys
 import threading
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from thinwire.checkpoint.stop import Stop, Stopped
@@ -24,13 +21,13 @@ from thinwire.launch.hub_client import HubClient
 from thinwire.launch.messages import resume_command
 from thinwire.launch.processes import starter_pipe
 from thinwire.launch.requests import from_json
+from thinwire.launch.script import rank as script
 from thinwire.launch.workers import failure_writer, phase_writer
 from thinwire.models.files import Files
 from thinwire.models.stored_weights import HAS_OWN_HEAD
 from thinwire.settings import by_name
 from thinwire.settings.config import Config, ConfigError, ResolvedConfig
 from thinwire.tasks.registry import task_of
-from thinwire.train import threads
 
 #: In elastic training, these are done by the first replica alone.
 _OF_THE_FIRST = ("export_to", "push", "log")
@@ -63,7 +60,7 @@ def run(job: dict[str, Any], scratch: Path, local_rank: int) -> int:
         fail=failure_writer(scratch, rank),
         resume_command=lambda folder: offer.get("again") or resume_command(folder, config.address),
         stop=Stop(phase_writer(scratch) if keeps_phase else None, speaks=local_rank == 0),
-        to_lower=task_of(config).to_lower,
+        to_lower="the script's batch size" if offer.get("script") else task_of(config).to_lower,
         is_new=not job["resumed"],
         leaves_summary=bool(offer) and rank < size and job["request"] is None,
     )
@@ -75,7 +72,11 @@ def run(job: dict[str, Any], scratch: Path, local_rank: int) -> int:
     def work() -> None:
         if "hub" not in job:
             return _work(config, job, start, scratch)
-        client = HubClient(config, rank, size, **job["hub"])
+        client = HubClient(config, rank, size, **job["hub"], is_whole=bool(offer.get("script")))
+        if offer.get("script"):
+            plugins.load(config.plugin, quiet=True)
+            script.run(offer["script"], config, rank, client)
+            return client.close()
         hub = client if config.parallel.elastic else None
         own = dataclasses.replace(start, rank=rank % size, meet=client.meet, hub=hub)
         try:
@@ -104,11 +105,6 @@ def _listen(stop: Stop) -> None:
 
 def _work(config: Config, job: dict[str, Any], start: worker.Start, scratch: Path) -> None:
     offer = job.get("offer", {})
-    if offer.get("script"):
-        torch.set_num_threads(threads.default_threads(config, start.local_world_size))
-        start.meet()
-        _run_script(offer["script"], start)
-        return
     plugins.load(config.plugin, quiet=True)  # the starter has said what is not loaded
     _check_revision(config, offer.get("revision"))
     if offer.get("has_own_head") is not None:
@@ -128,30 +124,3 @@ def _check_revision(config: Config, expected: str | None) -> None:
                 f"{source} is at commit {found[:8]} here and at {expected[:8]} on the starting "
                 "machine; start there with --send model"
             )
-
-
-def _run_script(words: list[str], start: worker.Start) -> None:
-    """Run a script that was written for torchrun, whose default group is there already."""
-    from torch.distributed import fsdp
-    from torch.nn.parallel import DistributedDataParallel
-
-    def refuse(*args: Any, **named: Any) -> NoReturn:
-        raise ConfigError(
-            "DDP and FSDP need torch's own connections between all ranks, which join does not "
-            "open; take tw.GradientReducer or tw.LocalSteps, or start with torchrun"
-        )
-
-    wrappers: list[Any] = [DistributedDataParallel, fsdp.FullyShardedDataParallel]
-    for wrapper in wrappers:
-        wrapper.__init__ = refuse
-    vars(fsdp)["fully_shard"] = refuse
-    dist.init_process_group = lambda *args, **named: None
-    for name in ("rank", "world_size", "local_rank", "local_world_size"):
-        os.environ[name.upper()] = str(getattr(start, name))
-    sys.argv = words
-    sys.path.insert(0, str(Path(words[0]).absolute().parent))
-    try:
-        runpy.run_path(words[0], run_name="__main__")
-    except SystemExit as end:
-        if end.code:
-            raise

@@ -26,7 +26,7 @@ class Totals:
         link, (sent, resent) = guest.link, guest.sent_to_ranks
         if is_remote:
             sent, resent = sent + link.sent_bytes + link.received_bytes, resent + link.resent_bytes
-        files = guest.transferred if is_remote else {}
+        files = guest.transferred if is_remote or guest.card else {}
         self._counts[link.name] = {**files, _RESENT: [resent] * 2, _ALL: [sent] * 2}
 
     @property

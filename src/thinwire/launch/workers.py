@@ -59,7 +59,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     The stdin of each is a pipe that closes when this process ends for any reason. Its first byte
     starts the job, and later ones are signals. Only the first worker writes to the terminal, and
     with ``may_lose_replicas`` the first of each replica; the stderr of the others goes to files,
-    which are shown if they fail.
+    which are shown if they fail. The workers of a script all write to the terminal, and are never
+    forked, so that they begin and end as under torchrun.
     """
 
     def __init__(
@@ -68,7 +69,9 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         modules: Sequence[str] = (),
         may_lose_replicas: bool = False,
         machine: int = 0,
+        is_script: bool = False,
     ) -> None:
+        self._is_script = is_script
         self._folder = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
         self.scratch = Path(self._folder.name)
         self._sync_every, self._may_lose = config.parallel.sync_every, may_lose_replicas
@@ -80,6 +83,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
             with held():
                 for number in range(len(config.ranks_on(machine))):
                     is_shown = number % size == 0 if may_lose_replicas else number == 0
+                    is_shown |= is_script
                     self._start(number, modules, None if is_shown else self._stderr(number))
         except BaseException:
             self.close()
@@ -88,7 +92,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def _start(self, number: int, modules: Sequence[str], stderr: Path | None) -> None:
         arguments = [str(self.scratch), str(number), *modules]
         pipes = [other.stdin for other in self._processes if other.stdin is not None]
-        run = partial(main, arguments)
+        run = None if self._is_script else partial(main, arguments)
         self._processes.append(processes.start(["_worker", *arguments], run, stderr, pipes))
 
     def _stderr(self, number: int) -> Path:

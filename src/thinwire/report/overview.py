@@ -163,12 +163,7 @@ def replicas_text(config: Config) -> str:
 def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     """Print the results, the traffic and the bottleneck at the end of a run."""
     screen.print()
-    if summary["traffic"]["kinds"]:
-        sent, plain = (summary["traffic"][f"{name}_bytes"] for name in ("sent", "uncompressed"))
-        if plain >= 1.05 * sent:
-            amounts = f"{bytes_text(sent)} instead of {bytes_text(plain)}"
-            screen.print(f"{plain / sent:.1f}x fewer bytes: {amounts}", style="bold")
-        screen.print(traffic_table(summary["traffic"]))
+    traffic_lines(screen, summary["traffic"])
     chosen = gradients_sentences(summary)
     for line in (*results(summary), *chosen, *notes(summary), summary["bound"]["brief"]):
         say(screen, line)
@@ -179,6 +174,16 @@ def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     say(screen, f"report: {folder / report.REPORT}", whole=True)
     details = f"thinwire inspect {shell_line(str(folder))}"
     say(screen, f"run folder: {folder}; details: {details}", whole=True)
+
+
+def traffic_lines(screen: Console, total: Mapping[str, Any]) -> None:
+    """Print the bytes that compression has saved, and the table of all traffic."""
+    if total["kinds"]:
+        sent, plain = total["sent_bytes"], total["uncompressed_bytes"]
+        if plain >= 1.05 * sent:
+            amounts = f"{bytes_text(sent)} instead of {bytes_text(plain)}"
+            screen.print(f"{plain / sent:.1f}x fewer bytes: {amounts}", style="bold")
+        screen.print(traffic_table(total))
 
 
 def write_report(folder: Path, screen: Console) -> None:

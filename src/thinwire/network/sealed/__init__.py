@@ -3,5 +3,5 @@
 ``link`` keeps messages in order across connections, and ``pacing`` decides how fast and over how
 many it sends. ``dialling`` makes connections, ``door`` accepts them, and ``relay`` joins machines
 that can only dial. ``node`` has all links of a rank, and ``transport`` and ``group`` offer them to
-thinwire and to torch. A relay needs only the standard library.
+thinwire and to torch, whose ``collectives`` run over them. A relay needs only the standard library.
 """

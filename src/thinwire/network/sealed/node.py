@@ -144,6 +144,11 @@ class Node:
         with self._changed:
             return self._slot(source, channel, is_message=False)
 
+    def has_message(self, source: str, channel: int) -> bool:
+        """Return whether a channel has a message that is not expected yet."""
+        with self._changed:
+            return bool((slots := self._slots.get((source, channel))) and slots[0])
+
     def wait(self, source: str, slot: Slot, timeout: float, what: str) -> bytearray:
         """Return the message of a slot; raises TransportError, which begins with ``what``."""
         end, seen, quiet_since = time.monotonic() + timeout, -1, 0.0

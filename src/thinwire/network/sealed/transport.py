@@ -28,7 +28,7 @@ class SealedTransport(Transport):
 
     def __init__(self, node: Node, names: Sequence[str], purpose: str = "") -> None:
         super().__init__()
-        self.node, self.names = node, list(names)
+        self.node, self.names, self.sent_bytes = node, list(names), 0
         self.address, self.size = self.names.index(node.card.name), len(names)
         node.groups[group := " ".join([purpose, *names])] += 1
         self._first = xxhash.xxh3_64_intdigest(group.encode(), node.groups[group]) >> 1
@@ -38,7 +38,7 @@ class SealedTransport(Transport):
         connection = self.node.links[self.names[target]].connection
         return connection is not None and connection.may_need_lanes
 
-    def post_receive(self, source: int, channel: int, max_bytes: int) -> Handle:
+    def post_receive(self, source: int, channel: int, max_bytes: int) -> _SealedHandle:
         handle = _SealedHandle(source, channel, max_bytes)
         handle.slot = self.node.expect(self.names[source], self._first + channel)
         return handle
@@ -54,9 +54,18 @@ class SealedTransport(Transport):
         return memoryview(data)
 
     def _send(self, target: int, channel: int, message: Message) -> None:
-        self.node.check(self.names[target], f"a message to {target} could not be sent")
-        self.node.send(self.names[target], self._first + channel, bytes(message.data))
+        self.send_bytes(target, channel, bytes(message.data))
         self.recycle(message)
+
+    def send_bytes(self, target: int, channel: int, data: bytes) -> None:
+        """Send ``data`` without copying it; any thread may call this."""
+        self.node.check(self.names[target], f"a message to {target} could not be sent")
+        self.node.send(self.names[target], self._first + channel, data)
+        self.sent_bytes += len(data)
+
+    def has_message(self, source: int, channel: int) -> bool:
+        """Return whether a message has come for which no receive was posted."""
+        return self.node.has_message(self.names[source], self._first + channel)
 
     def flush(self, timeout: float) -> None:
         super().flush(timeout)

@@ -108,6 +108,8 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str
 def _state(
     folder: Path, history: History, facts: Mapping[str, Any], summary: Mapping[str, Any]
 ) -> str:
+    if "script" in summary:
+        return f"complete: {' '.join(summary['script'])} in {clock_text(summary['train_s'])}"
     if summary:
         steps, best = summary["steps"], summary.get("best_step")
         how = "stopped early" if steps < summary.get("planned_steps", 0) else "complete"

@@ -1,0 +1,29 @@
+"""Sums up what the ranks of a script have sent, for the closing table and the report."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from thinwire.checkpoint import metrics
+from thinwire.console.screen import console, say
+from thinwire.launch.totals import Totals, completed
+from thinwire.report import overview
+from thinwire.report.page.report import REPORT
+from thinwire.settings.config import Config
+
+
+def conclude(config: Config, script: Sequence[str], totals: Totals, seconds: float) -> None:
+    """Write the summary and the report of a complete run into a new folder, and show them."""
+    traffic = completed({"kinds": []}, totals.sums, "overhead and lost machines")
+    summary = {"script": [*script], "train_s": seconds, "traffic": traffic}
+    screen = console(config.json)
+    screen.print()
+    overview.traffic_lines(screen, traffic)
+    folder = metrics.create_folder(config, Path(script[0]).stem)
+    metrics.write_json(folder / metrics.SUMMARY, summary)
+    overview.write_report(folder, screen)
+    say(screen, f"report: {folder / REPORT}", whole=True)
+    if config.json:
+        print(json.dumps(summary, indent=2))

@@ -1,0 +1,254 @@
+"""Local steps for a script that knows nothing of them, and that may lose or gain machines.
+
+The *founders* are the ranks that have started together. Wherever one of them has to wait for the
+others, it first tells them why: its round has ended, it reads the weights to save or evaluate
+them, it calls a collective, or it has finished. Unless all call a collective after as many steps,
+they average their progress. So no rank waits in a collective for one that waits in an exchange, whatever the script
+does and however many steps each rank takes.
+
+A rank that joins later starts the script from its first line, so its collectives can't match those
+of the founders. It answers them alone, and takes part only in the exchanges.
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import os
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from thinwire.data_parallel import LocalSteps, ReplicaGroup
+from thinwire.data_parallel.exchanges import Peers
+from thinwire.data_parallel.synchronize import broadcast
+from thinwire.errors import LinkError
+from thinwire.launch.hub_client import HubClient
+from thinwire.launch.messages import say
+from thinwire.launch.script.wrapping import wrap
+from thinwire.network import MemoryTransport
+from thinwire.network.sealed.group import World
+from thinwire.network.sealed.transport import SealedTransport
+from thinwire.settings.config import Config, ConfigError
+from thinwire.train.place import Roster
+
+_EXCHANGE, _COLLECTIVE, _FINISHED = "exchange", "collective", "finished"
+_TIMEOUT_S = 86400.0  # A round may take long, and the hub notices a lost machine.
+
+
+class ScriptSteps:
+    """Counts the optimizer's steps of one model, and averages it over the ranks.
+
+    Args:
+        config: The run's settings.
+        world: The ranks of the script's process groups.
+        hub: This rank's connection to the hub.
+        roster: The group to which this rank has been admitted in elastic training, if any.
+
+    Attributes:
+        samples: The samples that this rank has trained on since the last exchange.
+        bytes_of_ddp: The bytes that DDP would have sent from this rank for the same steps.
+    """
+
+    _steps: LocalSteps
+
+    def __init__(self, config: Config, world: World, hub: HubClient, roster: Roster | None) -> None:
+        self._config, self._world, self._roster = config, world, roster
+        self._hub = hub if config.parallel.elastic else None
+        self._is_late = self._hub is not None and not (roster and roster.is_first)
+        self._group = ReplicaGroup(
+            MemoryTransport(1), _TIMEOUT_S, bool(self._hub), len(world.names)
+        )
+        self._founders = Peers(
+            SealedTransport(world.node, world.names, "founders"), None, _TIMEOUT_S, "votes", run=0
+        )
+        self._founders.keep_going = self._hub is not None
+        self._module: nn.Module | None = None
+        self._optimizer: Optimizer | None = None
+        self._trained: dict[int, nn.Parameter] = {}
+        self.samples = self.bytes_of_ddp = self._step = self._exchanges = self._unaveraged = 0
+        self._is_in_step = self._has_joined = self._is_over = False
+        self._pid = os.getpid()
+
+    def follow(self, module: nn.Module) -> None:
+        """Take local steps with ``module``, which the script has wrapped in DDP (collective)."""
+        trained = {id(p): p for p in module.parameters() if p.requires_grad}
+        if self._module is not None:
+            if trained.keys() != self._trained.keys() or self._is_over:
+                raise ConfigError(
+                    "the script trains a second DDP model, but local steps are for one; use "
+                    "--gradients without --parallel.sync-every"
+                )
+            return
+        self._module, self._trained, parallel = module, trained, self._config.parallel
+        self._steps = LocalSteps(
+            module,
+            1,
+            self._group,
+            self._config.plan.gradients,
+            lr=parallel.outer_lr,
+            momentum=parallel.outer_momentum,
+            weighted=True,
+        )
+        if self._hub is None:
+            transport = SealedTransport(self._world.node, self._world.names, "local steps")
+            self._roster = Roster(transport, [], 1, True)
+        if self._roster is not None and not self._is_late:
+            self._reform(self._roster)
+        self._install(module)
+
+    def _install(self, module: nn.Module) -> None:
+        # Hooks on the model itself would be copied or pickled with it.
+        def before_forward(model: nn.Module, _: Any) -> None:
+            if model is module and torch.is_grad_enabled():
+                self._is_in_step = True
+            elif model is module and not model.training:
+                self._before_reading()
+
+        def before_saving(save: Callable[..., Any], model: nn.Module, *a: Any, **k: Any) -> Any:
+            if id(model) in parts:
+                self._before_reading()
+            return save(model, *a, **k)
+
+        def before_destroying(destroy: Callable[..., None], group: Any = None) -> None:
+            if group in (None, dist.group.WORLD):
+                self.finish()
+            destroy(group)
+
+        parts = {*map(id, module.modules())}
+        nn.modules.module.register_module_forward_pre_hook(before_forward)
+        wrap(nn.Module, "state_dict", before_saving)
+        wrap(dist, "destroy_process_group", before_destroying)
+        register_optimizer_step_pre_hook(self._before_step)
+        register_optimizer_step_post_hook(self._after_step)
+        self._world.before_collective = lambda: self._meet(_COLLECTIVE)
+
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        parameters = (p for group in optimizer.param_groups for p in group["params"])
+        if self._optimizer is None and any(id(p) in self._trained for p in parameters):
+            self._optimizer = optimizer
+            if self._hub is not None and self._is_late:
+                self._admit(self._roster or self._hub.join(0), is_new=True)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        parameters = (p for group in optimizer.param_groups for p in group["params"])
+        if not any(id(p) in self._trained for p in parameters):
+            return
+        self._is_in_step = False
+        if self._is_over:  # The others have finished, and their weights are the result.
+            self._steps.regroup(self._exchanges, is_new=True)
+            return
+        self._step, self._unaveraged, size = self._step + 1, self._unaveraged + 1, self._group.size
+        self.bytes_of_ddp += 2 * (size - 1) * sum(p.nbytes for p in self._trained.values()) // size
+        if self._unaveraged >= (self._config.parallel.sync_every or 1):
+            self._meet(_EXCHANGE)
+
+    def _before_reading(self) -> None:
+        """Average before the script saves or evaluates the model, unless a backward pass is due."""
+        if self._unaveraged and not self._is_in_step and os.getpid() == self._pid:
+            self._meet(_EXCHANGE)
+
+    def finish(self) -> None:
+        """Take part in the exchanges of the other ranks until all have finished."""
+        while self._has_joined and not self._is_over:
+            self._meet(_FINISHED)
+        if self._hub is not None:
+            self._hub.finish()
+
+    def _meet(self, reason: str) -> None:
+        """Wait for the other founders, and average with them if any asks for that."""
+        while not self._is_over and not (self._is_late and reason == _COLLECTIVE):
+            own = [self._world.rank, reason, self._unaveraged]
+            votes = self._founders.tell(own, train=False)()
+            reasons = {why for _, why, _ in votes}
+            if self._world.absences is not None:
+                self._world.absences |= {
+                    self._world.names[r] for r, x, _ in votes if x == _FINISHED
+                }
+            steps = {count for *_, count in votes}
+            is_due = _EXCHANGE in reasons or len(steps) > 1 or (_FINISHED in reasons and any(steps))
+            if is_due or reasons == {_FINISHED}:
+                with torch.inference_mode(False), torch.no_grad():
+                    self._exchange(reason == _FINISHED)
+            elif reason == _FINISHED and self._world.absences is None:
+                raise LinkError("the script has ended here, but another rank calls a collective")
+            if reason != _COLLECTIVE or _EXCHANGE not in reasons:
+                return
+
+    def _exchange(self, is_finished: bool) -> None:
+        group = self._group
+        own = {"is_late": self._is_late, "is_finished": is_finished, "steps": self._unaveraged}
+        ranks = group.attempt(lambda: group.gather(own))
+        leaders = [rank for rank in ranks if not rank["is_late"]] or ranks
+        if any(rank["steps"] for rank in leaders):
+            self._steps.step(now=True, samples=self.samples)
+            if self._steps.skipped and group.rank == 0:
+                say("note: the weights of a rank are not finite, so all return to the last average")
+        elif self._unaveraged:
+            self._steps.regroup(self._exchanges, is_new=True)
+        self.samples, self._unaveraged, self._exchanges = 0, 0, self._exchanges + 1
+        self._is_over = all(rank["is_finished"] for rank in leaders)
+        if self._is_over and not is_finished:
+            say("the others have finished; further steps here leave the weights as they are")
+        if self._hub and not self._is_over and (roster := self._hub.roster(self._exchanges)):
+            self._admit(roster, is_new=False)
+
+    def _reform(self, roster: Roster) -> None:
+        self._group.reform(roster.transport, range(roster.transport.size), roster.generation)
+        self._has_joined = True
+
+    @torch.no_grad()
+    def _admit(self, roster: Roster, is_new: bool) -> None:
+        """Give the new ranks of a roster the weights and the step of its oldest one."""
+        assert self._module is not None
+        self._reform(roster)
+        group, schedulers = self._group, self._schedulers()
+        own = [is_new, self._step, self._exchanges, [one.last_epoch for one in schedulers]]
+        tensors = self._steps.common() | dict(self._module.named_buffers())
+
+        def catch_up() -> list[Any]:
+            first: list[Any] = group.gather(own)[0]
+            if first[0]:
+                raise LinkError("the ranks that had the model have left")
+            broadcast(group, tensors)
+            return first
+
+        _, step, self._exchanges, positions = group.attempt(catch_up)
+        self._steps.regroup(self._exchanges, is_new)
+        if is_new:
+            self._step = step
+            for parameter in self._trained.values():
+                parameter.grad = None  # It belongs to other weights.
+            _fast_forward(step, schedulers, positions)
+            say(f"rank {self._world.rank} has the others' weights, and goes on from step {step}")
+
+    def _schedulers(self) -> list[LRScheduler]:
+        """Return the outermost learning rate schedulers of the optimizer."""
+        found = [one for one in gc.get_objects() if issubclass(type(one), LRScheduler)]
+        inner = [part for one in found for part in getattr(one, "_schedulers", ())]
+        own = (one for one in found if getattr(one, "optimizer", None) is self._optimizer)
+        return [one for one in own if one not in inner and hasattr(one, "last_epoch")]
+
+
+def _fast_forward(step: int, schedulers: list[LRScheduler], positions: list[int]) -> None:
+    """Advance schedulers to the others' positions, and a ``Trainer`` to their ``step``."""
+    with warnings.catch_warnings(action="ignore"):  # that the optimizer has not stepped yet
+        for scheduler, position in zip(schedulers, positions, strict=False):
+            if not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
+                for _ in range(position - scheduler.last_epoch):
+                    scheduler.step()
+    trainers = getattr(sys.modules.get("transformers.trainer"), "Trainer", ())
+    for caller in inspect.stack(0):
+        if isinstance(trainer := caller.frame.f_locals.get("self"), trainers):
+            vars(trainer)["state"].global_step = step

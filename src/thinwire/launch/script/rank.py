@@ -1,0 +1,159 @@
+"""One rank of a script: torchrun's variables, and process groups over the encrypted links."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import re
+import runpy
+import signal
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from thinwire.counters import LinkCounters
+from thinwire.errors import LinkError
+from thinwire.launch.hub_client import HubClient
+from thinwire.launch.script import checks, ddp
+from thinwire.launch.script.local_steps import ScriptSteps
+from thinwire.launch.script.wrapping import wrap
+from thinwire.network import TransportError
+from thinwire.network.sealed.group import BACKEND, World
+from thinwire.report.traffic import total_of
+from thinwire.settings.config import Config, ConfigError
+from thinwire.train import threads
+
+
+class ScriptError(ValueError):
+    """The script has failed, and has shown why."""
+
+
+def run(words: Sequence[str], config: Config, rank: int, client: HubClient) -> None:
+    """Run a script with its arguments as this ``rank``, and tell the hub what it has sent."""
+    _set_environment(config, rank)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    is_elastic = bool(config.parallel.elastic)
+    roster = client.join(0) if is_elastic and not client.follows else None
+    if not is_elastic:
+        names = client.names()
+    else:
+        is_founder = roster is not None and roster.is_first
+        present = (
+            client.names_in(roster) if roster and is_founder else {rank: client.node.card.name}
+        )
+        names = [present.get(other, f"absent-{other}") for other in range(config.processes)]
+    world = World(client.node, names, is_tolerant=is_elastic)
+    _redirect_groups(world)
+    counters = _collect_counters()
+    steps = ScriptSteps(config, world, client, roster) if config.parallel.sync_every else None
+    models = ddp.watch(config, steps) if checks.compresses(config) else None
+    with _showing_errors(words[0]):
+        sys.argv, script = [*words], Path(words[0])
+        sys.path.insert(0, str(script.resolve().parent))
+        runpy.run_path(str(script), run_name="__main__")
+    if steps is not None:
+        steps.finish()
+    for group in world.groups:
+        group.shutdown()
+    if rank == 0 and not world.groups:
+        _note(f"{script.name} has not used torch.distributed, so each process has run alone")
+    elif rank == 0 and models == []:
+        _note(f"{script.name} has made no DistributedDataParallel, so nothing was compressed")
+    client.report_kinds(_kinds(world, counters, steps))
+
+
+def _note(line: str) -> None:
+    print(f"thinwire: note: {line}", file=sys.stderr)
+
+
+def _set_environment(config: Config, rank: int) -> None:
+    machine = config.machine_of(rank)
+    local = config.ranks_on(machine)
+    values = {"RANK": rank, "WORLD_SIZE": config.processes, "LOCAL_RANK": rank - local.start}
+    values |= {"ROLE_RANK": rank, "ROLE_WORLD_SIZE": config.processes}
+    values |= {"LOCAL_WORLD_SIZE": len(local), "GROUP_RANK": machine}
+    values |= {"GROUP_WORLD_SIZE": config.machines or 1, "MASTER_PORT": 29500}
+    torch.set_num_threads(count := threads.default_threads(config, len(local)))
+    os.environ.update({name: str(value) for name, value in values.items()})
+    os.environ.update(MASTER_ADDR="127.0.0.1", OMP_NUM_THREADS=str(count))
+    os.environ["TORCHELASTIC_RUN_ID"] = "none"  # Otherwise Lightning starts processes of its own.
+
+
+def _redirect_groups(world: World) -> None:
+    """Give every process group our backend, whichever the script asks for."""
+
+    def rendezvous(_: Any, url: str, *args: Any, **named: Any) -> Iterator[tuple[Any, int, int]]:
+        yield world.store(), world.rank, len(world.names)
+
+    def new_group(create: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        bound = inspect.signature(create).bind(*args, **named)
+        bound.arguments.update(backend=BACKEND, backend_options=None, device_id=None)
+        return create(*bound.args, **bound.kwargs)
+
+    def broadcast_objects(broadcast: Callable[..., None], *args: Any, **named: Any) -> None:
+        source = inspect.signature(broadcast).bind(*args, **named).arguments.get("src") or 0
+        # From an absent rank, torch would unpickle a buffer that nobody has filled.
+        if (
+            world.absences is None
+            or source == world.rank
+            or not world.node.gone(world.names[source])
+        ):
+            broadcast(*args, **named)
+
+    wrap(c10d, "rendezvous", rendezvous)
+    wrap(c10d, "_new_process_group_helper", new_group)
+    wrap(dist, "broadcast_object_list", broadcast_objects)
+    wrap(dist, "monitored_barrier", lambda _, group=None, *args, **named: dist.barrier(group))
+
+
+def _collect_counters() -> list[LinkCounters]:
+    """Return a list of all counters that are created from now on, also by the script."""
+    counters: list[LinkCounters] = []
+
+    def create(init: Callable[..., None], made: LinkCounters, *args: Any, **named: Any) -> None:
+        init(made, *args, **named)
+        counters.append(made)
+
+    wrap(LinkCounters, "__init__", create)
+    return counters
+
+
+def _kinds(
+    world: World, counters: Sequence[LinkCounters], steps: ScriptSteps | None
+) -> dict[str, list[int]]:
+    """Return the bytes that this rank has sent, and those without compression, by kind."""
+    rows = total_of([one.report() for one in counters])["kinds"]
+    kinds = {row["kind"]: [row["sent_bytes"], row["uncompressed_bytes"]] for row in rows}
+    if steps is not None and "between replicas" in kinds:
+        kinds["between replicas"][1] = steps.bytes_of_ddp
+    own = sum(group.transport.sent_bytes for group in world.groups)
+    return kinds | {"torch.distributed": [own, own]}
+
+
+@contextlib.contextmanager
+def _showing_errors(script: str) -> Iterator[None]:
+    """Show the traceback of a script as Python would, and raise an error of one line."""
+    try:
+        yield
+    except SystemExit as end:
+        if end.code:
+            reason = f"exit code {end.code}" if isinstance(end.code, int) else end.code
+            kind = ConfigError if end.code == 2 else ScriptError
+            raise kind(f"{Path(script).name} has ended with: {reason}") from None
+    except Exception as error:
+        if isinstance(error, ConfigError | LinkError | TransportError):
+            raise
+        if lost := re.search(r"(?:ConnectionLost|LinkError): (.*)", str(error)):  # from C++
+            raise LinkError(lost[1]) from None
+        frames = error.__traceback__
+        while frames is not None and frames.tb_frame.f_code.co_filename != str(Path(script)):
+            frames = frames.tb_next
+        traceback.print_exception(type(error), error, frames)
+        raise ScriptError(f"{type(error).__name__}: {error}") from None
