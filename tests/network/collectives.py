@@ -56,7 +56,8 @@ def run(kind, shape, dtype, is_strided, op, ranks, group, root, rows):
     if kind == "p2p" and size > 1:
         after, before = (ranks[(ranks.index(own) + k) % size] for k in (1, -1))
         sending = dist.isend(x, after, group, tag=3)
-        assert dist.recv(many[0], before if size > 2 else None, group, tag=3) == before
+        source = before if size > 2 or not x.numel() else None  # as gloo needs it
+        assert dist.recv(many[0], source, group, tag=3) == before
         return sending, many[:1]
     if kind == "objects":
         dist.all_gather_object(values := [None] * size, [own] * own, group)

@@ -91,7 +91,8 @@ def finetune(arguments: Sequence[str]) -> int:
 
 def _sent(values: Mapping[str, Any]) -> str:
     """Return the default of ``--send``; each machine fetches a model on the hub by itself."""
-    return "data,model" if Path(values.get("model.path", "")).is_dir() else "data"
+    is_folder = Path(values.get("model.path", "")).is_dir()
+    return ",".join(["data"] * (not values.get("data.own")) + ["model"] * is_folder)
 
 
 def _with_operands(values: dict[str, Any], named: Sequence[str]) -> dict[str, Any]:

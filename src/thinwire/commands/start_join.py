@@ -43,7 +43,7 @@ _RECEIVED = ("address", "data.mix", "json", "plugin")
 LAYOUT = (
     *("nproc", "nprocs", "parallel.pipeline", "parallel.tensor", "parallel.shares"),
     *("parallel.inprocess", "pipeline.stages", "pipeline.stages_per_rank", "pipeline.cuts"),
-    *("link.transport", "plan.edges", "compare"),
+    *("link.transport", "plan.edges", "compare", "data.own"),
 )
 _COMMON = ("model.path", "data.path", "out", "train.epochs", "train.batch", "device", "address")
 _JOIN_EXAMPLES = """examples:
@@ -124,6 +124,11 @@ def lead(
         raise ConfigError("--via needs the relay's HOST:PORT")
     if via is not None and not token:
         raise ConfigError(f"--via needs the relay's token; type {relay.TOKEN}=… before the command")
+    if (before | values).get("data.own"):
+        if "data" in sent:
+            raise ConfigError("--data.own keeps the data on each machine; leave --send data out")
+        if resume is None:  # References are activations, from which samples could be recovered.
+            values = {"parallel.data": nodes, "checkpoint.copy_references": "never"} | values
     address, values = values.get("address"), values | {"machines": nodes, "address": "any"}
     if resume is None:
         deadline = values.setdefault("pipeline.deadline", _DEADLINE_S)

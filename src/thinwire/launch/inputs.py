@@ -68,7 +68,7 @@ def sources(
     named += [("data.validation", config.data.validation_path, "")]
     named += [("data.mix", p, f":{w}") for p, w in config.data.weights.items() if config.data.mix]
     for setting, path, suffix in named:
-        if path is None:
+        if path is None or (config.data.own and setting.startswith("data.")):
             continue
         some = entries(path, config.data.rules) if setting.startswith("data.") else []
         are_apart = any(one.suffix or hub.is_id(one.place) for one in some)

@@ -130,4 +130,5 @@ def sampler_of(config: Config, task: Task, training: Samples) -> BatchSampler:
         replicas=parallel.data,
         shards=parallel.shards == "fixed",
         shares=config.shares,
+        own=[*map(len, config.data.own_targets)],
     )

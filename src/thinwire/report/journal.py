@@ -250,9 +250,14 @@ class Journal:
         """Return the tokens without padding, or the images or texts, of all replicas in a step.
 
         ``share`` is the fraction of the step's targets that was trained on. It differs from 1 if
-        replicas are absent or leave out steps, and the result is then an estimate.
+        replicas are absent or leave out steps, and the result is then an estimate. So it is if
+        each replica has its own data.
         """
-        numbers = next(torch.cat(each) for at, (_, each) in self._batches if at == step)
+        each = next(each for at, (_, each) in self._batches if at == step)
+        numbers = torch.cat(each)
+        if self._run.config.data.own_targets:
+            numbers, total = each[self._run.place.shard], len(numbers)
+            share *= total / len(numbers)
         samples = self._run.samples.training
         count = samples.input_tokens(numbers) if self._unit == "tokens" else len(numbers)
         return round(share * count)

@@ -7,6 +7,7 @@ from thinwire.settings.config import BY_REPLICAS, Config, ConfigError
 
 _ITS_OWN = "an optimizer such as 1-bit Adam averages over all replicas by itself, in every step"
 _SAME_CALLS = "the ranks of a tensor-parallel stage must make the same calls, and stay equal"
+_ALL_SIZES = "the steps and the validation are planned for the data of all machines"
 REFUSED = {
     ("optimizer", "local steps"): _ITS_OWN,
     ("optimizer", "gradients"): _ITS_OWN,
@@ -19,6 +20,10 @@ REFUSED = {
     ("elastic", "shared machine"): "replicas leave and join with their machines",
     ("auto", "in one process"): "an automatic plan measures links between processes",
     ("tensor", "in one process"): "tensor-parallel shards are processes",
+    ("own data", "elastic"): _ALL_SIZES,
+    ("own data", "keep-going"): _ALL_SIZES,
+    ("own data", "timed rounds"): _ALL_SIZES,
+    ("own data", "split replica"): "the stages of a replica need the same samples",
     ("compare", "export"): "a comparison trains three models, and exports none",
 }
 
@@ -37,6 +42,11 @@ def check(config: Config) -> None:
     for (one, other), reason in REFUSED.items():
         if one in used and other in used:
             raise Refused(used[one], used[other], reason)
+
+
+def _splits_replicas(config: Config) -> bool:
+    size = config.processes // config.parallel.data
+    return any(config.ranks_on(machine).stop % size for machine in range(config.machines or 1))
 
 
 def _features(config: Config) -> dict[str, str]:
@@ -68,6 +78,9 @@ def _features(config: Config) -> dict[str, str]:
         "optimizer": optimizer(train.optimizer).exchanges
         and f"--train.optimizer {train.optimizer}",
         "auto": plan.auto and "an automatic plan",
+        "own data": config.data.own and "--data.own",
+        "timed rounds": parallel.sync_seconds and "--parallel.sync-seconds",
+        "split replica": _splits_replicas(config) and "a replica on several machines",
         "compile": train.compile and "--train.compile",
         "compare": config.compare and "--compare",
         "export": config.export_to and "--export-to",

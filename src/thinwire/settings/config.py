@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import itertools
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -283,6 +283,13 @@ class DataConfig:
         ("truncate", "split", "drop"),
         tasks=(CAUSAL,),
     )
+    own: bool = setting(
+        False,
+        "Each machine holds whole replicas, and trains on its own data, which never leaves it",
+        tasks=(CAUSAL,),
+    )
+    #: With ``own``, the number of targets in each sample of each replica; no setting.
+    own_targets: Sequence[Sequence[int]] = dataclasses.field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "classes", tuple(self.classes))  # JSON has lists

@@ -153,7 +153,9 @@ class BatchSampler:
     A short last batch is kept, unless a replica would get fewer than ``least`` samples of it, which
     may be a number for each. With ``fixed``, every epoch has the batches of the first epoch in a
     new order. With ``shards``, each replica has the same samples in all epochs. ``shares`` are the
-    samples of a step in each replica, if they are not equal.
+    samples of a step in each replica, if they are not equal. If the replicas have separate data,
+    ``own`` has their numbers of samples. An epoch then lasts until all have seen theirs, and a
+    replica that is done earlier begins again.
     """
 
     count: int
@@ -164,6 +166,7 @@ class BatchSampler:
     replicas: int = 1
     shards: bool = True
     shares: Sequence[int] = ()
+    own: Sequence[int] = ()
 
     @functools.cached_property
     def _shares(self) -> Tensor:
@@ -182,18 +185,22 @@ class BatchSampler:
     @functools.cached_property
     def counts(self) -> Tensor:
         """The number of samples that each replica has."""
+        if self.own:
+            return torch.tensor(self.own)
         return self._owners.bincount(minlength=self.replicas)
 
     @functools.cached_property
     def steps_per_epoch(self) -> int:
         """The number of steps of the replica that has the fewest."""
         counts, shares = self.counts, self._shares
+        if self.own:
+            return int((-(-counts // shares)).max())
         return int((counts // shares + (counts % shares >= torch.tensor(self.least))).min())
 
     @property
     def left_out(self) -> int:
         """The samples of an epoch that are not trained on."""
-        return self.count - int(self.counts.minimum(self.steps_per_epoch * self._shares).sum())
+        return int((self.counts - self.steps_per_epoch * self._shares).clamp(min=0).sum())
 
     def steps(self, done: int = 0) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
         """Yield ``(epoch, sample numbers of each replica)`` for every step after the first
@@ -211,6 +218,10 @@ class BatchSampler:
 
     def _orders(self, epoch: int) -> list[Tensor]:
         """Return each replica's samples in the order of an epoch."""
+        if self.own:
+            places = (torch.arange(self.steps_per_epoch * n) for n in self._shares.tolist())
+            pairs = zip(self.own, places, strict=True)
+            return [epoch_order(count, self.seed, epoch)[x % count] for count, x in pairs]
         stays = self.replicas > 1 and self.shards
         dealt = epoch_order(self.count, self.seed, -1 if stays else epoch)
         shards = [dealt[self._owners == replica] for replica in range(self.replicas)]

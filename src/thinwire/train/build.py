@@ -102,7 +102,10 @@ class Run:
     def upcoming(self, done: int = 0) -> Iterator[ReplicaBatch]:
         """What this replica trains on after the first ``done`` steps, for ever."""
         for epoch, numbers in self.sampler.steps(done):
-            every = self.samples.training.targets(torch.cat(numbers))
+            if own := self.config.data.own_targets:
+                every = sum(own[k][n] for k, some in enumerate(numbers) for n in some.tolist())
+            else:
+                every = self.samples.training.targets(torch.cat(numbers))
             yield ReplicaBatch(epoch, numbers[self.place.shard], every)
 
     @property

@@ -16,6 +16,7 @@ from thinwire.settings import by_name
 from thinwire.settings.config import BY_EPOCHS, Config, ConfigError, PlanConfig, ResolvedConfig
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
+from thinwire.train import own_data
 
 
 def reads(config: Config, rank: int, world_size: int) -> bool:
@@ -25,7 +26,7 @@ def reads(config: Config, rank: int, world_size: int) -> bool:
         task_of(config),
         world_size // (1 if config.parallel.elastic else config.parallel.data),
     )
-    if not task.outlines or rank == 0 or _predicts(config.plan):
+    if not task.outlines or rank == 0 or config.data.own or _predicts(config.plan):
         return True
     stages = tw.stages_of_rank(config.pipeline.schedule, rank % size, size, config.num_stages)
     return 0 in stages or config.num_stages - 1 in stages
@@ -47,6 +48,8 @@ def share(
         config = ResolvedConfig.of(config, plan=PlanConfig(**json.loads(ranks.receive_bytes(0))))
         return config, task.outlined(ranks.receive_bytes(0))
     assert data is not None
+    if config.data.own and config.parallel.data > 1:
+        return own_data.pooled(config, data)
     if rank == 0 and ranks_without_data:
         plan, outline = json.dumps(dataclasses.asdict(config.plan)).encode(), task.outline(data)
         for target in ranks_without_data:

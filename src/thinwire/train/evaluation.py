@@ -19,6 +19,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
 
     Replicas that exchange in every step share the samples, unless one may be lost: the stages of a
     pipeline may notice that at different steps, and would then take different shares.
+    Replicas with their own data each evaluate all of theirs, and the results are added.
     Raises ConfigError if there are no samples.
     """
     if not len(samples):
@@ -27,7 +28,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
             "--data.path, or take --split test if the data has that split"
         )
     config, replicas = run.config, run.replicas
-    shares = replicas.reducer is not None and not config.parallel.is_tolerant
+    shares = replicas.reducer is not None and not (config.parallel.is_tolerant or config.data.own)
     if run.slices is not None:
         run.slices.begin(None, codec)
     if replicas.are_in_step:
@@ -51,7 +52,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
         sums = _added([sums, [result.loss_sum, result.tokens, *told]])
     run.pipeline.take_timers()  # starts them anew: evaluation is no part of a step
     replicas.take_timers()
-    if shares:
+    if shares or config.data.own:
         sums = _added(replicas.gather(sums))
     loss_sum, count, *right = sums
     accuracy = right[0] / count if right and count else None

@@ -3,8 +3,8 @@
 The *founders* are the ranks that have started together. Wherever one of them has to wait for the
 others, it first tells them why: its round has ended, it reads the weights to save or evaluate
 them, it calls a collective, or it has finished. Unless all call a collective after as many steps,
-they average their progress. So no rank waits in a collective for one that waits in an exchange, whatever the script
-does and however many steps each rank takes.
+they average their progress. So no rank waits in a collective for one that waits in an exchange,
+whatever the script does and however many steps each rank takes.
 
 A rank that joins later starts the script from its first line, so its collectives can't match those
 of the founders. It answers them alone, and takes part only in the exchanges.

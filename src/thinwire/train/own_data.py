@@ -1,0 +1,60 @@
+"""Replicas that each train on their machine's own data, of which the others learn only sizes."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import socket
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from thinwire import ranks
+from thinwire.settings.config import ConfigError, ResolvedConfig
+from thinwire.tasks.registry import task_of
+
+
+def pooled(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, Any]:
+    """Return the settings and data with which the replicas train as on one data set (collective).
+
+    The settings gain the number of targets in each sample, by which losses are weighted, and shares
+    of a batch in proportion to the replicas' samples. The digest becomes that of all their data.
+    """
+    split = task_of(config).split(config, data)
+    numbers = torch.arange(len(split.training))[:, None]
+    own = {
+        "host": socket.gethostname(),
+        "digest": data.sha256,
+        "targets": [*map(split.training.targets, numbers)],
+        "splits": [name for name, samples in split.parts.items() if len(samples)],
+    }
+    of_ranks = ranks.gather_json(own)
+    replicas = of_ranks[:: len(of_ranks) // config.parallel.data]
+    if other := next((one for one in replicas if one["splits"] != replicas[0]["splits"]), None):
+        raise ConfigError(
+            f"{other['host']} and {replicas[0]['host']} differ in whether they hold out samples to "
+            "validate or test; give both enough data, with the same splits"
+        )
+    counts = [len(one["targets"]) for one in replicas]
+    shares = config.parallel.shares or ",".join(map(str, _shares(counts, config.train.batch)))
+    config = ResolvedConfig.of(
+        config,
+        data=dataclasses.replace(config.data, own_targets=[one["targets"] for one in replicas]),
+        parallel=dataclasses.replace(config.parallel, shares=shares),
+    )
+    for one, count, share in zip(replicas, counts, config.shares, strict=True):
+        if count < share:
+            raise ConfigError(
+                f"{one['host']} has {count} samples, but {share} in a step; lower --train.batch"
+            )
+    digest = hashlib.sha256("".join(one["digest"] for one in replicas).encode()).hexdigest()
+    return config, dataclasses.replace(data, sha256=digest)
+
+
+def _shares(counts: Sequence[int], batch: int) -> list[int]:
+    """Divide a batch so that the replicas need about as many steps for their samples."""
+    shares = [1] * len(counts)
+    for _ in range(batch - len(counts)):
+        shares[max(range(len(counts)), key=lambda k: counts[k] / shares[k])] += 1
+    return shares
