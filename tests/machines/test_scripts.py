@@ -19,7 +19,7 @@ from thinwire.settings.config import ConfigError
 EXAMPLES = Path(__file__).parents[2] / "examples"
 MACHINES = ("first", "second")
 LOOP = """
-import os, sys, time, torch, torch.distributed as dist
+import copy, os, sys, time, torch, torch.distributed as dist
 from safetensors.torch import save_file
 steps, batch, pause = int(sys.argv[-3]), int(sys.argv[-2]), float(sys.argv[-1])
 dist.init_process_group("nccl")
@@ -28,6 +28,7 @@ torch.nn.init.zeros_(model.weight)
 ddp = torch.nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.SGD(ddp.parameters(), 1.0)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
+scheduler.optimizer = copy.copy(optimizer)  # like the wrapper of Accelerate
 for step in range(steps):
     ddp(torch.full((batch, 1), rank + 1.0)).mean().backward()  # The gradient is rank + 1.
     optimizer.step(), optimizer.zero_grad(), scheduler.step()
@@ -35,9 +36,10 @@ for step in range(steps):
         dist.all_reduce(one := torch.ones(1))
         assert one == dist.get_world_size()
         print("step", scheduler.last_epoch, flush=True)
-        time.sleep(pause)
+        time.sleep(0 if os.path.exists("../hurry") else pause)
 dist.barrier()
 save_file(model.state_dict(), f"rank-{rank}.safetensors")
+torch.save(ddp, os.devnull)
 dist.destroy_process_group()
 """
 MEAN = ("--gradients=raw", "--parallel.outer-lr=1", "--parallel.outer-momentum=0")
@@ -145,15 +147,18 @@ def test_machines_with_two_ranks_take_different_numbers_of_local_steps(cluster, 
 
 @pytest.mark.long
 def test_with_local_steps_the_others_go_on_and_a_newcomer_catches_up(cluster, tmp_path):
-    words = ["--parallel.sync-every=5", *MEAN, "--", "303", "1", "0.05"]
+    words = ["--parallel.sync-every=5", *MEAN, "--", "403", "1", "0.3"]
     first, second = cluster.start("loop.py", *words), cluster.join()
     cluster.until(lambda: "step 12" in second.out.read_text())
     os.killpg(second.pid, signal.SIGKILL)
-    cluster.until(lambda: "step 30" in first.out.read_text())
-    cluster.completes(first, third := cluster.join("third"))
-    assert int(third.out.read_text().split()[1]) > 30
+    cluster.until(lambda: "step 20" in first.out.read_text())
+    third = cluster.join("third")
+    cluster.until(lambda: "step" in third.out.read_text(), 100)
+    (tmp_path / "hurry").touch()
+    cluster.completes(first, third)
+    assert int(third.out.read_text().split()[1]) > 20
     ours, theirs = weights(tmp_path)
-    assert -303 * 1.5 < ours == theirs < -303 - 12 * 0.5
+    assert -403 * 1.5 < ours == theirs < -403 - 50 * 0.5  # Steps of both count 1.5.
 
 
 @pytest.mark.long
@@ -167,12 +172,27 @@ def test_without_local_steps_a_lost_rank_ends_all_with_one_line(cluster):
     assert "Traceback" not in cluster.shown()
 
 
+@pytest.mark.long
+def test_an_error_on_rank_0_is_no_success_though_the_others_finish(cluster, tmp_path):
+    (tmp_path / "first/loop.py").write_text(
+        LOOP.replace("if pause:", "if 1 / (step - 7 + 9 * rank) > 9:")
+    )
+    machines = (
+        cluster.start("loop.py", "--parallel.sync-every=5", "--", "20", "1", "0"),
+        cluster.join(),
+    )
+    assert [machine.wait(100) for machine in machines] == [1, 1]
+    assert "ZeroDivisionError" in machines[1].err.read_text().splitlines()[-1]
+    assert len(weights(tmp_path)) == 1
+
+
 def folder_with(folder, files):
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
 
 
+@pytest.mark.long
 def test_the_folder_comes_over_and_each_machine_reads_its_own_data(cluster, tmp_path):
     main = "import sys\nfrom own.words import WORD\n"
     main += "print(WORD, open(sys.argv[1]).read(), open('data.txt').read())"
@@ -186,11 +206,19 @@ def test_the_folder_comes_over_and_each_machine_reads_its_own_data(cluster, tmp_
     assert not [*(tmp_path / "second/thinwire-received").rglob("data.txt")]
 
 
-def test_keys_and_environments_are_never_sent(tmp_path):
+def test_keys_environments_and_ignored_files_are_never_sent(tmp_path):
     names = ["a.py", "ü b/c.py", "runs/one/key", ".venv/x.py", "ü b/__pycache__/c.pyc", "x.log"]
     folder_with(tmp_path, dict.fromkeys(names, "") | {".gitignore": "*.log\r\n"})
+    (tmp_path / "link.txt").symlink_to("x.log")
     listed = [path.relative_to(tmp_path).as_posix() for path in code.files_of(tmp_path / "a.py")]
     assert listed == [".gitignore", "a.py", "ü b/c.py"]
+
+
+@pytest.mark.parametrize("word", ["own/a.toml", "./own/a.toml", "--in=/home/one/own/a.toml"])
+def test_an_argument_names_the_received_copy_of_its_file(tmp_path, word):
+    folder_with(tmp_path, {"a.toml": ""})
+    found = code.localized(word, ["/home/one/own", "own"], tmp_path)
+    assert found == "--in=" * word.startswith("--") + str(tmp_path / "a.toml")
 
 
 @pytest.mark.parametrize(

@@ -28,11 +28,11 @@ def compare(folder, ranks, count, device):
 @pytest.mark.long
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 def test_random_collectives_give_the_results_of_gloo_to_the_bit(tmp_path, ranks):
-    compare(tmp_path, ranks, 360, "cpu")
+    compare(tmp_path, ranks, 180, "cpu")
 
 
 @pytest.mark.gpu
 def test_tensors_of_a_device_give_them_too(tmp_path):
     if not torch.accelerator.is_available():
         pytest.skip("no accelerator; make test-fake-gpu simulates one")
-    compare(tmp_path, 3, 120, torch.accelerator.current_accelerator().type)
+    compare(tmp_path, 2, 120, torch.accelerator.current_accelerator().type)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -63,6 +65,8 @@ def start(arguments: Sequence[str]) -> int:
     script = [path, *passed] if path and path.endswith(".py") else []
     if script and not Path(script[0]).is_file():
         raise ConfigError(f"there is no {path}")
+    if script[1:] in (["--help"], ["-h"]):
+        return subprocess.call([sys.executable, *script])
     if "resume" in own and path:
         raise ConfigError(f"--resume {own['resume']} has its own settings; leave {path} out")
     values = in_file(None if script else path, values)

@@ -86,9 +86,9 @@ def sources(
 
 
 def _code(script: Path) -> Source:
-    folder = (script := script.absolute()).parent
+    typed, folder = script.parent.as_posix(), (script := script.absolute()).parent
     files = {p.relative_to(folder).as_posix(): fingerprint(p) or [] for p in code.files_of(script)}
-    return Source("code", folder.as_posix(), "", {folder.as_posix(): files}, False, True, ".", [])
+    return Source("code", folder.as_posix(), "", {folder.as_posix(): files}, False, True, typed, [])
 
 
 def _listings(

@@ -128,7 +128,8 @@ class Joiner(Member):
         if offer["script"]:
             name, *words = offer["script"]
             script = script or str(below(Path(folder), PureWindowsPath(name).name))
-            words = [code.localized(word, Path(folder)) for word in words] if folder else words
+            for sent in (source for source in sources if source.setting == "code"):
+                words = [code.localized(x, (sent.text, sent.relative), Path(folder)) for x in words]
             offer["script"] = [script, *words, *self._arguments]
             checks.check(Path(script), config)
         elif self._arguments:

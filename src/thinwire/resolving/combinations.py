@@ -20,11 +20,11 @@ REFUSED = {
     ("elastic", "shared machine"): "replicas leave and join with their machines",
     ("auto", "in one process"): "an automatic plan measures links between processes",
     ("tensor", "in one process"): "tensor-parallel shards are processes",
+    ("compare", "export"): "a comparison trains three models, and exports none",
     ("own data", "elastic"): _ALL_SIZES,
     ("own data", "keep-going"): _ALL_SIZES,
     ("own data", "timed rounds"): _ALL_SIZES,
     ("own data", "split replica"): "the stages of a replica need the same samples",
-    ("compare", "export"): "a comparison trains three models, and exports none",
 }
 
 

@@ -9,8 +9,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from thinwire import ranks
+from thinwire.console.screen import console, say
+from thinwire.console.words import printable
 from thinwire.settings.config import ConfigError, ResolvedConfig
 from thinwire.tasks.registry import task_of
 
@@ -48,6 +51,10 @@ def pooled(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, Any]:
             raise ConfigError(
                 f"{one['host']} has {count} samples, but {share} in a step; lower --train.batch"
             )
+    if dist.get_rank() == 0:
+        parts = zip(replicas, counts, config.shares, strict=True)
+        each = (f"{one['host']} has {n:,} samples, {k} in a step" for one, n, k in parts)
+        say(console(config.json), printable(f"own data: {'; '.join(each)}"), whole=True)
     digest = hashlib.sha256("".join(one["digest"] for one in replicas).encode()).hexdigest()
     return config, dataclasses.replace(data, sha256=digest)
 

@@ -2,25 +2,36 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
 import tempfile
-from pathlib import Path
+from collections.abc import Iterable
+from pathlib import Path, PurePath
 
+from thinwire.console.words import counted
+from thinwire.launch.messages import say
 from thinwire.settings.config import ConfigError
 from thinwire.units import bytes_text
 
 _MOST_FILES, _MOST_BYTES = 20_000, 10**9
-#: Run folders hold keys, and the others can be made again.
-_NEVER = ("/runs/", "/thinwire-received/", "__pycache__/", ".venv/", "venv/", ".git/")
+#: Run folders and ``.env`` hold keys, and the others can be made again.
+_NEVER = ("/runs/", ".env", "/thinwire-received/", "__pycache__/", ".venv/", "venv/", ".git/")
 
 
 def files_of(script: Path) -> list[Path]:
     """Return the files in the folder of ``script`` that git does not ignore. Raises ConfigError."""
     folder = script.parent
     listed = _listed_by_git(folder) if shutil.which("git") else _all_in(folder)
-    sizes = {path: path.stat().st_size for path in {script, *listed} if path.is_file()}
+    plain = {path.resolve() for path in listed if not path.is_symlink()}
+    links = {path for path in listed if path.is_symlink() and path.resolve() not in plain} - {
+        script
+    }
+    if links:  # They may lead to what the user keeps from others.
+        count, first = counted(len(links), "symbolic link"), min(links).relative_to(folder)
+        say(f"note: --send code leaves out {count}, such as {first}; copy the files in instead")
+    sizes = {path: path.stat().st_size for path in {script, *listed} - links if path.is_file()}
     if len(sizes) > _MOST_FILES or sum(sizes.values()) > _MOST_BYTES:
         raise ConfigError(
             f"--send code: {folder.absolute()} has {len(sizes):,} files with "
@@ -56,8 +67,16 @@ def _all_in(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if never.isdisjoint(path.relative_to(folder).parts)]
 
 
-def localized(word: str, received: Path) -> str:
-    """Return an argument of the script, with the ``received`` copy of a file that is missing."""
-    option, equals, path = word.rpartition("=")
-    is_received = not os.path.exists(path) and os.path.exists(received / path)  # noqa: PTH110
-    return f"{option}{equals}{received / path}" if path and is_received else word
+def localized(word: str, folders: Iterable[str], received: Path) -> str:
+    """Return an argument of the script, with the ``received`` copy of a file that is missing here.
+
+    ``folders`` are the names of the script's folder on the starting machine.
+    """
+    option, equals, text = word.rpartition("=")
+    path = PurePath(text)
+    for folder in filter(path.is_relative_to, folders):
+        with contextlib.suppress(OSError):  # The word may be too long for a name.
+            copy = received / path.relative_to(folder)
+            if text and not Path(text).exists() and copy.exists():
+                return f"{option}{equals}{copy}"
+    return word

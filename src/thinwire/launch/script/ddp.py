@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -12,7 +13,7 @@ from torch.utils._pytree import tree_leaves
 from thinwire.data_parallel.ddp import compress_ddp
 from thinwire.launch.script.local_steps import ScriptSteps
 from thinwire.launch.script.wrapping import wrap
-from thinwire.settings.config import Config
+from thinwire.settings.config import Config, ConfigError
 
 _TIMEOUT_S = 1800.0  # torch's default
 
@@ -20,28 +21,38 @@ _TIMEOUT_S = 1800.0  # torch's default
 def watch(config: Config, steps: ScriptSteps | None) -> list[str]:
     """Compress each DDP model from now on. Returns a list that gains their class names."""
     models: list[str] = []
+    # Nothing of ours is kept in a model, which the script may copy or pickle.
+    counters = weakref.WeakKeyDictionary[DistributedDataParallel, Any]()
 
     def create(
         init: Callable[..., None], ddp: DistributedDataParallel, *args: Any, **named: Any
     ) -> None:
         init(ddp, *args, **named)
         models.append(type(ddp.module).__name__)
-        if steps is None:
-            counter: Any = compress_ddp(ddp, config.plan.gradients, deadline=_TIMEOUT_S)
-            counter.samples = 0
-        else:
-            counter = steps
+        if steps is not None:
+            counters[ddp] = steps
             steps.follow(ddp.module)
+        elif any(getattr(module, "sparse", False) is True for module in ddp.modules()):
+            raise ConfigError(
+                "sparse gradients can't be compressed in every step; add --parallel.sync-every, or "
+                "leave --gradients out"
+            )
+        else:
+            counters[ddp] = compress_ddp(ddp, config.plan.gradients, deadline=_TIMEOUT_S)
+            counters[ddp].samples = 0
+            getattr(ddp, "_comm_hooks", []).clear()  # DDP's reducer keeps the hook.
 
-        def before_forward(_: Any, args: Any, named: Any) -> None:
-            if torch.is_grad_enabled():
-                counter.samples += _samples_in((args, named))
-            if steps is not None:
-                ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
-
-        ddp.register_forward_pre_hook(before_forward, with_kwargs=True)
+    def forward(
+        compute: Callable[..., Any], ddp: DistributedDataParallel, *args: Any, **named: Any
+    ) -> Any:
+        if torch.is_grad_enabled() and ddp in counters:
+            counters[ddp].samples += _samples_in((args, named))
+        if steps is not None:
+            ddp.require_backward_grad_sync = ddp.require_forward_param_sync = False
+        return compute(ddp, *args, **named)
 
     wrap(DistributedDataParallel, "__init__", create)
+    wrap(DistributedDataParallel, "forward", forward)
     return models
 
 

@@ -11,6 +11,7 @@ from thinwire.launch.hub import CAUSE_S
 from thinwire.launch.recovering_hub import RecoveringHub
 
 _GONE_S = 10.0  # without a connection, after which a machine ends a run that is not elastic
+_WITHOUT_RANK_0 = "the script has ended without rank 0, so nothing that only rank 0 saves is saved"
 _LATE_S = 30.0  # for machines that have joined late to end their scripts too
 
 
@@ -22,6 +23,7 @@ class ScriptHub(RecoveringHub):
     """
 
     began = _ended_at = math.inf
+    _error = ""  # of the script, on a machine without which the run is no success
     _late: frozenset[int] = frozenset()
 
     def _watch_machine(self, slot: int, machine: Guest) -> None:
@@ -31,9 +33,10 @@ class ScriptHub(RecoveringHub):
                 self._fail(1, f"{name} {'has left' if machine.link.ended else 'is gone'}")
             if failure and failure.consequence and time.monotonic() < machine.since + CAUSE_S:
                 return
-        # An error that the first members meet before they train would only repeat itself.
-        is_fatal = failure and (not self._is_elastic or (failure.code == 2 and not slot))
-        if failure and is_fatal:
+        if failure and not (failure.killed or failure.consequence or (slot and self._is_elastic)):
+            self._error = failure.why
+        # A mistake in the script's options would only repeat itself on the other machines.
+        if failure and (not self._is_elastic or (failure.code == 2 and not slot)):
             self._fail(failure.code, f"{machine.host}: {failure.why}")
         super()._watch_machine(slot, machine)
 
@@ -52,7 +55,7 @@ class ScriptHub(RecoveringHub):
 
     def _fail(self, code: int, why: str) -> NoReturn:
         again = "; type the same lines again, and the script resumes if it has a checkpoint"
-        super()._fail(code, why + again * (code == 1 and self._attempt > 0))
+        super()._fail(code, why + again * (code == 1 and self._attempt > 0 and not self._error))
 
     def _go(self, slot: int, follows: bool = False, **orders: Any) -> None:
         self.began, is_late = min(self.began, time.monotonic()), self._quorum.generation > 0
@@ -66,8 +69,10 @@ class ScriptHub(RecoveringHub):
         running = {slot for slot, guest in machines.items() if guest.state is not State.ENDED}
         if not ended or 0 in running or running - self._late:
             return None
+        if self._error:
+            self._fail(1, f"{self._error}; {_WITHOUT_RANK_0}")
         self._ended_at = min(self._ended_at, time.monotonic())
         return None if running and time.monotonic() < self._ended_at + _LATE_S else ended[0]
 
     def _completed(self, result: Guest) -> str:
-        return "the script has ended"
+        return _WITHOUT_RANK_0 if result is not self._slots[0] else "the script has ended"

@@ -128,7 +128,8 @@ class ScriptSteps:
 
         parts = {*map(id, module.modules())}
         nn.modules.module.register_module_forward_pre_hook(before_forward)
-        wrap(nn.Module, "state_dict", before_saving)
+        for name in ("state_dict", "__getstate__"):
+            wrap(nn.Module, name, before_saving)
         wrap(dist, "destroy_process_group", before_destroying)
         register_optimizer_step_pre_hook(self._before_step)
         register_optimizer_step_post_hook(self._after_step)
@@ -237,8 +238,10 @@ class ScriptSteps:
         """Return the outermost learning rate schedulers of the optimizer."""
         found = [one for one in gc.get_objects() if issubclass(type(one), LRScheduler)]
         inner = [part for one in found for part in getattr(one, "_schedulers", ())]
-        own = (one for one in found if getattr(one, "optimizer", None) is self._optimizer)
-        return [one for one in own if one not in inner and hasattr(one, "last_epoch")]
+        outer = (one for one in found if one not in inner and hasattr(one, "last_epoch"))
+        assert self._optimizer is not None
+        # Accelerate gives a scheduler a wrapper of the optimizer, which has the same groups.
+        return [one for one in outer if one.optimizer.param_groups is self._optimizer.param_groups]
 
 
 def _fast_forward(step: int, schedulers: list[LRScheduler], positions: list[int]) -> None:

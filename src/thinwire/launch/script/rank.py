@@ -39,6 +39,8 @@ def run(words: Sequence[str], config: Config, rank: int, client: HubClient) -> N
     """Run a script with its arguments as this ``rank``, and tell the hub what it has sent."""
     _set_environment(config, rank)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if config.json:  # The summary is all that stdout has.
+        os.dup2(2, 1)
     is_elastic = bool(config.parallel.elastic)
     roster = client.join(0) if is_elastic and not client.follows else None
     if not is_elastic:
