@@ -145,12 +145,12 @@ def done(
     return subprocess.CompletedProcess(["thinwire", *words], code, out, err)
 
 
-def as_ranks(run: Callable[[], int | None], count: int, folder: Path, **more: str) -> str:
+def as_ranks(run: Callable[[], int | None], count: int, folder: Path) -> str:
     """What the first of ``count`` processes writes to stdout that begin as torchrun starts them."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     every = {"WORLD_SIZE": str(count), "LOCAL_WORLD_SIZE": str(count), "OMP_NUM_THREADS": "1"}
-    every |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)} | more
+    every |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     with ExitStack() as stack:
         ranks = [
             stack.enter_context(Fork(run, folder, every | {"RANK": rank, "LOCAL_RANK": rank}))

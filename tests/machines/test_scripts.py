@@ -3,6 +3,8 @@
 import json
 import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -30,11 +32,16 @@ optimizer = torch.optim.SGD(ddp.parameters(), 1.0)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
 scheduler.optimizer = copy.copy(optimizer)  # like the wrapper of Accelerate
 for step in range(steps):
-    ddp(torch.full((batch, 1), rank + 1.0)).mean().backward()  # The gradient is rank + 1.
-    optimizer.step(), optimizer.zero_grad(), scheduler.step()
+    x = torch.full((batch, 1), rank + 1.0, requires_grad=True)
+    loss = ddp(x).mean()  # The weight's gradient is rank + 1.
     if pause:
         dist.all_reduce(one := torch.ones(1))
         assert one == dist.get_world_size()
+    loss.backward()
+    optimizer.step(), optimizer.zero_grad(), scheduler.step()
+    if (rank, step) == (0, 7):
+        model.state_dict()  # while the other rank is between its two passes
+    if pause:
         print("step", scheduler.last_epoch, flush=True)
         time.sleep(0 if os.path.exists("../hurry") else pause)
 dist.barrier()
@@ -80,7 +87,11 @@ def under_torchrun(folder, name):
     """Return the arguments of an example, and the weights that it ends with over gloo."""
     (gloo := folder / "gloo").mkdir()
     words = [*pairs_in(folder), "--steps=3"] if name == "dpo.py" else []
-    forks.as_ranks(forks.script(str(EXAMPLES / name), *words), 2, gloo, TORCHELASTIC_RUN_ID="none")
+    line = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    line += ["--local-addr=127.0.0.1", str(EXAMPLES / name), *words]
+    subprocess.run(
+        line, cwd=gloo, env=os.environ | {"OMP_NUM_THREADS": "1"}, check=True, timeout=150
+    )
     return words, load_file(gloo / RESULTS[name])
 
 
@@ -174,9 +185,7 @@ def test_without_local_steps_a_lost_rank_ends_all_with_one_line(cluster):
 
 @pytest.mark.long
 def test_an_error_on_rank_0_is_no_success_though_the_others_finish(cluster, tmp_path):
-    (tmp_path / "first/loop.py").write_text(
-        LOOP.replace("if pause:", "if 1 / (step - 7 + 9 * rank) > 9:")
-    )
+    (tmp_path / "first/loop.py").write_text(LOOP.replace("model.state_dict()  #", "1 / 0  #"))
     machines = (
         cluster.start("loop.py", "--parallel.sync-every=5", "--", "20", "1", "0"),
         cluster.join(),

@@ -10,7 +10,7 @@ from thinwire.launch.guest import Guest, State
 from thinwire.launch.hub import CAUSE_S
 from thinwire.launch.recovering_hub import RecoveringHub
 
-_GONE_S = 10.0  # without a connection, after which a machine ends a run that is not elastic
+_GONE_S = 30.0  # without a connection, after which a machine ends a run that is not elastic
 _WITHOUT_RANK_0 = "the script has ended without rank 0, so nothing that only rank 0 saves is saved"
 _LATE_S = 30.0  # for machines that have joined late to end their scripts too
 
@@ -51,6 +51,8 @@ class ScriptHub(RecoveringHub):
         return self._is_elastic and (slot > 0 or bool(self._quorum.members.keys() - {0}))
 
     def _outlook(self, slot: int, is_machine: bool = True) -> str:
+        if is_machine and self._attempt and not self._is_elastic:
+            return f"waiting up to {min(self._config.pipeline.deadline, _GONE_S):g} s for it"
         return super()._outlook(slot, is_machine=False)
 
     def _fail(self, code: int, why: str) -> NoReturn:

@@ -23,6 +23,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import (
@@ -180,12 +181,21 @@ class ScriptSteps:
             steps = {count for *_, count in votes}
             is_due = _EXCHANGE in reasons or len(steps) > 1 or (_FINISHED in reasons and any(steps))
             if is_due or reasons == {_FINISHED}:
-                with torch.inference_mode(False), torch.no_grad():
+                with torch.inference_mode(False), torch.no_grad(), self._unnoticed():
                     self._exchange(reason == _FINISHED)
             elif reason == _FINISHED and self._world.absences is None:
                 raise LinkError("the script has ended here, but another rank calls a collective")
             if reason != _COLLECTIVE or _EXCHANGE not in reasons:
                 return
+
+    def _unnoticed(self) -> Any:
+        """Return a context that hides changes of the model from autograd.
+
+        Another rank may ask for an exchange while this one is between its forward and backward pass.
+        """
+        assert self._module is not None
+        tensors = (*self._trained.values(), *self._module.buffers())
+        return _unsafe_preserve_version_counter(tuple(x for x in tensors if not x.is_inference()))
 
     def _exchange(self, is_finished: bool) -> None:
         group = self._group

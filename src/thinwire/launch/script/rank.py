@@ -10,6 +10,7 @@ import runpy
 import signal
 import sys
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -109,6 +110,7 @@ def _redirect_groups(world: World) -> None:
         ):
             broadcast(*args, **named)
 
+    warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
     wrap(c10d, "rendezvous", rendezvous)
     wrap(c10d, "_new_process_group_helper", new_group)
     wrap(dist, "broadcast_object_list", broadcast_objects)

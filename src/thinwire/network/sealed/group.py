@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import itertools
+import math
 import queue
 import threading
 import time
@@ -39,6 +40,7 @@ class World:
         absences: None if a lost rank is an error. Otherwise collectives go on without the nodes
             that are gone, and without those whose names are added to this set.
         before_collective: Is called before each collective of all ranks, in the caller's thread.
+        most_s: The longest timeout of a process group, in seconds.
         groups: The process groups, of which torch may hold only the C++ halves.
     """
 
@@ -46,13 +48,13 @@ class World:
         self.node, self.names, self.rank = node, list(names), names.index(node.card.name)
         self.absences = set[str]() if is_tolerant else None
         self.before_collective: Callable[[], None] = lambda: None
-        self.groups: list[SealedGroup] = []
+        self.most_s, self.groups = math.inf, list[SealedGroup]()
         devices = ["cpu", "cuda", "mps", "xpu"]
         dist.Backend.register_backend(BACKEND, self._create, extended_api=True, devices=devices)
 
     def _create(self, options: Any, _: Any) -> SealedGroup:
         members = [self.names[rank] for rank in options.global_ranks_in_group] or self.names
-        seconds = options.timeout.total_seconds()
+        seconds = min(options.timeout.total_seconds(), self.most_s)
         self.groups.append(SealedGroup(self, members, options.group_id, seconds))
         return self.groups[-1]
 
@@ -65,6 +67,7 @@ class World:
 def init_process_group(node: Node, names: Sequence[str], deadline: float) -> None:
     """Make the nodes with these ``names`` the ranks of torch's default group; once in a process."""
     world, timeout = World(node, names), timedelta(seconds=deadline)
+    world.most_s = deadline
     dist.init_process_group(BACKEND, None, timeout, len(names), world.rank, world.store())
 
 
