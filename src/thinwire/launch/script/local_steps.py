@@ -191,7 +191,7 @@ class ScriptSteps:
     def _unnoticed(self) -> Any:
         """Return a context that hides changes of the model from autograd.
 
-        Another rank may ask for an exchange while this one is between its forward and backward pass.
+        Another rank may ask for an exchange between the forward and the backward pass here.
         """
         assert self._module is not None
         tensors = (*self._trained.values(), *self._module.buffers())
