@@ -236,14 +236,11 @@ class Joiner(Member):
         await self.fetch(
             {n: Wanted(below(self.checkpoints, n), size) for n, size in copies.items()}
         )
-        if (
-            self._config.parallel.elastic and self._offer["run"]
-        ):  # so that it gets the same data shard next time
-            run_folder.note(self._folder, slot=orders["slot"])
+        if self._config.parallel.elastic and self._offer["run"]:
+            run_folder.note(self._folder, slot=orders["slot"])  # for the same data shard next time
         offer = {name: self._offer[name] for name in ("script", "revision", "has_own_head")}
-        with Workers(
-            self._config, machine=int(orders["slot"]), is_script=bool(offer["script"])
-        ) as workers:
+        slot, is_script = int(orders["slot"]), bool(offer["script"])
+        with Workers(self._config, machine=slot, is_script=is_script) as workers:
             await self._run(
                 workers,
                 orders,

@@ -22,6 +22,7 @@ from torch.distributed import distributed_c10d as c10d
 from thinwire.counters import LinkCounters
 from thinwire.errors import LinkError
 from thinwire.launch.hub_client import HubClient
+from thinwire.launch.messages import say
 from thinwire.launch.script import checks, ddp
 from thinwire.launch.script.local_steps import ScriptSteps
 from thinwire.launch.script.wrapping import wrap
@@ -44,14 +45,12 @@ def run(words: Sequence[str], config: Config, rank: int, client: HubClient) -> N
         os.dup2(2, 1)
     is_elastic = bool(config.parallel.elastic)
     roster = client.join(0) if is_elastic and not client.follows else None
-    if not is_elastic:
-        names = client.names()
-    else:
-        is_founder = roster is not None and roster.is_first
-        present = (
-            client.names_in(roster) if roster and is_founder else {rank: client.node.card.name}
-        )
+    if is_elastic:
+        present = client.names_in(roster) if roster and roster.is_first else {}
+        present[rank] = client.node.card.name
         names = [present.get(other, f"absent-{other}") for other in range(config.processes)]
+    else:
+        names = client.names()
     world = World(client.node, names, is_tolerant=is_elastic)
     _redirect_groups(world)
     counters = _collect_counters()
@@ -66,14 +65,10 @@ def run(words: Sequence[str], config: Config, rank: int, client: HubClient) -> N
     for group in world.groups:
         group.shutdown()
     if rank == 0 and not world.groups:
-        _note(f"{script.name} has not used torch.distributed, so each process has run alone")
+        say(f"note: {script.name} has not used torch.distributed, so each process has run alone")
     elif rank == 0 and models == []:
-        _note(f"{script.name} has made no DistributedDataParallel, so nothing was compressed")
+        say(f"note: {script.name} has made no DDP model, so nothing was compressed")
     client.report_kinds(_kinds(world, counters, steps))
-
-
-def _note(line: str) -> None:
-    print(f"thinwire: note: {line}", file=sys.stderr)
 
 
 def _set_environment(config: Config, rank: int) -> None:
@@ -103,11 +98,8 @@ def _redirect_groups(world: World) -> None:
     def broadcast_objects(broadcast: Callable[..., None], *args: Any, **named: Any) -> None:
         source = inspect.signature(broadcast).bind(*args, **named).arguments.get("src") or 0
         # From an absent rank, torch would unpickle a buffer that nobody has filled.
-        if (
-            world.absences is None
-            or source == world.rank
-            or not world.node.gone(world.names[source])
-        ):
+        is_absent = source != world.rank and world.node.gone(world.names[source])
+        if world.absences is None or not is_absent:
             broadcast(*args, **named)
 
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
