@@ -348,8 +348,12 @@ def _inputs(config: Config, request: StartRequest, scratch: Path) -> dict[str, A
         if sources[place].is_sent:
             sources[place] = sources[place]._replace(by_stage=True)
             stages = packing.plan(config, next(iter(sources[place].roots)), has_own_head, scratch)
+    settings, here = by_name.values_of(config), f"{Path.cwd()}{os.sep}"
+    for name in ("data.path", "data.validation") if config.data.own else ():
+        if isinstance(path := settings[name], str):  # A resumed run has absolute paths.
+            settings[name] = path.replace(here, "")
     return {
-        "settings": by_name.values_of(config),
+        "settings": settings,
         "sources": sources,
         "has_own_head": has_own_head,
         "stages": stages,
