@@ -94,9 +94,7 @@ class CompressedDDP(Averages):
             self._gradients, self._n_buckets = {}, 0
             self._scale = float(self._scale_of())
             if self.samples is not None:
-                total = sum(averager.peers.tell(self.samples)())
-                self._weight = self.samples * averager.peers.size / total if total else 1.0
-                self.samples = 0
+                self._weight, self.samples = averager.peers.weight_of(self.samples), 0
         self._waiting.append((bucket, future))
         if bucket.buffer().is_sparse:
             raise ValueError(

@@ -368,8 +368,7 @@ class LocalSteps(Averages):
     def _averaged(self, fragment: int | None, samples: float, message: Any = None) -> Averaged:
         def once() -> Averaged:
             if self._weighted:
-                total = sum(self.peers.tell(samples)())
-                self._weight = samples * self.peers.size / total if total else 1.0
+                self._weight = self.peers.weight_of(samples)
             return self._averager.average(self._sent, message, fragment)
 
         averaged = self.peers.attempt(once)

@@ -101,12 +101,7 @@ def _for_start(config: Config, nodes: int, say: Callable[[str], None]) -> Config
     if config.compare:
         raise ConfigError("--compare is for thinwire train")
     if config.nprocs is not None:
-        counts = counts_of(config.nprocs, "nprocs")
-        if len(counts) != nodes or config.nproc or max(counts) > PROCESSES.most:
-            raise ConfigError(
-                f"--nprocs {config.nprocs}: write one number of processes for each machine, of "
-                f"which there are {nodes}, and leave --nproc out"
-            )
+        counts = checked_nprocs(config, nodes)
         if len({*counts}) == 1:
             config = dataclasses.replace(config, nproc=counts[0], nprocs=None)
     parallel = config.parallel
@@ -123,6 +118,18 @@ def _for_start(config: Config, nodes: int, say: Callable[[str], None]) -> Config
             say(f"training is not elastic, because of {obstacle}: it waits for a lost machine")
             return rigid
     return _on_machines(config, nodes, elastic=False if parallel.data > 1 else None)
+
+
+def checked_nprocs(config: Config, nodes: int) -> tuple[int, ...]:
+    """Return the processes that ``nprocs`` gives each of so many machines. Raises ConfigError."""
+    assert config.nprocs is not None
+    counts = counts_of(config.nprocs, "nprocs")
+    if len(counts) != nodes or config.nproc or max(counts) > PROCESSES.most:
+        raise ConfigError(
+            f"--nprocs {config.nprocs}: write one number of processes for each machine, of "
+            f"which there are {nodes}, and leave --nproc out"
+        )
+    return counts
 
 
 def _machine_slots(config: Config, nodes: int) -> int:

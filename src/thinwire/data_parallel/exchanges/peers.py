@@ -112,6 +112,11 @@ class Peers:
             setup.send(other, [section], 0, train)
         return lambda: self._receive_values(value, setup)
 
+    def weight_of(self, samples: float) -> float:
+        """Return this rank's factor in a mean that is weighted by ``samples`` (collective)."""
+        total = sum(self.tell(samples)())
+        return samples * self.size / total if total else 1.0
+
     def _receive_values(self, value: Any, setup: Round) -> list[Any]:
         """Receive the other ranks' values in a round in which this rank has sent ``value``."""
         values = {self.rank: value}

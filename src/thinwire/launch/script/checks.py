@@ -11,8 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from thinwire.resolving import replication
+from thinwire.resolving.resolve import checked_nprocs
 from thinwire.settings import by_name
-from thinwire.settings.config import BY_REPLICAS, Config, ConfigError, counts_of
+from thinwire.settings.config import BY_REPLICAS, Config, ConfigError
 
 #: The settings that have an effect on a script.
 _USED = (
@@ -44,11 +45,8 @@ def resolved(config: Config, nodes: int, say: Callable[[str], None]) -> Config:
         config
     ):
         say(f"note: --{unused[0]} has no effect on a script, whose own options follow after --")
-    if config.nprocs and (len(counts_of(config.nprocs, "nprocs")) != nodes or config.nproc):
-        raise ConfigError(
-            f"--nprocs {config.nprocs}: write one number of processes for each machine, of which "
-            f"there are {nodes}, and leave --nproc out"
-        )
+    if config.nprocs is not None:
+        checked_nprocs(config, nodes)
     may_be_elastic = parallel.sync_every is not None and config.nprocs is None
     if parallel.elastic and not may_be_elastic:
         raise ConfigError("a script is elastic only with --parallel.sync-every, without --nprocs")
