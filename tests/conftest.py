@@ -2,6 +2,7 @@
 the machine to themselves, where several processes run them."""
 
 import fcntl
+import os
 import signal
 import sys
 from collections.abc import Generator, Iterator
@@ -15,7 +16,9 @@ import thinwire.optimizers  # noqa: F401  registers what is built in, as all bel
 from tests.distributed.pool import Pool
 from thinwire import plugins, spec
 
-# as in the workers: reductions depend on the number of threads, and cores are shared
+# Reductions depend on the number of threads, and threads that spin on shared cores make a step many
+# times slower. The processes that tests start inherit the variable.
+os.environ["OMP_NUM_THREADS"] = "1"
 torch.set_num_threads(1)
 
 # nor does it say anything of the code how long an example took
