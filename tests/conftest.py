@@ -34,6 +34,18 @@ ALONE = (
 )
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", default="0/1", help="K/N: run every Nth test, from test K on")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    first, count = map(int, config.getoption("--shard").split("/"))
+    if others := [item for place, item in enumerate(items) if place % count != first % count]:
+        config.hook.pytest_deselected(items=others)
+        items[:] = items[first % count :: count]
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Let a test of ``ALONE`` wait until no other runs, and others wait for its end.
