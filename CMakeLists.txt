@@ -9,7 +9,7 @@ option(THINWIRE_SANITIZE "Build for the address and undefined-behaviour sanitize
 if(NOT CMAKE_BUILD_TYPE AND NOT CMAKE_CONFIGURATION_TYPES)
   set(CMAKE_BUILD_TYPE Release)
 endif()
-# Loops that matter are vectorized by hand: -O3 would double the time to compile, for nothing.
+# Loops that matter are vectorized by hand, except in linear.cpp: -O3 would double the time to compile.
 set(CMAKE_CXX_FLAGS_RELEASE "-O2 -DNDEBUG")
 set(CMAKE_CXX_STANDARD 17)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
@@ -75,10 +75,11 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "^(x86_64|AMD64|amd64)$" AND CMAKE_SIZEOF_VOID
 endif()
 
 # baseline comes first: of functions that several levels emit, the linker keeps the first, which
-# has to run on any machine. Two files a level, so that two cores share the work.
+# has to run on any machine. Several files a level, so that cores share the work.
 set(objects "")
+set_source_files_properties(${csrc}/linear.cpp PROPERTIES COMPILE_OPTIONS $<$<CONFIG:Release>:-O3>)
 foreach(level IN LISTS levels)
-  add_library(kernels_${level} OBJECT ${csrc}/kernels.cpp ${csrc}/others.cpp)
+  add_library(kernels_${level} OBJECT ${csrc}/kernels.cpp ${csrc}/others.cpp ${csrc}/linear.cpp)
   target_compile_definitions(kernels_${level} PRIVATE TW_LEVEL=${level})
   target_compile_options(kernels_${level} PRIVATE ${flags_${level}})
   target_link_libraries(kernels_${level} PRIVATE flags Threads::Threads)

@@ -1,6 +1,7 @@
 """Replicas that hardly talk: loss and bytes of SparseLoCo and of gossip, and time over a slow link.
 
     python -m benchmarks.rare_exchanges loss      # a GPT of 137,000 parameters; ten minutes
+    python -m benchmarks.rare_exchanges few-rounds    # ten rounds on three texts; three minutes
     python -m benchmarks.rare_exchanges gossip    # eight replicas on Fashion-MNIST; as long
     sudo .venv/bin/python -m benchmarks.rare_exchanges time    # 19 million, shaped; as long
 
@@ -25,20 +26,32 @@ SMALL = "--model.layers 2 --model.dim 64 --model.context 64 --train.batch 8 --tr
 LARGE = "--model.layers 6 --model.dim 512 --model.heads 8 --train.batch 2 --train.lr 2e-4"
 LARGE += " --model.context 64 --data.validation 0.02 --parallel.data 2"
 IMAGES = "--model.kind resnet8 --data.path /usr/share/datasets/fashion-mnist --train.samples 8192"
+FOUR_BITS = "ef(int4:symmetric)"
+SHORT = f"{SMALL} --parallel.data 2 --parallel.sync-every 20 --steps 200"
 SPARSE = f"{LARGE} {LOCAL} --gradients sparseloco"
 #: The options of each run, and the Mbit/s to which its link is shaped, if at all.
 RUNS = {
     "loss": [
         (f"{SMALL} {LOCAL} --steps 960 --parallel.data {n} --train.seed {s} --gradients {g}", 0)
-        for gradients in (("ef(int4:symmetric)", "sparseloco"), ("sparseloco:0.015625",))
-        for n in (2, 4)
         for s in range(3)
-        for g in gradients
+        for n in (2, 4, 8)
+        for g in (FOUR_BITS, "sparseloco")
+    ],
+    "few-rounds": [
+        (f"{SHORT} --data.path {text} --gradients {gradients}", 0)
+        for text in ("docs", "src/thinwire/codecs", "/usr/share/common-licenses")
+        for gradients in (FOUR_BITS, "sparseloco", "sparseloco:0.25")
     ],
     "gossip": [
-        (f"{IMAGES} --parallel.data 8 --train.seed {seed} --gradients {gradients}", 0)
-        for seed in range(3)
-        for gradients in ("raw", "powergossip:ring")
+        *(
+            (f"{IMAGES} --parallel.data 8 --train.seed {seed} --gradients {gradients}", 0)
+            for seed in range(3)
+            for gradients in ("raw", "powergossip:ring")
+        ),
+        *(
+            (f"{IMAGES} --parallel.data 8 --train.seed 0 --gradients {gradients}", 0)
+            for gradients in ("choco(sign,gamma=0.45)", "choco(topk:0.01,gamma=0.04)")
+        ),
     ],
     "time": [
         (f"{LARGE} --steps 150", 100),

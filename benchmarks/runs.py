@@ -32,7 +32,7 @@ def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
 
 
 def train_shaped(
-    words: list[str], count: int, mbit: float, latency: float = 0.0
+    words: list[str], count: int, mbit: float, latency: float = 0.0, every: bool = False
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Like ``train``, with a rank on each of ``count`` hosts of a shaped network. Needs root."""
     with contextlib.ExitStack() as stack:
@@ -48,7 +48,7 @@ def train_shaped(
         ]
         if any(process.wait() for process in processes):
             raise SystemExit(1)
-        return read_run(out)
+        return read_run(out, every)
 
 
 def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
@@ -63,10 +63,10 @@ def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
     }
 
 
-def read_run(folder: Path) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """(summary, the records of its steps) of a complete run."""
+def read_run(folder: Path, every: bool = False) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """(summary, the records of its steps or ``every`` record) of a complete run."""
     records = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
-    steps = [record for record in records if "step_ms" in record]
+    steps = [record for record in records if every or "step_ms" in record]
     return json.loads((folder / "summary.json").read_text()), steps
 
 

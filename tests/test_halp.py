@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from benchmarks.halp import FOUR_BITS, Regression, replica, zeros
+from benchmarks.halp.floors import FOUR_BITS, Regression, replica, zeros
 from tests.distributed import runs
 from thinwire.data_parallel.averager import seed_of
 from thinwire.optim import HALP, LPSGD, LPSVRG, SVRG, Centred

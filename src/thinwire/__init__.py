@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from thinwire.data_parallel import LocalSteps as LocalSteps
     from thinwire.data_parallel import compress_ddp as compress_ddp
     from thinwire.data_parallel import compress_fsdp as compress_fsdp
+    from thinwire.data_parallel.components import pca as pca
     from thinwire.data_parallel.exchanges import register_exchange as register_exchange
     from thinwire.data_parallel.trainer import compress_trainer as compress_trainer
     from thinwire.errors import EngineError as EngineError
@@ -94,6 +95,7 @@ _HOMES = {
         "compress_ddp",
         "compress_fsdp",
     ),
+    "thinwire.data_parallel.components": ("pca",),
     "thinwire.data_parallel.exchanges": ("register_exchange",),
     "thinwire.data.formats": ("register_format",),
     "thinwire.errors": (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 
 import pytest
 import torch
@@ -11,11 +11,7 @@ from torch import Tensor
 from thinwire.check.ranks import together
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, PowerSGD, exchange
-from thinwire.data_parallel.exchanges.power_iteration import (
-    PowerIteration,
-    stochastic,
-    variance_reduced,
-)
+from thinwire.data_parallel.exchanges.power_iteration import PowerIteration
 from thinwire.errors import SpecError
 from thinwire.network import Transport
 
@@ -165,35 +161,3 @@ def test_nothing_of_momentum_outlives_a_step_or_a_change_of_rank() -> None:
         return set(averager.state_dict())
 
     assert together(work, ranks=2)[0] == {"steps", "spec", "q.matrix", "worker.matrix"}
-
-
-def estimates(count: int, noise: float, seed: int) -> Iterator[Callable[[Tensor], Tensor]]:
-    """Products by estimates of a diagonal matrix whose first eigenvalue is 1 and second 0.95."""
-    for step in range(count):
-        error = noise * normal(50, 50, seed=1000 * seed + step)
-        yield lambda x, error=error: VALUES * x + (error + error.t()) @ x
-
-
-VALUES = torch.cat([torch.ones(1), torch.linspace(0.95, 0, 49)]).double()
-START = normal(50, seed=4)
-
-
-def off(w: Tensor) -> float:
-    """How far a vector is from the first eigenvector."""
-    return float(w[1:].norm() / w.norm())
-
-
-def test_the_stochastic_form_gains_by_momentum_while_noise_is_small() -> None:
-    plain, faster = (
-        off(stochastic(estimates(60, 1e-7, seed=1), START, momentum))
-        for momentum in (0.0, 0.95**2 / 4)
-    )
-    assert faster < 1e-4 < 0.01 * plain
-
-
-def test_the_variance_reduced_form_converges_where_batches_alone_do_not() -> None:
-    momentum = 0.95**2 / 4
-    noisy = off(stochastic(estimates(100, 3e-3, seed=1), START, momentum))
-    epochs = (estimates(10, 3e-3, seed) for seed in range(10))
-    reduced = off(variance_reduced(lambda x: VALUES * x, epochs, START, momentum))
-    assert reduced < 1e-3 * noisy

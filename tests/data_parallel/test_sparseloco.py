@@ -94,3 +94,58 @@ def test_what_is_left_out_of_a_spec_is_that_of_sparseloco() -> None:
     assert exchange("sparseloco:0.02") == exchange("sparseloco:0.02/sign2")
     local = exchange("local(sparseloco,every=30)")
     assert (local.lr, local.momentum) == exchange("sparseloco").outer
+
+
+def exchanged(spec, ranks, tensors, steps=1, saved=None):
+    """Each rank's last means, bytes and state, after steps on ``tensors(rank)``."""
+
+    def work(rank, transport):
+        peers, own = Peers(transport, deadline=60), tensors(rank)
+        averager = Averager([(str(n), x) for n, x in enumerate(own)], peers, exchange(spec))
+        if saved:
+            averager.load_state_dict(saved[rank])
+        for _ in range(steps):
+            means = averager.average(lambda n: own[n].view(-1)).means
+            averager.settle(True)
+        return means, peers.counters.training.bytes, averager.state_dict()
+
+    return zip(*together(work, ranks), strict=True)
+
+
+def normal(*shapes):
+    return lambda rank: [
+        torch.randn(shape, generator=torch.Generator().manual_seed(rank)) for shape in shapes
+    ]
+
+
+@pytest.mark.parametrize("ranks", [4, 8])
+def test_more_replicas_still_send_a_seventh_of_four_bits_and_agree(ranks):
+    tensors = normal((64, 4096), (300,))
+    means, sparse, _ = exchanged("sparseloco", ranks, tensors)
+    assert 7 * sum(sparse) < sum([*exchanged("ef(int4:symmetric)", ranks, tensors)][1])
+    assert all(torch.equal(torch.cat(other), torch.cat(means[0])) for other in means)
+
+
+def test_what_does_not_fit_the_mean_is_sent_on_later():
+    learned = [
+        rows(*(size * (row == rank) for row in range(8)))
+        for rank, size in enumerate((2.0, 8.0, 1.0))
+    ]
+    spec = "sparseloco:0.125/bf16"
+    means, _, saved = exchanged(spec, 3, lambda rank: [learned[rank]])
+    assert torch.equal(means[0][0].view(SHAPE), learned[1])
+    means, _, _ = exchanged(spec, 3, lambda rank: [torch.zeros(SHAPE)], saved=saved)
+    assert torch.equal(means[0][0].view(SHAPE), 0.25 * learned[0])
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_matrices_that_end_within_a_chunk_resume_to_the_bit_and_from_earlier_states(ranks):
+    tensors = normal((50, 100), (30,))
+    whole, *_ = exchanged("sparseloco", ranks, tensors, 3)
+    *_, saved = exchanged("sparseloco", ranks, tensors, 2)
+    resumed, *_ = exchanged("sparseloco", ranks, tensors, saved=saved)
+    assert torch.equal(resumed[0][0], whole[0][0])
+    earlier = [{n: x for n, x in one.items() if not n.startswith("server.")} for one in saved]
+    earlier = [one | {"worker.0": one["worker.0"][4096:]} for one in earlier]
+    resumed, *_ = exchanged("sparseloco", ranks, tensors, saved=earlier)
+    assert torch.cosine_similarity(resumed[0][0][4096:], whole[0][0][4096:], 0) > 0.5

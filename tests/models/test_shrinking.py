@@ -9,6 +9,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import thinwire as tw
 from tests.models import families
+from thinwire.models.shrinking.rates import stepwise_order
 from thinwire.tasks.vision.resnet import ResNetStage
 
 
@@ -77,6 +78,15 @@ def test_a_tied_head_is_named_and_the_rest_is_pruned(name, caplog):
     assert "not shrunk: lm_head: its weight is tied" in caplog.text
     assert all(".mlp." in layer for layer in shrunk.layout)
     assert shrunk.after.flops / shrunk.before.flops == pytest.approx(0.7, rel=0.01)
+
+
+def test_the_stepwise_choice_drops_a_channel_whose_components_have_gone():
+    # Ten channels share one strong component. The last is larger than each, but has two weak ones.
+    matrix = torch.zeros(3, 11, 2)
+    matrix[0, :10, 0] = 1
+    matrix[1:, 10] = 0.8 * torch.eye(2)
+    assert matrix.square().sum((0, 2)).argmax() == 10
+    assert stepwise_order(matrix.flatten(1), 11)[-1] == 10
 
 
 def test_a_layer_whose_weight_is_read_stays():

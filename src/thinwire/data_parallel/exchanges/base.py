@@ -244,9 +244,15 @@ class Averaging(ABC):
 
 
 class Residual:
-    """Error feedback: what coding has lost, in one buffer of ``dtype`` for each of ``lengths``."""
+    """Error feedback: what coding has lost, in one buffer of ``dtype`` for each of ``lengths``.
 
-    def __init__(self, lengths: Sequence[int], dtype: torch.dtype, device: torch.device) -> None:
+    It is multiplied by ``decay`` in each step.
+    """
+
+    def __init__(
+        self, lengths: Sequence[int], dtype: torch.dtype, device: torch.device, decay: float = 1.0
+    ) -> None:
+        self._decay = decay
         self.buffers = [torch.zeros(n, dtype=dtype, device=device) for n in lengths]
         self._next: list[Tensor] | None = None
 
@@ -258,6 +264,8 @@ class Residual:
     def propose(self, buffers: Sequence[Tensor]) -> None:
         """Set the residual that ``commit`` will apply; ``buffers`` may be kept without a copy."""
         dtype = self.buffers[0].dtype if self.buffers else torch.float32
+        if self._decay != 1:
+            buffers = [buffer * self._decay for buffer in buffers]
         self._next = [buffer.to(dtype) for buffer in buffers]
 
     def retain(self, index: int, where: slice) -> None:

@@ -13,9 +13,7 @@ What all ranks need alike is summed in a fixed order, so that it has the same bi
 
 from __future__ import annotations
 
-import functools
 import math
-from collections.abc import Callable, Iterable
 
 import torch
 from torch import Tensor
@@ -71,53 +69,6 @@ class PowerIteration:
         beta = (square if self._spare else _SURE * square) ** 2 / 4
         mantissa, exponent = math.frexp(beta)  # a library's last bits may differ between ranks
         return math.ldexp(math.floor(mantissa * 4096) / 4096, exponent)
-
-
-def stochastic(
-    batches: Iterable[Callable[[Tensor], Tensor]], start: Tensor, momentum: float = 0.0
-) -> Tensor:
-    """Return a unit vector near the dominant eigenvector of a symmetric matrix A.
-
-    Each of ``batches`` multiplies a vector by an estimate of A. Momentum speeds it up only while
-    their variance is small.
-    """
-    w: Tensor = start / start.norm()
-    before = torch.zeros_like(w)
-    for times in batches:
-        following = times(w) - momentum * before
-        size = following.norm()  # both are scaled alike
-        w, before = following / size, w / size
-    return w
-
-
-def variance_reduced(
-    whole: Callable[[Tensor], Tensor],
-    epochs: Iterable[Iterable[Callable[[Tensor], Tensor]]],
-    start: Tensor,
-    momentum: float = 0.0,
-) -> Tensor:
-    """Return what ``stochastic`` does, to any precision.
-
-    Each of ``epochs`` begins with an exact product by A, from ``whole``. Its batches then only
-    estimate the product with what has changed since.
-    """
-    w: Tensor = start / start.norm()
-    for batches in epochs:
-        corrected = functools.partial(_corrected, anchor=w, exact=whole(w))
-        w = stochastic(map(corrected, batches), w, momentum)
-    return w
-
-
-def _corrected(
-    times: Callable[[Tensor], Tensor], anchor: Tensor, exact: Tensor
-) -> Callable[[Tensor], Tensor]:
-    """Return ``times`` with the ``exact`` product of what a vector has along ``anchor``."""
-
-    def multiply(x: Tensor) -> Tensor:
-        along = anchor @ x
-        return times(x - along * anchor) + along * exact
-
-    return multiply
 
 
 def random_factor(shape: tuple[int, ...], number: int, draw: int) -> Tensor:

@@ -37,6 +37,7 @@ from thinwire.data_parallel.exchanges.coding import (
     summed,
     with_presence,
 )
+from thinwire.data_parallel.exchanges.layout import Layout
 from thinwire.data_parallel.exchanges.peers import Peers, Round
 from thinwire.frame import Section
 
@@ -57,29 +58,39 @@ EXACT = Requantized(codec("raw"))
 
 class RequantizedAveraging(Averaging):
     """One rank's residuals for a bucket: worker residuals for all of it, and the server residual
-    for the part that this rank averages."""
+    for the part that this rank averages.
+
+    ``chunk``: the size of the chunks within which the codec selects, if it does. ``decay``: the
+    factors of the worker and the server residual in each step. ``by_senders``: average a value
+    over the ranks that have sent it, not over all.
+    """
 
     def __init__(
         self,
-        exchange: Requantized,
+        exchange: Coded,
         members: Sequence[Member],
         dtype: torch.dtype,
         device: torch.device,
         peers: Peers,
         first_round: int = 1,
+        chunk: int | None = None,
+        decay: tuple[float, float] = (1.0, 1.0),
+        by_senders: bool = False,
     ) -> None:
         super().__init__(members, dtype, device, peers)
-        self._first = first_round
+        self._first, self._by_senders = first_round, by_senders
         sizes, numbers = [m.numel for m in members], [m.number for m in members]
         self._layout = laid_out(exchange.codec, sizes, numbers, peers.size)
+        if chunk is not None:
+            self._layout = Layout(sizes, numbers, peers.size, chunk, chunked=True)
         lengths = self._layout.lengths
         self._codings = [BlockCoding(exchange.codec, blocks) for blocks in self._layout.blocks]
         self._worker: Residual | None = None
         self._server: Residual | None = None
         if exchange.residual:
             residual_dtype = RESIDUALS[exchange.residual] or dtype
-            self._worker = Residual(lengths, residual_dtype, device)
-            self._server = Residual([lengths[peers.rank]], residual_dtype, device)
+            self._worker = Residual(lengths, residual_dtype, device, decay[0])
+            self._server = Residual([lengths[peers.rank]], residual_dtype, device, decay[1])
 
     def average(self, tensors: Sequence[Tensor | None], call: Call) -> Steps:
         sizes = [coding.max_nbytes(self.dtype) for coding in self._codings]
@@ -91,7 +102,12 @@ class RequantizedAveraging(Averaging):
         yield
         own_coding = self._codings[self.peers.rank]
         like = torch.empty(own_coding.length, dtype=self.dtype, device=self.device)
-        total, present_anywhere = summed(own_coding, own_sections, present, like, scattering)
+        senders = torch.zeros_like(like) if self._by_senders else None
+        total, present_anywhere = summed(
+            own_coding, own_sections, present, like, scattering, senders
+        )
+        if total is not None:
+            total.div_(self.peers.size if senders is None else senders.clamp_(min=1))
         absent = [index for index, is_present in enumerate(present_anywhere) if not is_present]
         mean = None if total is None else self._encode_mean(total, absent, call.seed)
         for other in self.peers.others:
@@ -123,15 +139,13 @@ class RequantizedAveraging(Averaging):
         self._propose(self._worker, parts, coded, ranks, absent)
         return coded[self.peers.rank]
 
-    def _encode_mean(self, total: Tensor, absent: Sequence[int], seed: int) -> list[Section] | None:
-        """Encode the mean of this rank's part, of which ``total`` is the sum; None if it is not
-        finite."""
+    def _encode_mean(self, mean: Tensor, absent: Sequence[int], seed: int) -> list[Section] | None:
+        """Encode the mean of this rank's part; None if it is not finite."""
         rank = self.peers.rank
-        total.div_(self.peers.size)
-        self._add(self._server, [total], [rank], absent)
-        sections = self._codings[rank].encode(total, seed ^ 1)
+        self._add(self._server, [mean], [rank], absent)
+        sections = self._codings[rank].encode(mean, seed ^ 1)
         if sections is not None:
-            self._propose(self._server, [total], [sections], [rank], absent)
+            self._propose(self._server, [mean], [sections], [rank], absent)
         return sections
 
     def _add(

@@ -9,7 +9,7 @@ Descent". Among n ranks, each sends (n - 1) times its coded bytes.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -65,13 +65,13 @@ class SparseAveraging(Averaging):
         super().__init__(members, dtype, device, peers)
         self.codec = exchange.codec  # may change from step to step
         self.sent: list[Section] | None = None  # in the last step
-        self._decay, self._by_senders = decay, by_senders
+        self._by_senders = by_senders
         sizes, numbers = [m.numel for m in members], [m.number for m in members]
         self.layout = Layout(sizes, numbers, 1, group, chunked=group > 1)
         self._residual: Residual | None = None
         if exchange.residual:
             residual_dtype = RESIDUALS[exchange.residual] or dtype
-            self._residual = Residual(self.layout.lengths, residual_dtype, device)
+            self._residual = Residual(self.layout.lengths, residual_dtype, device, decay)
 
     def average(self, tensors: Sequence[Tensor | None], call: Call) -> Steps:
         peers = self.peers
@@ -90,7 +90,7 @@ class SparseAveraging(Averaging):
             sent_values = coding.values if sections else 0
             gathering.send(other, with_presence(sections, present), sent_values)
         if sections is not None and self._residual is not None:
-            self._residual.propose([coding.take_out(values, sections).mul_(self._decay)])
+            self._residual.propose([coding.take_out(values, sections)])
             for where in self.layout.of(absent, 0):
                 self._residual.retain(0, where)
         yield
@@ -120,7 +120,12 @@ class SparseAveraging(Averaging):
         if self._residual is None:
             return {}
         (buffer,) = self._residual.buffers
-        (spans,) = self.layout.spans
-        residuals = {m.name: buffer.new_empty(0) for m in self.members}
-        residuals |= {self.members[span.tensor].name: buffer[span.here] for span in spans}
-        return {f"worker.{name}": x for name, x in residuals.items()}
+        whole = [buffer.new_empty(m.numel) for m in self.members]
+        self.layout.scatter([buffer], whole)
+        return {f"worker.{m.name}": x for m, x in zip(self.members, whole, strict=True)}
+
+    def _take(self, state: Mapping[str, Tensor]) -> None:
+        if self._residual is not None:
+            (old,) = self._residual.buffers
+            whole = [state[f"worker.{m.name}"].to(old.device) for m in self.members]
+            self._residual.buffers = self.layout.gather(whole, old.dtype, old.device)

@@ -7,6 +7,9 @@ value is averaged over the replicas that have sent it, so that one which few sen
 size. Of vectors, such as biases and norms, every sign is sent: in float32 they would be a third of
 a small model's message.
 
+Two replicas send each other all that they have chosen. From three on, each averages some of the
+chunks and sends the same share of that mean on, so that a replica's bytes at most double.
+
 The paper has decay 0.95 and a plain outer step. Runs of some dozen rounds then end about 0.05 above
 DiLoCo; with a shorter memory and some outer momentum they end beside it.
 """
@@ -14,20 +17,25 @@ DiLoCo; with a shorter memory and some outer momentum they end beside it.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
+from torch import Tensor
 
 from thinwire.codecs import codec
 from thinwire.codecs.sparsity import canonical
-from thinwire.data_parallel.exchanges.base import Exchange, Member
+from thinwire.data_parallel.exchanges.base import Averaging, Exchange, Member
 from thinwire.data_parallel.exchanges.mixed import MixedAveraging
 from thinwire.data_parallel.exchanges.peers import Peers
+from thinwire.data_parallel.exchanges.requantized import RequantizedAveraging
 from thinwire.data_parallel.exchanges.sparse import Sparse, SparseAveraging
 from thinwire.errors import SpecError
 from thinwire.spec import register
 
 _CHUNK = 4096
+#: The decay of what a rank leaves out of the mean that it sends on. This has waited in the workers'
+#: residuals already; with their decay, eight replicas end 0.05 higher.
+_SECOND_DECAY = 0.25
 
 
 @register("exchange", "sparseloco")
@@ -61,7 +69,7 @@ class SparseLoCo(Exchange):
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
     ) -> MixedAveraging:
         choice = [int(len(member.shape) < 2) for member in members]
-        return MixedAveraging([self.sparse, self.dense], choice, members, dtype, device, peers)
+        return _Both([self.sparse, self.dense], choice, members, dtype, device, peers)
 
     def nbytes(self, shape: Sequence[int]) -> int:
         return (self.dense if len(shape) < 2 else self.sparse).nbytes(shape)
@@ -69,14 +77,37 @@ class SparseLoCo(Exchange):
 
 @dataclasses.dataclass(frozen=True)
 class DecayingSparse(Sparse):
-    """A sparse all-gather whose residuals decay, and whose means are those of the senders."""
+    """A sparse exchange whose residuals decay, and whose means are those of the senders."""
 
     decay: float = 1.0
     chunk: int = 1
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
-    ) -> SparseAveraging:
-        return SparseAveraging(
-            self, members, dtype, device, peers, self.chunk, decay=self.decay, by_senders=True
-        )
+    ) -> Averaging:
+        arguments = self, members, dtype, device, peers
+        if peers.size <= 2:
+            return SparseAveraging(*arguments, self.chunk, decay=self.decay, by_senders=True)
+        decay = self.decay, _SECOND_DECAY
+        return RequantizedAveraging(*arguments, chunk=_CHUNK, decay=decay, by_senders=True)
+
+
+class _Both(MixedAveraging):
+    """The exchanges of matrices and of vectors."""
+
+    def load(self, state: Mapping[str, Tensor]) -> None:
+        """Also read earlier versions' states, with zeros for the residuals that they lack.
+
+        They have no server residuals, and of a matrix that ends within a chunk only that chunk.
+        """
+        own = self.state()
+        filled = {
+            name: torch.zeros_like(x) for name, x in own.items() if name.startswith("server.")
+        }
+        if filled.keys() & state.keys():
+            filled = {}
+        for name in own.keys() & state.keys():
+            rest = own[name].numel() % _CHUNK
+            if name.startswith("worker.") and rest and state[name].shape == (rest,):
+                filled[name] = torch.nn.functional.pad(state[name], (len(own[name]) - rest, 0))
+        super().load({**state, **filled})

@@ -111,18 +111,19 @@ def collaborative_compress(
     run = functools.partial(loss, work.requires_grad_(), sample[0])
     left = channels.refusals(work, run, [keep] if isinstance(keep, str) else keep)
     _warn(left)
-    scored, flops = _scored(work, sample, loss, left)
+    scored, flops = _scored(work, sample, loss, left, stepwise=method == "both")
     advance(0.45)
     results, target = [], budget * before.flops
-    for way in METHODS if method == "both" else [method]:
-        allocation = Allocation(scored, flops | {"": before.flops}, way)
+    trials = list(itertools.product(METHODS if method == "both" else [method], (True, False)))
+    for way, relative in trials:
+        allocation = Allocation(scored, flops | {"": before.flops}, way, relative)
         if budget < 1:
             allocation.fit(target)
         small, layout = _rebuilt(model, scored, allocation)
         if layout:
             _recalibrate(small, sample, loss)
         results.append(Shrunk(small, layout, way, before, _figures(small, sample, loss), left))
-        advance(0.15)
+        advance(0.45 / len(trials))
     best = min(results, key=functools.partial(_badness, target))
     _check_reached(best.after.flops / before.flops, budget)
     for name, module in model.named_modules():
@@ -181,7 +182,7 @@ def _figures(model: nn.Module, sample: Sequence[Any], loss: Loss) -> Figures:
 
 
 def _scored(
-    model: nn.Module, sample: Sequence[Any], loss: Loss, left: Mapping[str, str]
+    model: nn.Module, sample: Sequence[Any], loss: Loss, left: Mapping[str, str], stepwise: bool
 ) -> tuple[dict[str, Scored], dict[str, int]]:
     """Return the layers that may change, and the FLOPs of all; ``model`` is used up."""
     for name, module in list(model.named_modules()):
@@ -206,7 +207,10 @@ def _scored(
     except (RuntimeError, LookupError, TypeError, AttributeError, AssertionError) as error:
         _LOG.warning("no channels are pruned: torch-pruning can't follow the model (%r)", error)
         free = {}
-    return {n: Scored(w.detach(), squares.pop(n), free.get(n)) for n, w in weights.items()}, flops
+    scored = {
+        n: Scored(w.detach(), squares.pop(n), free.get(n), stepwise) for n, w in weights.items()
+    }
+    return scored, flops
 
 
 def _flops(model: nn.Module, run: channels.Trial) -> dict[str, int]:

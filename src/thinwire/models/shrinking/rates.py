@@ -19,6 +19,7 @@ from thinwire.models.shrinking.channels import Channels
 TOLERANCE = 0.01  # of the budget
 _STEPS = 256  # numbers of channels, and ranks, that a layer chooses from
 _KNOTS = 6  # numbers of channels at which an SVD is taken; scores between are interpolated
+_REMOVALS = 32  # steps in which the stepwise choice removes all units of a layer
 Choice = tuple[int, int]  # a row and a column of a layer's table
 
 
@@ -26,7 +27,9 @@ class Scored:
     """A weight [outputs, inputs, …] with its table: the score of keeping ``counts[row]`` channels
     at rank ``ranks[column]``. The last row has all channels; column 0 is not decomposed."""
 
-    def __init__(self, weight: Tensor, squares: Tensor, channels: Channels | None) -> None:
+    def __init__(
+        self, weight: Tensor, squares: Tensor, channels: Channels | None, stepwise: bool
+    ) -> None:
         squares = squares.flatten(1).cpu().double()
         squares = squares + 1e-3 * squares.mean() + 1e-30  # what a few batches miss is not free
         self.channels = channels or Channels(1, ())
@@ -36,6 +39,9 @@ class Scored:
         self.outputs, self.width = self._scaled.shape
         energy = self._scaled.square().sum(0).view(self.channels.number, -1).sum(1)
         self._order = energy.argsort(descending=True, stable=True)
+        if stepwise and channels:
+            self._order = stepwise_order(self._scaled, channels.number)
+        self.total = float(energy.sum()) or 1.0  # the score of removing everything
         break_even = self._scaled.numel() // (self.outputs + self.width)
         self.counts, self.ranks = _spread(1, len(energy), _STEPS), _spread(0, break_even, _STEPS)
         self.table = _tails(energy[self._order])[self.counts, None] + self._truncated()
@@ -66,6 +72,31 @@ class Scored:
         return first * balance[:, None], second / balance
 
 
+def stepwise_order(matrix: Tensor, channels: int) -> Tensor:
+    """Return the channels of ``matrix`` in the reverse order of the paper's stepwise removal.
+
+    Each step removes the channels and singular components with the lowest scores, and scores what
+    is left again. A channel thus counts only with its part in the components that have stayed. The
+    paper's look-ahead term is left out: with these scores it multiplies all of them by one factor.
+    """
+    kept, removed = torch.arange(channels), []
+    count = -(-(channels + min(matrix.shape)) // _REMOVALS)
+    matrix = matrix / matrix.abs().max().clamp(min=1e-30)  # or squares might underflow
+    if len(matrix) > matrix.shape[1]:
+        matrix = torch.linalg.qr(matrix, mode="r")[1]
+    while len(kept):
+        of_components, basis = torch.linalg.eigh((matrix @ matrix.T).double())
+        of_channels = matrix.square().sum(0).view(len(kept), -1).sum(1)
+        lowest = torch.cat([of_channels, of_components[:-1]]).argsort(stable=True)[:count]
+        leaving = lowest[lowest < len(kept)]
+        stays = torch.ones_like(kept, dtype=torch.bool).index_fill_(0, leaving, False)
+        matrix = matrix.unflatten(1, (len(kept), -1))[:, stays].flatten(1)
+        matrix = basis[:, len(lowest) - len(leaving) :].T.float() @ matrix
+        removed.append(kept[leaving])
+        kept = kept[stays]
+    return torch.cat(removed).flip(0)
+
+
 def _spread(first: int, last: int, most: int) -> Tensor:
     return torch.tensor(sorted({first + (last - first) * i // (most - 1) for i in range(most)}))
 
@@ -77,10 +108,14 @@ def _tails(energies: Tensor) -> Tensor:
 
 class Allocation:
     """The choices of all ``layers`` by a ``method``. ``flops``: of these, of the modules that
-    follow their channels, and under "" of the whole model."""
+    follow their channels, and under "" of the whole model. With ``relative``, a score counts as a
+    share of its layer's total, as in the paper, which protects layers with small gradients."""
 
-    def __init__(self, layers: Mapping[str, Scored], flops: Mapping[str, int], method: str) -> None:
+    def __init__(
+        self, layers: Mapping[str, Scored], flops: Mapping[str, int], method: str, relative: bool
+    ) -> None:
         self._layers, self._flops, self._method = layers, flops, method
+        self._relative = relative
         self._reader = {p: name for name, one in layers.items() for p in one.channels.producers}
         self._whole = {name: (len(one.counts) - 1, 0) for name, one in layers.items()}
         self._choices = dict(self._whole)
@@ -148,7 +183,8 @@ class Allocation:
         is_allowed &= (shares == 1) | (self._method != "decompose")
         for producer in layer.channels.producers:
             costs = costs + self._cost(producer, outputs=shares)
-        return layer.table.where(is_allowed, math.inf), costs
+        table = layer.table / layer.total if self._relative else layer.table
+        return table.where(is_allowed, math.inf), costs
 
     def _cost(
         self,

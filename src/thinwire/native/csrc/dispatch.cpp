@@ -167,7 +167,7 @@ void clear_rest(void* y, int64_t rows, int64_t n, int64_t stride, const int64_t*
 }  // namespace
 
 // Raised whenever a function's arguments or a struct's layout change.
-TW_EXPORT int tw_abi_version() { return 8; }
+TW_EXPORT int tw_abi_version() { return 9; }
 
 // The levels that this machine can run, best first.
 TW_EXPORT int tw_level_count() { return levels().count; }
@@ -307,6 +307,7 @@ static const tw::TopKKernels& topk_kernels() { return levels().active->topk(); }
 
 #include "expect_api.h"
 #include "expected_api.h"
+#include "linear_api.h"
 #include "tile_api.h"
 #include "tokens_api.h"
 #include "topk_api.h"

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "linear_types.h"
 #include "tile_types.h"
 #include "tokens_types.h"
 #include "topk_types.h"
@@ -72,6 +73,7 @@ struct Kernels {
   // n values to or from bfloat16, as tw_cast says; whether all are finite.
   bool (*cast)(Source x, Target y, int64_t n, bool streaming);
   const TokenKernels& (*tokens)();
+  const LinearKernels& (*linear)();
 };
 
 }  // namespace tw

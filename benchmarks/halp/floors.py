@@ -1,13 +1,7 @@
-"""HALP beside its special cases: distance from the least loss of a linear regression.
-
-python -m benchmarks.halp             # floors, divergence, saturation, the stall; 20 seconds
-python -m benchmarks.halp replicas    # four ranks that exchange four bits; a minute
-python -m benchmarks.halp cnn         # ResNet-8 on Fashion-MNIST beside SGD; 20 minutes
-"""
+"""HALP beside its special cases: the distance from the least loss of a linear regression."""
 
 from __future__ import annotations
 
-import argparse
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -15,7 +9,6 @@ from typing import Any
 import torch
 
 import thinwire as tw
-from benchmarks.runs import train
 
 FOUR_BITS = "int4:symmetric,round=stochastic"
 
@@ -105,24 +98,3 @@ def replicas() -> None:
                 pool.submit(replica, r, 4, *options, transport=link.endpoint(r)) for r in range(4)
             ]
         print(f"{name:14} {gaps[0].result():.0e}")
-
-
-def cnn() -> None:
-    common = "--model.kind resnet8 --data.path /usr/share/datasets/fashion-mnist --nproc 1"
-    common += " --train.samples 8192 --pipeline.microbatches 1 --threads 1 --train.optimizer"
-    tried = [f"sgd --train.lr {lr}" for lr in (0.1, 0.3, 1)]
-    tried += [f"halp(mu={mu}) --train.lr {lr}" for mu in (0.1, 1) for lr in (0.05, 0.2, 0.8)]
-    tried += ["halp(mu=1) --train.lr 2", "halp(mu=1,momentum=0.9) --train.lr 0.15"]
-    for options in tried:
-        summary, _ = train(f"{common} {options}".split())
-        accuracies = "validation {val_accuracy:.1%}, test {test_accuracy:.1%}".format(**summary)
-        seconds = summary["cpu"][0]["step_ms"] * summary["steps"] / 1e3
-        print(f"{options:32} {accuracies}, {seconds:.0f} s of CPU", flush=True)
-
-
-if __name__ == "__main__":
-    parts = {part.__name__: part for part in (table, replicas, cnn)}
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("part", nargs="?", default="table", choices=list(parts))
-    torch.set_num_threads(1)
-    parts[parser.parse_args().part]()

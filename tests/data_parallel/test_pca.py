@@ -1,0 +1,91 @@
+"""``tw.pca`` beside ``torch.linalg.eigh``, alone and over ranks."""
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import thinwire as tw
+from benchmarks.pca import with_gap
+from thinwire.check.ranks import together
+
+
+def samples(count=4000, features=30):
+    x = torch.randn(count, features, generator=torch.Generator().manual_seed(0))
+    return x.double() * torch.linspace(3, 1, features) + 1000
+
+
+def assert_is_eigh(found, x, tolerance=1e-6):
+    values, vectors = (y.flip(-1)[..., :3] for y in torch.linalg.eigh(x.double().T.cov()))
+    torch.testing.assert_close(found.variances.cpu().double(), values, rtol=tolerance, atol=0)
+    cosines = (found.components.cpu().double() @ vectors).diagonal().abs()
+    torch.testing.assert_close(cosines, torch.ones_like(cosines), rtol=tolerance, atol=0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.int16])
+@pytest.mark.parametrize(
+    ("method", "batch"), [("full", 1), *(("variance-reduced", b) for b in (16, 999))]
+)
+def test_the_components_are_those_of_eigh(method, batch, dtype, device):
+    x = samples().to(dtype)
+    assert_is_eigh(tw.pca(x.to(device), 3, method=method, batch=batch), x)
+
+
+def test_passes_grow_with_the_root_of_what_those_of_plain_iteration_do():
+    def growth(momentum):
+        options = {"momentum": momentum, "tol": 1e-8, "max_passes": 10_000}
+        wide, narrow = (tw.pca(with_gap(gap), 1, **options).passes for gap in (0.16, 0.01))
+        return narrow / wide
+
+    assert 3 < growth(None) < 5
+    assert 12 < growth(0) < 20
+
+
+def test_batches_alone_stop_at_their_noise():
+    x = samples(20_000) * torch.tensor([4, 3, 2] + [1] * 27)
+    found = tw.pca(x, 3, method="minibatch", batch=2000)
+    assert found.passes < 20
+    assert found.residual > 1e-4
+    assert_is_eigh(found, x, 0.02)
+
+
+@pytest.mark.parametrize(("rank", "k"), [(0, 2), (2, 4), (6, 6)])
+def test_data_of_a_low_rank_give_orthonormal_components(rank, k):
+    x = samples(50, rank) @ samples(rank, 6)
+    found = tw.pca(x, k)
+    torch.testing.assert_close(found.components @ found.components.T, torch.eye(k).double())
+    expected = torch.linalg.eigvalsh(x.T.cov()).flip(0)[:k]
+    torch.testing.assert_close(found.variances, expected, rtol=0, atol=1e-9 * float(expected[0]))
+
+
+def of_a_rank(rank, size, method):
+    part = samples().split([3000, 0, 1000])[rank]
+    return tw.pca(part, 3, method=method, group=dist.group.WORLD)
+
+
+@pytest.mark.parametrize("method", ["full", "variance-reduced"])
+def test_ranks_with_unequal_parts_find_the_components_of_all(method, pool):
+    first, *others = pool.run(of_a_rank, method, world_size=3)
+    assert_is_eigh(first, samples())
+    assert all(torch.equal(other.components, first.components) for other in others)
+
+
+def test_one_ranks_nan_ends_all():
+    def work(rank, transport):
+        with pytest.raises((ValueError, tw.PeerAborted), match="not finite"):
+            tw.pca(samples() / (rank != 1), 2, transport=transport)
+
+    together(work)
+
+
+def test_too_few_passes_are_reported():
+    with pytest.warns(UserWarning, match="pca stopped after 3 passes"):
+        tw.pca(samples(), 2, max_passes=3)
+
+
+@pytest.mark.parametrize(
+    ("shape", "k", "says"),
+    [((5,), 1, "matrix"), ((5, 3), 4, "from 1 to the 3 features"), ((1, 3), 1, "two samples")],
+)
+def test_impossible_requests_are_one_line(shape, k, says):
+    with pytest.raises(ValueError, match=says):
+        tw.pca(torch.ones(shape), k)
