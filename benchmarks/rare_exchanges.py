@@ -50,7 +50,11 @@ RUNS = {
         ),
         *(
             (f"{IMAGES} --parallel.data 8 --train.seed 0 --gradients {gradients}", 0)
-            for gradients in ("choco(sign,gamma=0.45)", "choco(topk:0.01,gamma=0.04)")
+            for gradients in (
+                "choco(sign,gamma=0.45)",
+                "choco(topk:0.01,gamma=0.04)",
+                "liec(sign,every=32)",
+            )
         ),
     ],
     "time": [

@@ -21,7 +21,8 @@ from thinwire.bench.pipeline.shaped import heed_signals
 
 RESULTS = Path(__file__).parent / "results" / "time_to_loss.json"
 COMMON = "--threads 1 --link.rate none --data.validation 0.02 --parallel.data 2"
-#: DGC has its own momentum, so all sparse plans use SGD: with momentum 0.9, or DGC with none.
+#: DGC has its own momentum, so all sparse plans use SGD: with momentum 0.9, or DGC with none. Its
+#: gradients then arrive ten times as large, and are clipped accordingly.
 SPARSE = "--parallel.pipeline 1 --pipeline.microbatches 1 --model.context 64 --train.batch 8"
 SPARSE += " --steps 240 --train.eval-steps 20 --train.lr 0.05 --train.optimizer sgd --gradients"
 STAGES = "--parallel.pipeline 2 --pipeline.microbatches 2 --model.layers 2 --model.dim 64"
@@ -37,6 +38,7 @@ COMPARISONS = {
             "100 times": f"{SPARSE} ef(topk:0.01)",
             "1000 times": f"{SPARSE} ef(topk:0.001)",
             "GraVAC": f"{SPARSE} gravac(ef(topk:0.1),every=10)",
+            "GraVAC, gain 0.1": f"{SPARSE} gravac(ef(topk:0.1),gain=0.1,every=30)",
         },
     ),
     "sidco": (
@@ -44,7 +46,7 @@ COMPARISONS = {
         30,
         {
             "top-k": f"{SPARSE} ef(topk:0.01)",
-            "DGC": f"{SPARSE} dgc:0.01,warmup=0 --train.optimizer sgd(momentum=0)",
+            "DGC": f"{SPARSE} dgc:0.01,warmup=0 --train.optimizer sgd(momentum=0) --train.clip 10",
             "SIDCo": f"{SPARSE} sidco:0.01",
         },
     ),

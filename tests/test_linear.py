@@ -92,9 +92,9 @@ def test_a_wrong_setting_is_named(setting):
 @pytest.mark.parametrize("is_extreme", [False, True])
 def test_the_kernels_equal_their_twin(level, width, is_extreme):
     draw = torch.Generator().manual_seed(width)
-    x = torch.randint(-128, -127 if is_extreme else 128, (300, width), generator=draw).char()
+    x = torch.randint(-128, -127 if is_extreme else 128, (302, width), generator=draw).char()
     offset = torch.randint(16382 if is_extreme else -16383, 16384, (width,), generator=draw).short()
-    weights = torch.randint(32766 if is_extreme else -32767, 32768, (300,), generator=draw).short()
+    weights = torch.randint(32766 if is_extreme else -32767, 32768, (302,), generator=draw).short()
     drift = torch.randn(width, generator=draw) * (1e4 if is_extreme else 3)
     rows, rate = torch.randint(300, (150,), generator=draw), 1e-4 / width
     calls = [("products", offset), ("products", None), ("weighted_sum", weights)]

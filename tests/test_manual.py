@@ -189,7 +189,8 @@ def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
     pool.run(run, staged, STAGED)
     pool.run(run, blocks("data-parallel.md")[0], REPLICATED)
     pool.run(run, "\n".join(blocks("model-parallel.md")))
-    run(0, 1, blocks("halp.md")[0])
+    run(0, 1, "\n".join(blocks("halp.md")))
+    pool.run(run, "\n".join(blocks("pca.md")))
     run(0, 1, blocks("compensator.md")[0])
     run(0, 1, blocks("codecs.md")[0], "x = torch.randn(3, 50)")
 

@@ -30,7 +30,7 @@ from thinwire.native import linear_kernels
 COUNT, WIDTH, UNIT = 1 << 17, 1024, 1 / 32  # 134 MB in 8 bits
 DISTANCE = 1e-4  # relative to the optimum's norm; float32 reaches little more
 PENALTY = 1.0  # alpha, and the inverse of C
-SETTINGS = list(itertools.product((0.05, 0.1, 0.2), (0.5, 1.0)))  # step sizes and periods
+SETTINGS = list(itertools.product((0.05, 0.1, 0.2), (0.25, 0.5, 1.0)))  # step sizes and periods
 Method = Callable[[float, float], Iterator[Tensor]]
 
 
@@ -103,10 +103,11 @@ def timed(problem: Problem, periods: Iterator[Tensor], most: float) -> tuple[flo
 
 
 def tuned(problem: Problem, method: Method) -> tuple[float, int, tuple[float, float]]:
+    """The best of two turns through all settings, since other work can only slow a run down."""
     best = 20.0, 0, SETTINGS[0]
-    for setting in SETTINGS:
+    for setting in SETTINGS * 2:
         best = min(best, (*timed(problem, method(*setting), best[0]), setting))
-    return min(best, (*timed(problem, method(*best[2]), best[0]), best[2]))
+    return best
 
 
 def fitted(problem: Problem, make: Callable, iterations: int) -> tuple[float, int]:

@@ -8,10 +8,13 @@ from torch import Tensor
 
 from thinwire.check.ranks import together
 from thinwire.codecs import codec
+from thinwire.commands.arguments import read_arguments
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers, exchange
 from thinwire.errors import SpecError
 from thinwire.network import Transport
+from thinwire.report.overview import few_rounds
+from thinwire.resolving.resolve import resolve
 
 SHAPE = 8, 16  # of which an eighth is sent
 
@@ -149,3 +152,13 @@ def test_matrices_that_end_within_a_chunk_resume_to_the_bit_and_from_earlier_sta
     earlier = [one | {"worker.0": one["worker.0"][4096:]} for one in earlier]
     resumed, *_ = exchanged("sparseloco", ranks, tensors, saved=earlier)
     assert torch.cosine_similarity(resumed[0][0][4096:], whole[0][0][4096:], 0) > 0.5
+
+
+def test_a_run_of_few_rounds_is_warned():
+    config = resolve(
+        read_arguments(["--parallel.data=2", "--gradients=local(sparseloco,every=20)"])
+    )
+    assert "needs about 30 rounds to learn as well as 4 bits, but this run has 10" in few_rounds(
+        config, 200
+    )
+    assert few_rounds(config, 600) is None

@@ -1,12 +1,12 @@
 """HALP for least squares and logistic regression (De Sa et al. 2018, arXiv 1803.03383, section 4).
 
 The features are 8-bit integers, and the offset from the centre is a 16-bit integer on a grid that
-shrinks with the gradient. Each period makes three passes over the integers:
+shrinks with the gradient. Each period has three parts:
 
-1. The full gradient grows by the change of the residuals, which is rounded to 16 bits. The rounding
+1. The centre's products with the samples grow by those of the last offset.
+2. The full gradient grows by the change of the residuals, which is rounded to 16 bits. The rounding
    error stays in the next change, so the gradient becomes exact as the changes vanish.
-2. The steps of SVRG move the offset.
-3. The centre's products with the samples grow by those of the offset.
+3. The steps of SVRG move the offset.
 
 If the features had to be rounded, every fourth gradient is corrected with the original ones, so
 that the result is the optimum for these.
@@ -123,6 +123,7 @@ class Solver:
         self._counted = torch.zeros_like(y)  # the residuals of which the sum consists
         self._sum = torch.zeros_like(self.weights)
         self._correction = torch.zeros_like(self.weights)
+        self._moved: tuple[Tensor, float, float] | None = None  # the last offsets, and their grid
 
     def solve(self, tol: float, max_periods: int) -> Solution:
         """Run until the gradient's norm is ``tol`` times that at the start."""
@@ -150,13 +151,20 @@ class Solver:
             yield
 
     def _update_sum(self) -> None:
-        change = _residuals(self._margins, self._y, self._logistic).sub_(self._counted)
-        if (unit := float(change.abs().max()) / 32767) > 0:
-            codes = change.div_(unit).round_()
-            self._counted.add_(codes, alpha=unit)
-            total = linear_kernels.weighted_sum(self._features.codes, codes.short())
-            self._sum[:-1] += total * (unit / len(codes))
-            self._sum[-1] = self._counted.mean()
+        """Bring the margins and the sum up to date, in chunks that are read from memory once."""
+        rows = 4 * chunk_rows(len(self.weights))
+        whole = self._features.codes, self._margins, self._y, self._counted
+        for x, margins, y, counted in zip(*(tensor.split(rows) for tensor in whole), strict=True):
+            if self._moved is not None:
+                offset, bias, grid = self._moved
+                margins.add_(linear_kernels.products(x, offset).add_(bias), alpha=grid)
+            change = _residuals(margins, y, self._logistic).sub_(counted)
+            if (unit := float(change.abs().max()) / 32767) > 0:
+                codes = change.div_(unit).round_()
+                counted.add_(codes, alpha=unit)
+                total = linear_kernels.weighted_sum(x, codes.short())
+                self._sum[:-1].add_(total, alpha=unit / len(self._y))
+        self._sum[-1] = self._counted.mean()
 
     def _gradient(self) -> tuple[Tensor, float]:
         """Return the gradients of the weights and of the intercept."""
@@ -188,7 +196,7 @@ class Solver:
         offset, bias = linear_kernels.steps(features.codes, period)
         self.weights[:-1].add_(offset.double(), alpha=grid)
         self.weights[-1] += grid * bias
-        self._margins.add_(linear_kernels.products(features.codes, offset).add_(bias), alpha=grid)
+        self._moved = offset, bias, grid
         # The paper takes mu as given. Here the next offset is to fill a third of the grid.
         self._inverse_mu *= max(1 / 8, 3 * int(offset.abs().max()) / REACH)
 

@@ -16,7 +16,7 @@ from thinwire.console.screen import LiveLine as LiveLine
 from thinwire.console.screen import console as console
 from thinwire.console.screen import say, small_table
 from thinwire.console.words import counted, listed, printable, shell_line
-from thinwire.data_parallel.exchanges import exchange
+from thinwire.data_parallel.exchanges import SparseLoCo, exchange
 from thinwire.network.sealed.group import SealedGroup
 from thinwire.planning.choosing import may_rest, sampler_of
 from thinwire.planning.storage import no_room, remembers, slow_disk
@@ -111,6 +111,21 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
             f"{pipeline.microbatches} micro-batches, but not always the same"
         )
     return shown
+
+
+def few_rounds(config: Config, steps: int) -> str | None:
+    """Return a warning if a run ends before SparseLoCo has sent much of what it has learned."""
+    every = config.parallel.sync_every
+    chosen = None if every is None else exchange(config.plan.gradients)
+    if every is None or not isinstance(chosen, SparseLoCo):
+        return None
+    if (rounds := -(-steps // every)) >= chosen.fewest_rounds:
+        return None
+    return (
+        f"warning: {chosen} needs about {chosen.fewest_rounds} rounds to learn as well as 4 bits, "
+        f"but this run has {rounds}; lower --parallel.sync-every, train longer, or leave "
+        "--gradients out"
+    )
 
 
 def few_steps(config: Config, samples: Split, steps: int) -> str | None:

@@ -26,7 +26,7 @@ from thinwire.checkpoint.stop import Stop, Stopped
 from thinwire.console.screen import say, waiting
 from thinwire.planning import memory, storage
 from thinwire.report.journal import Journal
-from thinwire.report.overview import closing, few_steps, opening, write_report
+from thinwire.report.overview import closing, few_rounds, few_steps, opening, write_report
 from thinwire.report.summary import summarise
 from thinwire.resolving.traffic import keeps_shards_equal
 from thinwire.settings.config import ResolvedConfig, TrainConfig
@@ -104,7 +104,8 @@ def _train(
         progress = _entered(run, run_folder, screen)
     if opens:
         say(screen, opening(config, data, run.samples, run.model, run.steps))
-        if not run_folder.resumed and (warning := few_steps(config, run.samples, run.steps)):
+        warnings = few_steps(config, run.samples, run.steps), few_rounds(config, run.steps)
+        for warning in filter(None, () if run_folder.resumed else warnings):
             say(screen, warning)
         if run.remembered is not None:
             say(screen, run.remembered)

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import codec
-from thinwire.codecs.sparsity import canonical
+from thinwire.codecs.sparsity import canonical, fraction
 from thinwire.data_parallel.exchanges.base import Averaging, Exchange, Member
 from thinwire.data_parallel.exchanges.mixed import MixedAveraging
 from thinwire.data_parallel.exchanges.peers import Peers
@@ -54,6 +54,11 @@ class SparseLoCo(Exchange):
             raise SpecError(f"sparseloco: decay={self.decay} is not above 0 and at most 1")
         share = canonical("sparseloco", self.share if "/" in self.share else f"{self.share}/sign2")
         object.__setattr__(self, "share", share)
+
+    @property
+    def fewest_rounds(self) -> int:
+        """The rounds that it needs to learn well, which suffice to send each value about twice."""
+        return round(1.875 / fraction(self.share))
 
     @property
     def sparse(self) -> DecayingSparse:

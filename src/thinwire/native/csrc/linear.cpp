@@ -1,10 +1,15 @@
 // HALP for linear models, compiled once for each level of the instruction set.
 //
-// The loops are plain integer arithmetic, which CMakeLists.txt has the compiler vectorize. On x86-64 they become
+// Most loops are plain integer arithmetic, which CMakeLists.txt has the compiler vectorize. On x86-64 they become
 // pmaddwd and pmulhrsw on 16-bit lanes.
 #include <algorithm>
 #include <cmath>
+#include <cstring>
 #include <vector>
+
+#ifdef __AVX2__
+#include <immintrin.h>
+#endif
 
 #include "linear_types.h"
 #include "names.h"
@@ -18,6 +23,7 @@ constexpr int16_t kStride = 8191;  // of each of the two terms of a step, so tha
 constexpr int64_t kRefresh = 64;   // steps that share one value of the penalty's gradient
 constexpr int64_t kSummed = 1024;  // products of 8 and 15 bits whose sum fits 32 bits
 constexpr int64_t kRows = 256;     // the same for 8 and 16 bits
+constexpr int64_t kTogether = 4;   // rows that share one load and store of their sum
 constexpr int64_t kAhead = 3;      // steps by which samples are prefetched
 
 template <class T>
@@ -44,8 +50,29 @@ void products(const Samples& x, const int16_t* offset, double* out) {
   }
 }
 
-void add_row(const int8_t* __restrict x, int16_t weight, int64_t width, int32_t* __restrict sum) {
-  for (int64_t j = 0; j < width; ++j) sum[j] += int16_t{x[j]} * weight;
+// Adds up to kTogether rows, each times its weight. Compilers do not find pmaddwd for pairs of rows.
+void add_rows(const int8_t* __restrict x, const int16_t* weights, int64_t count, int64_t width,
+              int32_t* __restrict sum) {
+  int64_t done = 0;
+#ifdef __AVX2__
+  for (; count == kTogether && done + 16 <= width; done += 16) {
+    auto* const at = reinterpret_cast<__m256i*>(sum + done);
+    __m256i low = _mm256_loadu_si256(at), high = _mm256_loadu_si256(at + 1);
+    for (int i = 0; i < kTogether; i += 2) {
+      int32_t both;
+      std::memcpy(&both, weights + i, sizeof both);
+      const __m256i pair = _mm256_set1_epi32(both);
+      const __m128i a = _mm_loadu_si128(reinterpret_cast<const __m128i*>(x + i * width + done));
+      const __m128i b = _mm_loadu_si128(reinterpret_cast<const __m128i*>(x + (i + 1) * width + done));
+      low = _mm256_add_epi32(low, _mm256_madd_epi16(_mm256_cvtepi8_epi16(_mm_unpacklo_epi8(a, b)), pair));
+      high = _mm256_add_epi32(high, _mm256_madd_epi16(_mm256_cvtepi8_epi16(_mm_unpackhi_epi8(a, b)), pair));
+    }
+    _mm256_storeu_si256(at, low);
+    _mm256_storeu_si256(at + 1, high);
+  }
+#endif
+  for (int64_t i = 0; i < count; ++i)
+    for (int64_t j = done; j < width; ++j) sum[j] += int16_t{x[i * width + j]} * weights[i];
 }
 
 void weighted_sum(const Samples& x, const int16_t* weights, double* out) {
@@ -53,10 +80,10 @@ void weighted_sum(const Samples& x, const int16_t* weights, double* out) {
   std::fill(out, out + x.width, 0.0);
   for (int64_t first = 0; first < x.count; first += kRows) {
     std::fill(sum.begin(), sum.end(), 0);
-    for (int64_t i = first; i < std::min(x.count, first + kRows); ++i) {
-      const int8_t* const row = x.values + i * x.width;
-      if (i + kAhead < x.count) prefetch(row + kAhead * x.width, x.width);
-      add_row(row, weights[i], x.width, sum.data());
+    for (int64_t i = first; i < std::min(x.count, first + kRows); i += kTogether) {
+      const int8_t* const rows = x.values + i * x.width;
+      if (i + 2 * kTogether <= x.count) prefetch(rows + kTogether * x.width, kTogether * x.width);
+      add_rows(rows, weights + i, std::min(kTogether, x.count - i), x.width, sum.data());
     }
     for (int64_t j = 0; j < x.width; ++j) out[j] += sum[j];
   }
