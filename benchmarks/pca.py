@@ -26,16 +26,12 @@ def main() -> None:
     for gap in (0.1, 0.01, 0.001):
         data = with_gap(gap)
         plain, ours = (tw.pca(data, 1, momentum=m, tol=1e-8, max_passes=10**5) for m in (0, None))
-        print(f"gap {gap:<5} plain {plain.passes:5.0f} passes, with momentum {ours.passes:3.0f}")
+        print(f"gap {gap:<5} plain {plain.passes:5} passes, with momentum {ours.passes:3}")
     data = with_gap(0.05, 1 << 18, 20)
-    runs = [("full", 1)] + [(m, b) for m in ("variance-reduced", "minibatch") for b in (16384, 256)]
-    for method, batch in runs:
-        for momentum in (None, 0):
-            found = tw.pca(data, 1, method=method, batch=batch, momentum=momentum, tol=1e-8)
-            print(
-                f"{method:16} batch {batch:5} {'plain' if momentum == 0 else 'momentum':8} "
-                f"{found.passes:4.0f} passes, residual {found.residual:.0e}"
-            )
+    for method, batch in (("full", 1), *(("variance-reduced", b) for b in (16384, 256))):
+        options = {"method": method, "batch": batch, "tol": 1e-8}
+        plain, ours = (tw.pca(data, 1, momentum=m, **options).passes for m in (0, None))
+        print(f"{method}, batch {batch}: plain {plain} passes, with momentum {ours}")
 
 
 if __name__ == "__main__":

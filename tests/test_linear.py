@@ -76,6 +76,13 @@ def test_the_checks_of_scikit_learn_pass(estimator):
     check_estimator(estimator(max_iter=20), on_skip=None)
 
 
+def test_timestamps_in_nanoseconds_are_a_feature():
+    x, y = samples("float64")
+    since = 1024.0 * np.arange(len(x))
+    ours = HALPRegressor(**EXACT).fit(np.c_[x, 2.0**60 + since], y)
+    np.testing.assert_allclose(ours.coef_, Ridge().fit(np.c_[x, since], y).coef_, atol=1e-6)
+
+
 def test_too_few_periods_are_reported():
     with pytest.warns(ConvergenceWarning, match="did not reach tol=1e-06 in 2 periods"):
         HALPRegressor(max_iter=2).fit(*samples("float64"))

@@ -1,4 +1,4 @@
-"""The time of HALP, of a native SVRG and of scikit-learn's saga to the same distance from the optimum.
+"""The time of HALP, a native SVRG and scikit-learn's saga to one distance from the optimum.
 
 The features are multiples of 1/32 that fit 8 bits, as in the paper, so all solve the same problem.
 HALP and SVRG each get the best of the same step sizes and periods. Distances are measured between

@@ -1,5 +1,7 @@
 """``tw.pca`` beside ``torch.linalg.eigh``, alone and over ranks."""
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
 import torch.distributed as dist
@@ -23,11 +25,25 @@ def assert_is_eigh(found, x, tolerance=1e-6):
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.int16])
 @pytest.mark.parametrize(
-    ("method", "batch"), [("full", 1), *(("variance-reduced", b) for b in (16, 999))]
+    ("method", "batch"),
+    [("full", 1), ("minibatch", 500), *(("variance-reduced", b) for b in (16, 999))],
 )
 def test_the_components_are_those_of_eigh(method, batch, dtype, device):
     x = samples().to(dtype)
     assert_is_eigh(tw.pca(x.to(device), 3, method=method, batch=batch), x)
+
+
+def test_a_dominant_feature_does_not_hide_the_later_components():
+    x = samples() * torch.tensor([1e4] + [1] * 29)
+    assert_is_eigh(tw.pca(x, 3), x)
+
+
+@pytest.mark.parametrize(
+    "given", [pd.DataFrame, np.ndarray.tolist, np.flipud, lambda x: x.astype(">f8")]
+)
+def test_tables_and_arrays_of_any_layout_keep_their_precision(given):
+    x = samples(500) + 1e8
+    assert_is_eigh(tw.pca(given(x.numpy()), np.int64(3)), x)
 
 
 def test_passes_grow_with_the_root_of_what_those_of_plain_iteration_do():
@@ -38,14 +54,6 @@ def test_passes_grow_with_the_root_of_what_those_of_plain_iteration_do():
 
     assert 3 < growth(None) < 5
     assert 12 < growth(0) < 20
-
-
-def test_batches_alone_stop_at_their_noise():
-    x = samples(20_000) * torch.tensor([4, 3, 2] + [1] * 27)
-    found = tw.pca(x, 3, method="minibatch", batch=2000)
-    assert found.passes < 20
-    assert found.residual > 1e-4
-    assert_is_eigh(found, x, 0.02)
 
 
 @pytest.mark.parametrize(("rank", "k"), [(0, 2), (2, 4), (6, 6)])

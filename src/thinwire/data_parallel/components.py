@@ -11,11 +11,15 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
+import numbers
+import operator
 import warnings
 from collections.abc import Iterator
 from typing import NamedTuple
 
+import numpy as np
 import torch
+from numpy.typing import ArrayLike
 from torch import Tensor
 
 from thinwire import devices
@@ -41,18 +45,18 @@ class PrincipalComponents(NamedTuple):
         variances: The variance along each direction, with ``samples - 1`` in the denominator.
         mean: The mean that was subtracted, ``[features]``.
         passes: How often the data were multiplied by the block of directions.
-        residual: The largest norm of ``A v - variance v``, relative to the first variance.
+        residual: The largest norm of ``A v - variance v``, relative to that variance.
     """
 
     components: Tensor
     variances: Tensor
     mean: Tensor
-    passes: float
+    passes: int
     residual: float
 
 
 def pca(
-    data: Tensor,
+    data: Tensor | ArrayLike,
     k: int,
     *,
     method: str = "full",
@@ -69,15 +73,16 @@ def pca(
     """Return the first ``k`` principal components, without forming the covariance matrix.
 
     Args:
-        data: The samples, ``[samples, features]``, as a tensor on any device or as an array.
+        data: The samples, ``[samples, features]``, as a tensor on any device, or as an array
+            or a DataFrame.
         k: The number of components.
-        method: ``"full"`` takes one step a pass. ``"minibatch"`` takes one for each batch, and
-            stops when the noise of the batches prevents further progress, whatever ``tol`` is.
+        method: ``"full"`` takes one step a pass. ``"minibatch"`` takes one for each batch,
+            which reaches a rough ``tol`` soonest.
             ``"variance-reduced"`` corrects the batches by full passes, and reaches ``tol`` in the
             fewest passes if there are many samples for each feature.
         momentum: The paper's beta. By default it is estimated, and 0 is plain power iteration.
-        batch: The samples of a step on the rank that has most. The variance-reduced form doubles
-            it whenever noise has prevented progress.
+        batch: The samples of a step on the rank that has most. It doubles whenever noise has
+            prevented progress, up to all samples.
         tol: The ``residual`` at which to stop.
         max_passes: The passes after which to stop with a warning.
         center: Whether to subtract the mean.
@@ -105,8 +110,9 @@ def pca(
         if group is not None or transport is not None:
             peers = stack.enter_context(contextlib.closing(peers_of(group, transport, deadline)))
             stack.enter_context(peers.shared())
-        x = torch.as_tensor(data)
+        x = data if isinstance(data, Tensor) else _tensor(data)
         _check(x, k, method, momentum, batch, tol, max_passes)
+        k, batch, max_passes, seed = int(k), int(batch), int(max_passes), operator.index(seed)
         check_seed(seed)
         settings: list[object] = [x.shape[1], k, method, momentum, batch, tol, max_passes, center]
         covariance = _Covariance(x, min(k + _SPARE, x.shape[1]), center, seed, peers, settings)
@@ -123,7 +129,15 @@ def pca(
     found = signs * directions, iteration.variances.clamp(min=0), covariance.mean
     dtype = torch.float64 if x.dtype == torch.float64 else torch.float32
     components, variances, mean = (tensor.to(dtype).to(x.device) for tensor in found)
-    return PrincipalComponents(components, variances, mean, covariance.passes, iteration.residual)
+    return PrincipalComponents(
+        components, variances, mean, round(covariance.passes), iteration.residual
+    )
+
+
+def _tensor(data: ArrayLike) -> Tensor:
+    array = np.asarray(data)
+    dtype = array.dtype.newbyteorder("=") if array.dtype.kind in "biufc" else np.float64
+    return torch.from_numpy(np.require(array, dtype, ["C", "W"]))
 
 
 def _check(
@@ -133,13 +147,13 @@ def _check(
         raise ValueError(
             f"data must be a dense real matrix [samples, features], not {x.dtype} {list(x.shape)}"
         )
-    if not isinstance(k, int) or not 1 <= k <= x.shape[1]:
+    if k not in range(1, x.shape[1] + 1):
         raise ValueError(f"k={k!r} is not a whole number from 1 to the {x.shape[1]} features")
     if method not in METHODS:
         raise ValueError(f"method {method!r} is not one of {', '.join(METHODS)}")
     for name, value, least in (("batch", batch, 1), ("max_passes", passes, 1), ("tol", tol, 0)):
-        if not value >= least:
-            raise ValueError(f"{name}={value!r} is not at least {least}")
+        if not isinstance(value, numbers.Real) or not least <= float(value) < math.inf:
+            raise ValueError(f"{name}={value!r} is not a number from {least} on")
     if momentum is not None and not 0 <= momentum < math.inf:
         raise ValueError(f"momentum={momentum!r} is neither None nor a number from 0 on")
 
@@ -176,8 +190,9 @@ class _Covariance:
     def _chunks(self, rows: Tensor | None = None) -> Iterator[Tensor]:
         size = max(1, _CHUNK // self.shape[0])
         if rows is None:
-            return iter(self._x.split(size))
-        return (self._x[part.to(self._x.device)] for part in rows.split(size))
+            yield from self._x.split(size)
+        else:
+            yield from (self._x[part.to(self._x.device)] for part in rows.split(size))
 
     def _summed(self, block: Tensor) -> Tensor:
         total: Tensor | None = block
@@ -227,13 +242,11 @@ class _Iteration:
         count = 1 if method == "full" else max(1, int(covariance.most // batch))
         for epoch in itertools.count():
             anchor, exact = self._block, covariance.times(self._block)
-            residual = self._measure(exact)
+            residual = self._measure(exact, tol)
             if residual <= tol or covariance.passes >= max_passes:
                 break
             if count > 1 and epoch > 1 and residual > 0.9 * last:
-                if method == "minibatch" and residual > last:
-                    break
-                count = count if method == "minibatch" else count // 2
+                count //= 2  # the noise of the batches prevents progress
             last = residual
             self._step(exact)
             for rows in covariance.batches(count) if count > 1 else ():
@@ -246,13 +259,13 @@ class _Iteration:
         self.directions = self.directions.contiguous()
         covariance.agreed(self.directions, self.variances)
 
-    def _measure(self, exact: Tensor) -> float:
+    def _measure(self, exact: Tensor, tol: float) -> float:
         """Update the results and the momentum by the Rayleigh-Ritz method; returns the residual."""
         values, rotation = (x.flip(-1) for x in torch.linalg.eigh(self._block.T @ exact))
         wanted, variances = rotation[:, : self._k], values[: self._k]
-        errors = (exact @ wanted - self._block @ wanted * variances).div(
-            values[0].clamp(min=1e-300)
-        )
+        # The rounding errors of float64 are in proportion to the first variance.
+        resolved = max(1e-300, float(values[0]) * 1e-14 / max(tol, 1e-14))
+        errors = (exact @ wanted - self._block @ wanted * variances) / variances.clamp(min=resolved)
         shared = torch.stack([errors.norm(dim=0).max(), values[-1].clamp(min=0)])
         self._covariance.agreed(shared)
         residual, least = shared.tolist()

@@ -50,9 +50,11 @@ class _Linear(BaseEstimator):  # type: ignore[misc]
         self._check("max_iter", 1, 1e9, closed=True)
         self._check("step_size", 0, 1)
         self._check("period", 0, 100)
+        if not isinstance(self.fit_intercept, bool | np.bool_):
+            raise ValueError(f"fit_intercept={self.fit_intercept!r} is neither True nor False")
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "The given NumPy array is not writable")  # only read
-            samples = torch.from_numpy(x if min(x.strides) >= 0 else x.copy())
+            samples = torch.from_numpy(np.ascontiguousarray(x))
         features = Features(samples, penalty / len(x), bool(self.fit_intercept))
         seed = int(check_random_state(self.random_state).randint(2**31))
         solvers = (
@@ -63,7 +65,7 @@ class _Linear(BaseEstimator):  # type: ignore[misc]
         if not all(solution.converged for solution in found):
             warnings.warn(
                 f"HALP did not reach tol={self.tol:g} in {self.max_iter} periods; raise max_iter "
-                "or tol, or strengthen the penalty",
+                "or tol, standardize the features, or strengthen the penalty",
                 ConvergenceWarning,
                 stacklevel=3,
             )
@@ -143,7 +145,8 @@ class HALPClassifier(ClassifierMixin, _Linear):  # type: ignore[misc]
     """Logistic regression, trained by HALP on 8-bit features.
 
     With two classes the optimum is that of ``LogisticRegression``. With more, each class is fitted
-    against the rest. The other arguments are those of ``HALPRegressor``.
+    against the rest. The other arguments are those of ``HALPRegressor``, with a looser ``tol`` and
+    a larger ``step_size``.
 
     Args:
         C: The inverse of the strength of the L2 penalty.
@@ -165,9 +168,9 @@ class HALPClassifier(ClassifierMixin, _Linear):  # type: ignore[misc]
         C: float = 1.0,
         *,
         fit_intercept: bool = True,
-        tol: float = 1e-6,
+        tol: float = 1e-4,
         max_iter: int = 1000,
-        step_size: float = 0.3,
+        step_size: float = 0.6,
         period: float = 1.0,
         random_state: Any = None,
     ) -> None:

@@ -55,12 +55,14 @@ class Features:
         return zip(*(x.split(rows) for x in (self.x, *tensors)), strict=True)
 
     def _rounded(self, penalty: float) -> Tensor:
+        low, high = self.x.amin(0).double(), self.x.amax(0).double()
         if self.intercept:
             self.centre += sum(chunk.double().sum(0) for (chunk,) in self._chunks()) / len(self.x)
-        reach = torch.maximum(self.x.amax(0) - self.centre, self.centre - self.x.amin(0))
+            self.centre.clamp_(low, high)  # so that a constant feature becomes exactly zero
+        reach = torch.maximum(high - self.centre, self.centre - low)
         # A tiny feature would have a huge penalty in units of its codes, and force a tiny step.
         reach = reach.clamp(min=math.sqrt(REFRESH * penalty))
-        self.scale = torch.where(reach > 1e-12 * self.centre.abs(), reach / 127, 1.0)
+        self.scale = torch.where(reach > 1e-150, reach / 127, 1.0)
         codes = torch.empty(self.x.shape, dtype=torch.int8)
         for chunk, out in self._chunks(codes):
             out.copy_((chunk - self.centre).div_(self.scale).round_())

@@ -53,7 +53,7 @@ class SparseAveraging(Averaging):
 
     def __init__(
         self,
-        exchange: Sparse,
+        exchange: Coded,
         members: Sequence[Member],
         dtype: torch.dtype,
         device: torch.device,

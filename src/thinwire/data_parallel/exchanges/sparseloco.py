@@ -24,11 +24,11 @@ from torch import Tensor
 
 from thinwire.codecs import codec
 from thinwire.codecs.sparsity import canonical, fraction
-from thinwire.data_parallel.exchanges.base import Averaging, Exchange, Member
+from thinwire.data_parallel.exchanges.base import Averaging, Coded, Exchange, Member
 from thinwire.data_parallel.exchanges.mixed import MixedAveraging
 from thinwire.data_parallel.exchanges.peers import Peers
 from thinwire.data_parallel.exchanges.requantized import RequantizedAveraging
-from thinwire.data_parallel.exchanges.sparse import Sparse, SparseAveraging
+from thinwire.data_parallel.exchanges.sparse import SparseAveraging
 from thinwire.errors import SpecError
 from thinwire.spec import register
 
@@ -81,7 +81,7 @@ class SparseLoCo(Exchange):
 
 
 @dataclasses.dataclass(frozen=True)
-class DecayingSparse(Sparse):
+class DecayingSparse(Coded):
     """A sparse exchange whose residuals decay, and whose means are those of the senders."""
 
     decay: float = 1.0
