@@ -12,7 +12,7 @@ SUITABLE = $(PYTHON) -c 'import sys, venv, ensurepip; sys.exit(sys.version_info 
 CHECK_PYTHON = $(if $(shell $(SUITABLE) 2>&1 || echo no),$(error install Python 3.11 or newer \
 	with venv (Debian, Ubuntu: apt install python3-venv), or name one: make PYTHON=python3.12))
 
-# Where this is set, as in images of containers, every process would compile torch's 3,000 files anew.
+# Where this is set, as in images of containers, every process would compile torch's 3,000 files again.
 unexport PYTHONDONTWRITEBYTECODE
 
 # What pip compiles. For a developer, kernels that do not compile are an error wherever there is a
@@ -28,7 +28,7 @@ SEED := $(shell date +%s)
 CONFIGURE :=
 CMAKE = $(or $(shell command -v cmake),$(VENV)/bin/cmake)
 
-.PHONY: demo test test-long test-fast test-torch test-zoo test-parity test-gguf test-combinations test-networks test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
+.PHONY: demo docs test-docs dist test test-long test-fast test-torch test-zoo test-parity test-gguf test-combinations test-networks test-chaos test-gpu test-fake-gpu test-triton test-wheel test-aarch64 fuzz lint clean
 
 # The same steps compressed, uncompressed and in bf16, over a link that matters for this model: two
 # minutes on two cores.
@@ -40,7 +40,7 @@ demo: $(VENV)/installed
 test: $(VENV)/installed-dev
 	$(RUN) pytest -n 2 --dist worksteal -m 'not long' $(ARGS)
 
-# The few tests that take ten seconds or more: three minutes.
+# The few tests that take ten seconds or more: ten minutes.
 test-long: $(VENV)/installed-dev
 	$(RUN) pytest -n 2 --dist loadfile -m long $(ARGS)
 
@@ -135,6 +135,19 @@ fuzz: $(VENV)/installed-dev
 		-DCMAKE_BUILD_TYPE=Fuzz -DCMAKE_CXX_FLAGS_FUZZ=-O1 $(addprefix -D,$(CONFIGURE))
 	$(CMAKE) --build build/fuzz --parallel 2
 	build/fuzz/fuzz $(SECONDS) $(SEED)
+
+# The generated pages of docs/reference, and the site. To read it: python3 -m http.server -d build/site
+docs: $(VENV)/installed-dev
+	$(RUN) scripts.reference
+	NO_MKDOCS_2_WARNING=1 $(RUN) mkdocs build --strict
+
+test-docs: docs
+	$(RUN) pytest tests/manual_site.py $(ARGS)
+
+# The sdist, and this platform's wheel, which is built from it.
+dist: $(VENV)/installed-dev
+	$(RUN) build
+	$(RUN) twine check --strict dist/*
 
 lint: $(VENV)/installed-dev
 	$(RUN) ruff check .

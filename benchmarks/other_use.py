@@ -1,9 +1,8 @@
-"""Runs that are compensated or shrunk: test accuracy in %. What is in --work is not done again.
+"""Runs that are compensated: test accuracy in %. What is in --work is not done again.
 
 python -m benchmarks.other_use digits      # ResNet-8 behind topk:0.1, used without; 3 seeds
 python -m benchmarks.other_use fashion     # the same on Fashion-MNIST
 python -m benchmarks.other_use dinov2      # trained with all tokens, used with merged ones
-python -m benchmarks.other_use shrink      # ResNet-8 at half its FLOPs
 """
 
 from __future__ import annotations
@@ -79,19 +78,9 @@ def dinov2(work: Path) -> Rows:
     yield mismatch(work / "dinov2", words, "raw", "merge:27", "--steps=100")
 
 
-def shrink(work: Path) -> Rows:
-    run, raw = work / "fashion-0" / "matched", (*ALONE, "--forward=raw")
-    yield {"whole": thinwire("train", run, *raw, *RESNET, *ON_FASHION)["test_accuracy"]}
-    for method in ("both", "prune", "decompose"):
-        shrunk = thinwire("shrink", work / method, run, "--budget=0.5", f"--method={method}")
-        tuned = thinwire("train", work / f"{method}-tuned", work / method / "train.toml", *raw)
-        shares = {n: shrunk["after"][n] / shrunk["before"][n] for n in ("flops", "parameters")}
-        yield {method: tuned["test_accuracy"], **shares, "100 × loss": shrunk["after"]["loss"]}
-
-
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("what", choices=["digits", "fashion", "dinov2", "shrink"])
+    parser.add_argument("what", choices=["digits", "fashion", "dinov2"])
     parser.add_argument("--work", type=Path, default=Path("runs/other-use"))
     options = parser.parse_args()
     for row in globals()[options.what](options.work):

@@ -1,6 +1,7 @@
 """Replicas that hardly talk: loss and bytes of SparseLoCo and of gossip, and time over a slow link.
 
     python -m benchmarks.rare_exchanges loss      # a GPT of 137,000 parameters; ten minutes
+    python -m benchmarks.rare_exchanges bytes     # the default GPT, eight replicas; a minute
     python -m benchmarks.rare_exchanges few-rounds    # ten rounds on three texts; three minutes
     python -m benchmarks.rare_exchanges gossip    # eight replicas on Fashion-MNIST; as long
     sudo .venv/bin/python -m benchmarks.rare_exchanges time    # 19 million, shaped; as long
@@ -34,13 +35,17 @@ RUNS = {
     "loss": [
         (f"{SMALL} {LOCAL} --steps 960 --parallel.data {n} --train.seed {s} --gradients {g}", 0)
         for s in range(3)
-        for n in (2, 4, 8)
+        for n in (2, 4, 8)[: 3 if s == 0 else 2]
+        for g in (FOUR_BITS, "sparseloco")
+    ],
+    "bytes": [
+        (f"--quick --steps 4 --parallel.sync-every 1 --parallel.data 8 --gradients {g}", 0)
         for g in (FOUR_BITS, "sparseloco")
     ],
     "few-rounds": [
         (f"{SHORT} --data.path {text} --gradients {gradients}", 0)
         for text in ("docs", "src/thinwire/codecs", "/usr/share/common-licenses")
-        for gradients in (FOUR_BITS, "sparseloco", "sparseloco:0.25")
+        for gradients in (FOUR_BITS, "sparseloco")
     ],
     "gossip": [
         *(

@@ -1,7 +1,7 @@
 """Steps at sizes that no machine here has, simulated: the papers' models over slow links, and a
 thousand ranks over the internet.
 
-python benchmarks/scale.py --out benchmarks/results/scale.json --plot docs/scale.png
+python benchmarks/scale.py --out benchmarks/results/scale.json --plot benchmarks/results/scale.png
 
 Everything here is simulated. Seconds of a stage for one micro-batch are inputs, not measurements:
 they stand in MODELS, and every figure scales with them. A step is that of torch's own schedules;

@@ -16,7 +16,8 @@ PLUGINS = ROOT / "examples" / "plugins"
 
 def blocks(document: str, language: str = "python") -> list[str]:
     """The blocks of a document in a language, in order."""
-    text = (DOCS / document).read_text(encoding="utf-8")
+    (page,) = DOCS.rglob(document) if "/" not in document else [DOCS / document]
+    text = page.read_text(encoding="utf-8")
     return re.findall(rf"^```{language}\n(.*?)^```", text, re.S | re.M)
 
 

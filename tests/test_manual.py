@@ -13,17 +13,21 @@ from unittest import mock
 
 import pytest
 import torch.distributed as dist
+import transformers
 
 import thinwire as tw
+from scripts import reference
 from tests.blocks import ROOT, blocks
 from tests.distributed.pool import Pool
 from tests.forks import done
 from thinwire.cli import main
-from thinwire.commands.arguments import read_arguments
+from thinwire.commands.arguments import in_file, operands, read_arguments, read_settings
 from thinwire.plan import sites
+from thinwire.resolving.resolve import Launcher, resolve
+from thinwire.settings import by_name
 from thinwire.study import grid
 
-MANUAL = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+MANUAL = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES = [*MANUAL, *sorted((ROOT / "benchmarks").rglob("*.md"))]
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.S | re.M)
 
@@ -61,7 +65,7 @@ def test_every_page_that_the_code_names_is_there() -> None:
 
 
 def test_every_package_of_the_code_is_there() -> None:
-    text = FENCED.sub("", (ROOT / "docs" / "code.md").read_text(encoding="utf-8"))
+    text = FENCED.sub("", (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))
     paths = re.findall(r"`([\w/]+(?:/|\.py))`", text)
     assert len(paths) > 40
     places = (
@@ -77,7 +81,9 @@ def commands(page: Path) -> Iterator[str]:
     text = page.read_text(encoding="utf-8")
     for language, code in FENCED.findall(text):
         if not language:
-            yield from re.findall(r"^(?:thinwire|torchrun) .+$", code.replace("\\\n", " "), re.M)
+            yield from re.findall(
+                r"^(?:\w+=\S+ )*(?:thinwire|torchrun) .+$", code.replace("\\\n", " "), re.M
+            )
     yield from re.findall(r"`(thinwire \w+ [^`]+)`", FENCED.sub("", text))
 
 
@@ -112,12 +118,65 @@ def test_every_command_is_accepted(page: Path) -> None:
             read(command)
 
 
+#: The options of start and finetune that are no settings.
+MEETING = dict.fromkeys(("nodes", "send", "via", "listen", "arrange"), "")
+STAND_INS = {"MiniLM": "BertModel", "dinov2": "Dinov2Model"}
+#: These take their settings from elsewhere, or are incomplete.
+NO_SETTINGS = (
+    "--resume",
+    "--config",
+    "--help",
+    "--plugin",
+    "…",
+    ".py",
+    "small/",
+    "DIR/",
+    "start doctor",
+)
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=name)
+def test_the_settings_of_every_run_resolve(page: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").touch()
+    for command in commands(page):
+        words = shlex.split(command, comments=True)
+        verb, *words = words[words.index("thinwire") + 1 :]
+        if verb not in ("train", "start", "finetune") or any(x in command for x in NO_SETTINGS):
+            continue
+        if verb == "finetune":
+            (model, data), words = operands(words, 2, MEETING)
+            words += ["--model.path", model, "--data.path", data, "--lora.rank", "16"]
+            if "--data.own" in command:  # for which it arranges replicas
+                words += ["--parallel.data", "2", "--parallel.pipeline", "1"]
+        path, values, own = read_settings(words, verb, "", "", MEETING)
+        if (model := values.get("model.path")) is not None:  # a stand-in, since it is not here
+            kind = next(
+                (kind for key, kind in STAND_INS.items() if key in model), "LlamaForCausalLM"
+            )
+            getattr(transformers, kind).config_class(architectures=[kind]).save_pretrained(model)
+        nodes = None if verb == "train" else int(own.get("nodes", 2 if verb == "start" else 1))
+        assert resolve(by_name.build(in_file(path, values)), Launcher(nodes=nodes)), command
+
+
+def test_the_generated_pages_are_current() -> None:
+    stale = [name(p) for p, text in reference.pages().items() if p.read_text("utf-8") != text]
+    assert stale == [], "run make docs"
+
+
+def test_every_public_name_and_setting_is_in_the_reference() -> None:
+    api, settings = ((reference.FOLDER / f"{x}.md").read_text("utf-8") for x in ("api", "settings"))
+    names = [*tw.__all__, *(f"optim.{name}" for name in tw.optim.__all__)]
+    assert [name for name in names if f"### `tw.{name}`" not in api] == ["optim"]
+    assert [one.name for one in by_name.settings() if f"`--{one.name}`" not in settings] == []
+
+
 @pytest.mark.usefixtures("registry")
 @pytest.mark.parametrize("page", MANUAL, ids=name)
 def test_every_scheme_is_accepted(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for spec in re.findall(r"[`'\"]((?:delta|predicted|ef|efmixed|ef21)\([^`'\"…]+\))[`'\"]", text):
-        if "by=pair" not in spec:  # that of a plugin
+        if "by=pair" not in spec and spec != "ef(codec)":  # a plugin's, and a placeholder
             assert tw.parse(spec), spec
 
 
@@ -155,7 +214,7 @@ def run(rank: int, world: int, code: str, before: str = "") -> dict[str, float]:
 
 @pytest.mark.timeout(300)
 def test_the_first_script_trains(pool: Pool) -> None:
-    (script,) = blocks("start.md")
+    script = blocks("pipeline.md")[0]
     for found in pool.run(run, script + "\nlast = result.loss"):
         assert found["last"] < 4.4  # it begins at 4.6
 
@@ -184,7 +243,7 @@ def changed(diff: str) -> str:
 
 
 def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
-    wrapped, staged = map(changed, blocks("../README.md", "diff"))
+    wrapped, staged = (changed(*blocks(page, "diff")) for page in ("../README.md", "pipeline.md"))
     pool.run(run, wrapped + "model(torch.ones(1, 8)).sum().backward()", WRAPPED)
     pool.run(run, staged, STAGED)
     pool.run(run, blocks("data-parallel.md")[0], REPLICATED)
@@ -199,8 +258,18 @@ def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
 def test_the_first_commands_run(tmp_path: Path) -> None:
     (tmp_path / "texts").mkdir()
     (tmp_path / "texts" / "one.txt").write_text("The import statement binds a name. " * 80)
-    start = (ROOT / "docs" / "start.md").read_text(encoding="utf-8")
+    start = (ROOT / "docs/guide/install.md").read_text(encoding="utf-8")
     (own,) = re.findall(r"On your own text:\n\n```\n(.*?)```", start, re.S)
     for command in own.splitlines():
         words = shlex.split(command, comments=True)[1:]
         assert done(*words, cwd=tmp_path, timeout=250).stdout, command
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["thinwire selftest", "thinwire plan --quick --link.rate 10mbit"],
+)
+def test_quick_commands_of_the_guide_run(command: str, tmp_path: Path) -> None:
+    guide = (ROOT / "docs" / "guide").glob("*.md")
+    assert any(command in commands(page) for page in guide)
+    assert done(*command.split()[1:], cwd=tmp_path).stdout

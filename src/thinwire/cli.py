@@ -129,10 +129,10 @@ COMMANDS = {
     ),
 }
 _TRIED = {
-    "darwin": "macOS was tested only in a simulation under Linux; see docs/machines.md",
-    "win32": "Windows was tested only under Wine; see docs/machines.md",
+    "darwin": "macOS was tested only in a simulation under Linux; see docs/reference/machines.md",
+    "win32": "Windows was tested only under Wine; see docs/reference/machines.md",
 }
-_UNTRIED = "this system is untested; see docs/machines.md"
+_UNTRIED = "this system is untested; see docs/reference/machines.md"
 _EXAMPLES = """
 examples:
   thinwire train                                    the embedded text on two processes
@@ -160,6 +160,7 @@ def _run(words: list[str]) -> int:
 
 def _about(options: Sequence[str]) -> int:
     """Show what ``thinwire`` says of itself."""
+    from thinwire import __version__
     from thinwire.console.parser import Parser
 
     described = "\n".join(f"  {name}  {command.does}" for name, command in COMMANDS.items())
@@ -169,19 +170,10 @@ def _about(options: Sequence[str]) -> int:
         description=f"Train PyTorch models over slow networks.\n\ncommands:\n{described}",
         epilog=_EXAMPLES,
     )
-    parser.add_argument("--version", action="version", version=_version())
+    parser.add_argument("--version", action="version", version=f"thinwire {__version__}")
     parser.read(options)
     parser.print_help()
     return 0
-
-
-def _version() -> str:
-    from importlib import metadata
-
-    try:
-        return f"thinwire {metadata.version('thinwire')}"
-    except metadata.PackageNotFoundError:
-        return "thinwire (run from its source tree)"
 
 
 @contextlib.contextmanager

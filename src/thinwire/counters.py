@@ -167,7 +167,7 @@ class LinkCounters:
         return round(self.value_bytes * values)
 
     def report(self) -> dict[str, Any]:
-        """Plain numbers for a summary; see docs/run-folder.md."""
+        """Plain numbers for a summary; see docs/reference/run-folder.md."""
         t = self.training
         return {
             "edge": self.edge,

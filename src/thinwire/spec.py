@@ -42,11 +42,15 @@ class Named:
 
     @property
     def name(self) -> str:
-        """The name under which the class is registered."""
+        """The name of this class in spec strings, such as ``topk`` in ``topk:0.1``."""
         return _registered_as(self)[0]
 
     def of_spec(self) -> Named:
-        """Return the object that the spec string stands for: this one, or a wrapper around it."""
+        """Return the object that parsing a spec string gives, once this one has been built from it.
+
+        The parser calls this hook. The default returns the object itself, and a subclass overrides
+        it if its spec implies a wrapper, such as error feedback.
+        """
         return self
 
     def __str__(self) -> str:

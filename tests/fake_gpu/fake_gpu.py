@@ -1,4 +1,4 @@
-"""A strict ``cuda`` or ``mps`` device for a CPU-only torch on Linux; see docs/devices.md.
+"""A strict ``cuda`` or ``mps`` device for a CPU-only torch on Linux; see docs/reference/devices.md.
 
 The CPU's kernels compute the values, and the rules are those of the real device. As a script this
 compiles the C++ part, which otherwise happens on first use.

@@ -1,4 +1,4 @@
-"""The wheel that pip builds, with a compiler and without.
+"""The sdist, and the wheel that pip builds from it, with a compiler and without.
 
 Needs the package index, for what builds it; so it is run by ``make test-wheel`` and not with the
 other tests.
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import thinwire
 from tests.native.compiler import COMPILER
 from thinwire.native import library
 
@@ -22,16 +23,26 @@ ROOT = Path(__file__).parents[2]
 LIBRARY = "thinwire/native/libthinwire.so"
 
 
-def build(folder: Path, **environment: str) -> Path:
-    """Build the wheel of this tree into ``folder``."""
-    pip = [sys.executable, "-m", "pip", "wheel", "--no-deps"]
+@pytest.fixture(scope="module")
+def sdist(tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("sdist")
+    subprocess.run([sys.executable, "-m", "build", "--sdist", "-o", folder, ROOT], check=True)
+    [archive] = folder.iterdir()
+    return archive
+
+
+def build(sdist: Path, folder: Path, **environment: str) -> Path:
+    """Build the wheel of an sdist into ``folder``, and check the metadata of both."""
+    pip = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-cache-dir"]
     subprocess.run(
         # unoptimized, since this is about what is in it: optimizing takes minutes
-        [*pip, "--config-settings=cmake.build-type=Debug", "--wheel-dir", folder, ROOT],
+        [*pip, "--config-settings=cmake.build-type=Debug", "--wheel-dir", folder, sdist],
         env={**os.environ, **environment},
         check=True,
     )
     [wheel] = folder.iterdir()
+    subprocess.run([sys.executable, "-m", "twine", "check", "--strict", sdist, wheel], check=True)
+    assert wheel.name.startswith(f"thinwire-{thinwire.__version__}-")
     return wheel
 
 
@@ -60,8 +71,8 @@ def levels(wheel: Path, folder: Path) -> list[str]:
 
 
 @pytest.mark.skipif(COMPILER is None, reason="no C++ compiler on the path")
-def test_a_wheel_has_the_library_and_serves_every_python(tmp_path: Path) -> None:
-    wheel = build(tmp_path / "wheel")
+def test_a_wheel_has_the_library_and_serves_every_python(sdist: Path, tmp_path: Path) -> None:
+    wheel = build(sdist, tmp_path / "wheel")
     _, _, python, abi, platform = wheel.stem.split("-")
     assert (python, abi) == ("py3", "none")
     assert platform != "any"
@@ -71,8 +82,8 @@ def test_a_wheel_has_the_library_and_serves_every_python(tmp_path: Path) -> None
     assert levels(wheel, tmp_path / "unpacked") == library.levels()
 
 
-def test_without_a_compiler_the_wheel_is_pure_python_and_works(tmp_path: Path) -> None:
-    wheel = build(tmp_path / "wheel", CXX="/bin/false")
+def test_without_a_compiler_the_wheel_is_pure_python_and_works(sdist: Path, tmp_path: Path) -> None:
+    wheel = build(sdist, tmp_path / "wheel", CXX="/bin/false")
     assert wheel.stem.endswith("-py3-none-any")
     assert not [name for name in files(wheel) if name.endswith(".so") or "csrc" in name]
     assert levels(wheel, tmp_path / "unpacked") == []

@@ -124,7 +124,7 @@ def table():
 
 
 def test_the_manual_says_which_features_combine():
-    page = Path(__file__).parents[2].joinpath("docs", "combinations.md").read_text()
+    page = Path(__file__).parents[2].joinpath("docs/reference/combinations.md").read_text()
     assert table() in page, "print the table with: python -m tests.train.test_resolving"
     assert len(re.findall(r"\| (?:yes|no)", page)) == 36
 

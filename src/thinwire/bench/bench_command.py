@@ -37,7 +37,8 @@ _OPTIONS = {
     "--ops": f"operations to measure (default {','.join(OPS)})",
     "--rounds": f"rounds, in each of which an operation runs once (default {_ROUNDS})",
     "--threads": "torch's threads; above 1 wall-clock time is measured (default 1)",
-    "--level": "instruction set of the kernels, or eager (default: the best there is)",
+    "--level": "the kernels to time: v4 (AVX-512), v3 (AVX2), baseline, or eager for plain torch "
+    "operations (default: the best that this CPU has)",
     "--json": "print one JSON document on stdout, everything else on stderr",
     "--out": "a file to which the JSON document is written as well",
 }

@@ -56,7 +56,7 @@ def document(
     heap_kept: bool,
     progress: Callable[[str, bool], None],
 ) -> dict[str, Any]:
-    """Run the benchmark; returns ``machine``, ``rows`` and ``peers``, as in ``docs/bench.md``.
+    """Run the benchmark; returns ``machine``, ``rows`` and ``peers`` (docs/reference/bench.md).
 
     ``sizes``: numbers of values, multiples of ``ROW``. ``coders``: None for the default ones.
     ``heap_kept``: the result of ``timing.keep_heap``. Raises ConfigError if nothing is left to

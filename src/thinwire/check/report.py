@@ -60,7 +60,7 @@ def summary(report: Report) -> str:
 
 
 def document(reports: Sequence[Report]) -> dict[str, Any]:
-    """Return all reports as JSON values; see docs/plugins.md."""
+    """Return all reports as JSON values; see docs/reference/plugins.md."""
     return {
         "ok": not any(report.failed for report in reports),
         "torch": torch.__version__,

@@ -102,7 +102,10 @@ class Codec(Named):
 
     @property
     def weighs_sinks(self) -> bool:
-        """Whether ``for_activations`` improves the coding of gradients."""
+        """Whether this gradient codec treats tokens with huge activations (sinks) specially.
+
+        If so, the link tells it about these tokens by ``for_activations``.
+        """
         return False
 
     def for_shape(self, shape: Sequence[int]) -> Codec:

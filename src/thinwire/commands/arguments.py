@@ -402,7 +402,9 @@ def _add_options(
     about = argparse.SUPPRESS if parser.usage else _FIRST_WORD.get(command, _FILE)
     parser.add_argument("config", nargs="?", metavar=first, help=about)
     parser.add_argument(
-        "--config", dest="file", help="a TOML file, or a YAML file of axolotl or TRL"
+        "--config",
+        dest="file",
+        help="read the settings of the run from this TOML file, or a YAML file of axolotl or TRL",
     )
     for name, what in others.items():
         parser.add_argument(f"--{name}", metavar=name.upper(), help=what)
@@ -419,7 +421,7 @@ def _add_options(
             dest=name,
             action="append" if entry.repeated else "store",
             metavar="VALUE" if bool not in entry.alternatives else "true|false",
-            help=(common.get(name) or _help(entry)).replace("%", "%%")
+            help=(common.get(name) or help_of(entry)).replace("%", "%%")
             if command != "shrink" or name.startswith(_OF_SHRINK)
             else argparse.SUPPRESS,
         )
@@ -429,7 +431,8 @@ def _add_options(
         parser.common.append((f"--{short.get(name, name)}{value}", what or _short_help(entry)))
 
 
-def _help(entry: Setting) -> str:
+def help_of(entry: Setting) -> str:
+    """Return the whole help of a setting, with its choices and defaults."""
     only = "" if entry.tasks is None else f"{', '.join(_NAMES[task] for task in entry.tasks)}: "
     return f"{only}{entry.help}{_choices(entry)}{_default(entry)}"
 

@@ -57,7 +57,7 @@ def preview(config: Config) -> int:
 
 
 def describe(config: Config) -> dict[str, Any]:
-    """Describe the data as JSON values; see docs/data.md."""
+    """Describe the data as JSON values; see docs/reference/data.md."""
     path = config.data.path
     assert path is not None
     if config.data.mix:

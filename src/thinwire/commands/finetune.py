@@ -37,7 +37,7 @@ _EXAMPLES = """examples:
 """
 _OPTIONS = start_join.OPTIONS | {
     "nodes": "the number of machines, this one included (default 1)",
-    "send": "data, model or data,model: let machines fetch what they lack of these (default: the "
+    "send": "data, model or data,model: send these to machines that lack them (default: the "
     "data, and the model if it is a folder)",
     "arrange": "auto (the default): measure the machines, and choose how they share the work; "
     "none: take the settings as they are",

@@ -49,7 +49,7 @@ def inspect(folder: Path, as_json: bool) -> int:
 
 def describe(folder: Path) -> dict[str, Any]:
     """Describe the run and its checkpoints on this machine as JSON values; see
-    docs/run-folder.md."""
+    docs/reference/run-folder.md."""
     identity = run_folder.read(folder)
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
     if config.compare:

@@ -46,7 +46,12 @@ def run(arguments: Sequence[str]) -> int:
         ("connections", within(2, 65536), door.CONNECTIONS, "connections of all runs"),
         ("idle", within(2.0, 86400.0), door.IDLE_S, "seconds that a connection may be idle"),
     ):
-        add(f"--max-{name}", type=kind, default=default, help=f"the most {what} ({default:g})")
+        add(
+            f"--max-{name}",
+            type=kind,
+            default=default,
+            help=f"the limit on {what} (default {default:g})",
+        )
     options = parser.read(arguments)
     point, given = parse(options.address, may_be_here=True), given_token()
     if 0 < len(given) < _LEAST_LETTERS:

@@ -189,7 +189,7 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
         help="the type of the weights: float32 (f32), bfloat16 (bf16), float16 (f16) or, for GGUF, "
         "q8_0 (default: f16 for GGUF; with --to hf, float32 for a merge, else as trained)",
     )
-    parser.add_argument("--model.path", dest="model", help=_settings_by_name()["model.path"].help)
+    parser.add_argument("--model.path", dest="model", help=_help("model.path"))
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
     options = parser.read(arguments)
     folder = Path(options.run)
@@ -213,8 +213,13 @@ def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Na
         epilog=_REPAIRS,
     )
     add = parser.add_argument
-    add("run", metavar="RUN", help="the folder of a run")
-    add("--to", default="raw", metavar="CODEC", help="e.g. int4 or merge:64+int8 (default raw)")
+    add("run", metavar="RUN", help="the folder of the run to repair; it stays unchanged")
+    add(
+        "--to",
+        default="raw",
+        metavar="CODEC",
+        help="the codec to be used, such as int4 or merge:64+int8 (default raw)",
+    )
     add("--rank", type=within(0, 1024), default=8, help="correction rank; 0: biases only (8)")
     add("--steps", type=within(1, 10**9), default=300, help="self-distillation steps (default 300)")
     add("--lr", type=within(1e-9, 1.0), help="Adam's learning rate (0.003; pretrained 0.001)")
@@ -223,13 +228,22 @@ def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Na
     add("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
     parser.add_json()
     for name in _SETTINGS[:4]:
-        about = _settings_by_name()[name].help
+        about = _help(name)
         add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=about)
     options = parser.read(arguments)
     config, folder = _run_of({n: value for n, value in vars(options).items() if n != "out"})
     name = "".join(c if c.isalnum() else "-" for c in options.to)
     options.out = unused(options.out, folder / f"compensated-{name}")
     return config, folder, options
+
+
+def _help(name: str) -> str:
+    """Return the help of a setting for a command that uses a stored run."""
+    own = {
+        "data.path": "The data to use instead of the run's, or the new place of the run's data",
+        "model.path": "The new place of the run's base model, if it has moved",
+    }
+    return own.get(name) or _settings_by_name()[name].help
 
 
 def _settings_by_name() -> dict[str, by_name.Setting]:
@@ -250,11 +264,10 @@ def _parser(
     )
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
-    setting_of = _settings_by_name()
     parser.add_argument("--nproc", metavar="VALUE", help=nproc)
     parser.add_argument("--plugin", action="append", metavar="FILE", help=PLUGIN_HELP)
     for name in _SETTINGS:
-        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=setting_of[name].help)
+        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=_help(name))
     return parser
 
 

@@ -31,8 +31,8 @@ _EXAMPLES = """examples:
 """
 OPTIONS = {
     "nodes": "machines to begin with, this one included (default 2)",
-    "send": "data, model or data,model: let machines fetch what they lack of these; code: a "
-    "script's folder",
+    "send": "data, model or data,model: send these to joining machines that lack them; code sends "
+    "a script's folder",
     "via": "the HOST:PORT of a relay, if the others can't reach this machine; see thinwire relay",
     "listen": "the [IP:]PORT to listen at, if it is not the port of --address",
     "arrange": "auto: measure the machines, and choose replicas or a pipeline, the cuts, "
@@ -205,8 +205,8 @@ def join(arguments: Sequence[str]) -> int:
         "Its plugins, or its script, are run here: join only whom you trust.",
         epilog=_JOIN_EXAMPLES,
     )
-    parser.add_argument("host", metavar="HOST", help="as thinwire start has shown it")
-    parser.add_argument("--key", help="of the run; without it THINWIRE_KEY, or it is asked for")
+    parser.add_argument("host", metavar="HOST", help="the address that thinwire start has shown")
+    parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
     known = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
     for name, entry in known.items():
         parser.add_argument(

@@ -69,12 +69,14 @@ class Replicating(ABC):
         """Wait for an exchange that runs in the background, so that ``peers`` can be used."""
 
     def restart(self, done: int = 0) -> None:  # noqa: B027  most state is independent of them
-        """Reset the state that depends on the parameters, as they were replaced after ``done``."""
+        """Reset the exchange's state for new parameters, with ``done`` steps taken."""
 
     def common(self) -> dict[str, Tensor]:
-        """Return the tensors of ``state_dict`` from which a new replica derives its parameters.
+        """Return the state that is equal on all replicas, from which a joining replica can start.
 
-        They are not copies. If there are none, a new replica needs the model and the optimizer.
+        The result maps names of ``state_dict`` to tensors, which are not copies. With local steps
+        it has the weights of the last exchange and the outer momentum. If it is empty, a joining
+        replica needs the model and the optimizer's state instead.
         """
         return {}
 
@@ -98,7 +100,7 @@ class Replicating(ABC):
 
     @abstractmethod
     def report(self) -> dict[str, Any]:
-        """Return this rank's traffic as plain numbers; see docs/data-parallel.md."""
+        """Return this rank's traffic as plain numbers; see docs/reference/data-parallel.md."""
 
     @abstractmethod
     def take_timers(self) -> dict[str, float]:

@@ -61,9 +61,14 @@ class CompressedFSDP:
         return seed_of(self._seed, self._calls, self.peers.rank, message)
 
     def sum(self, number: int, parts: Tensor, pieces: Pieces | None = None) -> Tensor | None:
-        """Sum ``parts`` over the ranks for module ``number``, and return this rank's row.
+        """Reduce-scatter the gradients of one sharded module, and return this rank's row of the
+        sum.
 
-        ``pieces``: the tensors in each rank's row, which are coded apart; None for whole rows.
+        Args:
+            number: The index of the module.
+            parts: The gradients, with one row for each rank.
+            pieces: The places of the parameters in each row, which are compressed separately, or
+                None to compress whole rows.
         """
         if not self._done or number in self._done:  # another backward pass
             self.settle()
@@ -139,7 +144,7 @@ class CompressedFSDP:
             self._scatters[module] = scatter
 
     def report(self) -> dict[str, Any]:
-        """Return this rank's traffic statistics as plain numbers; see docs/data-parallel.md."""
+        """Return this rank's traffic as plain numbers; see docs/reference/data-parallel.md."""
         return self.peers.counters.report()
 
     def close(self) -> None:

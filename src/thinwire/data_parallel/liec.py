@@ -122,7 +122,10 @@ class LiecReducer(GradientReducer):
         return tensors
 
     def take_timers(self) -> dict[str, float]:
-        """Return also, as ``united_s``, the wall time spent on averaging models."""
+        """Return the seconds spent averaging since the last call, and reset the timers.
+
+        Beside ``wall_s`` and ``cpu_s`` of the gradients, ``united_s`` is the time for the models.
+        """
         united_s, self._united_s = self._united_s, 0.0
         timers = super().take_timers()
         return timers | {"wall_s": timers["wall_s"] + united_s, "united_s": united_s}

@@ -136,7 +136,11 @@ class ShardedEmbedding(nn.Module):
 
     @property
     def bounds(self) -> dict[Any, float]:
-        """The current error bounds of this rank's tables by name; empty without a bound codec."""
+        """The largest error that compression may now cause in each of this rank's tables, by name.
+
+        The errors are those of the ``forward`` codec ``bound``, as the adaptions have changed them.
+        With any other codec the result is empty.
+        """
         coder = self._route.forward
         if not isinstance(coder, ErrorBound):
             return {}

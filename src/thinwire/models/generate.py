@@ -2,7 +2,7 @@
 
 Each token takes a round trip. Its hidden state goes from stage to stage through a stateless codec,
 and the sampled token goes from the last stage to the first. A message has a header of 16 bytes,
-which is enough for a token (docs/wire-format.md). Each stage keeps its own key-value cache.
+which is enough for a token (docs/reference/wire-format.md). Each stage has a key-value cache.
 """
 
 from __future__ import annotations

@@ -13,26 +13,40 @@ from torch.nn.functional import linear
 
 
 class Centred(NamedTuple):
-    """A tensor as ``centre + offset``; products are taken in the dtype of the offset."""
+    """A tensor as a full-precision ``centre`` plus a small low-precision ``offset``."""
 
     centre: Tensor
     offset: Tensor
 
     @property
     def low(self) -> Tensor:
-        """The centre in the dtype of the offset."""
+        """The centre, converted to the lower precision of the offset."""
         return self.centre.to(self.offset.dtype)
 
 
 def centred_linear(x: Centred, weight: Centred, bias_offset: Tensor | None = None) -> Tensor:
-    """Return the offset of the output; ``x`` […, in], ``weight`` [out, in]."""
+    """Return how a linear layer's output changes when its input and weight leave their centres.
+
+    That is ``linear(x.centre + x.offset, weight.centre + weight.offset)`` minus ``linear(x.centre,
+    weight.centre)``, plus ``bias_offset``. It is computed in the dtype of the offsets, as HALP's
+    low-precision pass does.
+
+    Args:
+        x: The input, a ``Centred`` of shape [..., inputs].
+        weight: The weight, a ``Centred`` of shape [outputs, inputs].
+        bias_offset: The change of the bias, if there is one.
+    """
     return linear(x.offset, weight.low) + linear(x.low + x.offset, weight.offset, bias_offset)
 
 
 def centred_linear_backward(
     x: Centred, weight: Centred, grad: Centred
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the offsets of the gradients of input, weight and bias; ``grad``: of the output."""
+    """Return how the gradients of input, weight and bias change with the offsets.
+
+    This is the backward pass of ``centred_linear``. ``grad`` is the output's gradient, as a
+    ``Centred``.
+    """
     of_input = centred_linear(grad, _by_feature(weight))
     of_weight = centred_linear(_by_feature(grad), _by_feature(x))
     return of_input, of_weight, _by_feature(grad).offset.sum(1)

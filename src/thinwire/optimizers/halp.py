@@ -96,12 +96,12 @@ class HALP(Optimizer):
 
     @property
     def saturated(self) -> int:
-        """How many times a value was held back by the end of its grid, over all steps."""
+        """The number of times that a value was clamped to the range of its grid, over all steps."""
         return sum(state.get("saturated", 0) for state in self.state.values())
 
     @property
     def saturation(self) -> float:
-        """The same as a share of all values that were rounded."""
+        """The fraction of all rounded values that were clamped to the range of their grid."""
         return self.saturated / max(1, self.steps * sum(p.numel() for p in self.state))
 
     @torch.no_grad()
@@ -249,7 +249,7 @@ class HALP(Optimizer):
 
     @property
     def peers(self) -> Peers | None:
-        """The replicas, if there are any."""
+        """The object through which this rank talks to the other replicas, or None without any."""
         return None if self._means is None else self._means.peers
 
     def report(self) -> dict[str, Any]:
@@ -267,14 +267,17 @@ class HALP(Optimizer):
 
 
 class SVRG(HALP):
-    """HALP without a grid."""
+    """Stochastic variance-reduced gradient descent, which is ``HALP`` in full precision."""
 
     def __init__(self, params: Iterable[Any], lr: float, period: int, **options: Any) -> None:
         super().__init__(params, lr, period, bits=None, **options)
 
 
 class LPSVRG(HALP):
-    """HALP on a fixed grid: parameters are multiples of ``scale``."""
+    """Low-precision SVRG, whose parameters are ``bits``-bit multiples of the fixed ``scale``.
+
+    The other arguments are those of ``HALP``.
+    """
 
     def __init__(
         self,
@@ -289,7 +292,11 @@ class LPSVRG(HALP):
 
 
 class LPSGD(HALP):
-    """HALP on a fixed grid, without full gradients; ``step`` needs no closure."""
+    """Low-precision SGD, whose parameters are ``bits``-bit multiples of the fixed ``scale``.
+
+    It takes no full gradients, so ``step`` needs no closure. The other arguments are those of
+    ``HALP``.
+    """
 
     def __init__(
         self, params: Iterable[Any], lr: float, scale: float, bits: int = 8, **options: Any

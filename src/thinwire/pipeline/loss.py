@@ -34,7 +34,7 @@ class TokenLoss:
         self.count: float = 1
 
     def tokens(self, target: Tensor) -> int:
-        """Return the number of valid tokens in a target."""
+        """Return the number of tokens in ``target`` that are not ``ignore_index``."""
         return int((target != self.ignore_index).sum())
 
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:

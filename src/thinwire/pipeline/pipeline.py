@@ -448,7 +448,7 @@ class Pipeline:
         """Return the number and size of the references of all links (collective).
 
         Returns:
-            One dictionary for each reference store, with the fields that ``docs/run-folder.md``
+            One dictionary for each store, with the fields that ``docs/reference/run-folder.md``
             describes. The list is the same on all ranks.
         """
         return self._gathered([{"rank": self.rank, **store} for store in self._references.facts()])

@@ -181,7 +181,7 @@ class PipelineStage(pipelining.PipelineStage):
 
     @property
     def left_to_torch(self) -> list[LinkCounters]:
-        """The counters of edges on which torch's own operations send to other ranks."""
+        """The traffic counters of the edges that are ``off``, which torch sends uncompressed."""
         rank_of, here = self.stage_index_to_group_rank, self.stage_index
         left = [] if self.is_last or self.next is not None else [(here + 1, self.activations)]
         left += [] if self.is_first or self.previous is not None else [(here - 1, self.gradients)]

@@ -33,6 +33,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.units import bytes_text
 
 _MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
+_FEW_ROUNDS = 30  # of SparseLoCo, which ends up to 0.13 above 4 bits after ten
 _RELIES = 0.03  # nats that a model may lose with its codecs off before a note is shown
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
 _LEFT_OUT = 20
@@ -119,10 +120,10 @@ def few_rounds(config: Config, steps: int) -> str | None:
     chosen = None if every is None else exchange(config.plan.gradients)
     if every is None or not isinstance(chosen, SparseLoCo):
         return None
-    if (rounds := -(-steps // every)) >= chosen.fewest_rounds:
+    if (rounds := -(-steps // every)) >= _FEW_ROUNDS:
         return None
     return (
-        f"warning: {chosen} needs about {chosen.fewest_rounds} rounds to learn as well as 4 bits, "
+        f"warning: sparseloco needs about {_FEW_ROUNDS} rounds to learn as well as 4 bits, "
         f"but this run has {rounds}; lower --parallel.sync-every, train longer, or leave "
         "--gradients out"
     )

@@ -25,7 +25,7 @@ _KINDS = {
 
 @dataclass(frozen=True)
 class Traffic:
-    """The counters of a run as plain numbers; see docs/run-folder.md.
+    """The counters of a run as plain numbers; see docs/reference/run-folder.md.
 
     ``links`` has one for each link, ``control`` those of control messages, and ``exchanges`` each
     rank's traffic to other replicas. ``others`` covers uncompressed edges that torch handles, and

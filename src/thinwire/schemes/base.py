@@ -56,7 +56,7 @@ class Visit(NamedTuple):
 
     @property
     def values(self) -> int:
-        """The number of values that are sent."""
+        """The number of values of the micro-batch that are sent, which excludes padding."""
         return sum(self.lengths)
 
     @property
@@ -204,7 +204,9 @@ class End(ABC):  # noqa: B024  its two roles are abstract
         return None
 
     def note_support(self, coder: Codec, section: Section, microbatch: int, visit: Visit) -> None:
-        """Store which values ``section``, which holds a whole tensor, has transmitted."""
+        """Record which positions the sparse ``section`` has sent, for a backward link that shares
+        this mask.
+        """
         if self.supports is not None:
             rows = len(visit.lengths)
             self.supports[microbatch] = coder.transmitted(
@@ -395,7 +397,7 @@ class Scheme(Named):
 
     @property
     def support(self) -> TopK | None:
-        """The codec whose frames identify the values that they transmit, or None."""
+        """The top-k codec of a forward scheme whose positions the gradients can reuse, or None."""
         return None
 
     @property
@@ -415,12 +417,14 @@ class Scheme(Named):
 
     @property
     def tells(self) -> bool:
-        """Whether ``transmitted`` is equal at both ends, so gradients can be predicted from it."""
+        """Whether both ends know the decoded activations, from which gradients can be predicted."""
         return False
 
     @property
     def recalls(self) -> bool:
-        """Whether a receiver can return a sample's last value again."""
+        """Whether the receiver caches each sample's last activation, so frozen stages can be
+        skipped.
+        """
         return self.keyed is not None and self.needs_keys and self.keyed.shared
 
     @property
@@ -493,7 +497,10 @@ class Scheme(Named):
 
     @property
     def shared_mask(self) -> TopK | None:
-        """The codec that sends gradients at the positions chosen by the forward link, or None."""
+        """The top-k codec of a backward scheme with ``mask=shared``, and None for other schemes.
+
+        Such a scheme sends gradients only at the positions that the forward link has sent.
+        """
         return None
 
     def evaluated(self) -> Scheme:
@@ -510,7 +517,7 @@ class Scheme(Named):
         """Return the maximum payload size in bytes of a row of up to ``n`` values of ``dtype``."""
 
     def told_nbytes(self, shape: Sequence[int]) -> int:
-        """Return the maximum payload bytes in addition to the rows of a tensor of ``shape``."""
+        """Return the most bytes of side information, such as predictors, for ``shape``."""
         return 0
 
 

@@ -225,8 +225,8 @@ class DataConfig:
     )
     validation: float | str = setting(
         0.05,
-        "The fraction of the training data to hold out for validation (also 0 for pretrained text "
-        "models), or a path to validation data (not for the built-in GPT)",
+        "The fraction of the training data to hold out for validation or, except for the built-in "
+        "GPT, a path to validation data. With a pretrained text model, 0 turns validation off",
         bounds=FRACTION,
         per_machine=True,
     )
@@ -560,8 +560,8 @@ class CheckpointConfig:
     )
     copy_references: str = setting(
         "auto",
-        "Whether these copies include references. With auto they do while that takes under a "
-        "minute; with always, even the copy at the end of a run is a whole checkpoint",
+        "Whether checkpoint copies include cached activations. With auto they do if that takes "
+        "under a minute; with always, even the copy at the end of a run is a whole checkpoint",
         ("auto", "always", "never"),
     )
     #: Whether ``every`` was given, rather than left to its default; no setting.
@@ -600,7 +600,7 @@ class Config:
     machines: int | None = setting(
         None,
         "The number of machines that train together; run the same command on each. Default: 2 "
-        "with address",
+        "if --address is given, else 1",
         bounds=PROCESSES,
         resumable=True,
     )

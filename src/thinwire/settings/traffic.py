@@ -43,7 +43,8 @@ class TrafficConfig:
     )
     tensor_backward: str | None = setting(
         None,
-        "The codec of the gradients of these sums. Default: int8, or the backward codec if that "
+        "The codec of the gradients that tensor-parallel shards sum. Default: "
+        "int8, or the backward codec if that "
         "is raw, bf16 or fp16",
     )
     gradients: str | None = setting(None, "The same as --gradients")

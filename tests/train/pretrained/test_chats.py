@@ -86,7 +86,7 @@ CHATS = {
         *said("Q2", "", tool_calls=[CALL]),
     ],
 }
-#: The templates of which we count a header's tag that TRL does not, as docs/chats.md says.
+#: The templates of which we count a header's tag that TRL does not, as the manual says.
 OTHERS = {"deepseekv4_1_flash", "deepseekv4_1_flash_1017", "muse_spark"}
 IN_PARTS = {"idefics2", "idefics3", "llava_next", "smolvlm"}  # TRL's processors convert them
 

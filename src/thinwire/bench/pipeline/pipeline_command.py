@@ -22,13 +22,13 @@ _SCHEDULES = ("1F1B", "Interleaved1F1B", "GPipe", AHEAD)
 _MAX_ROUNDS, _MAX_MICROBATCHES = 1000, 1024
 _MAX_VALUES = 1 << 26
 _OPTIONS = {
-    "--plan": "a plan, as 'delta(int4) / int8', or auto: what the link needs; may be repeated "
+    "--plan": "a plan, as 'delta(int4) / int8', or auto to choose by the link; may be repeated "
     f"(default: {', '.join(_PLANS)})",
     "--schedule": f"schedules (default {','.join(_SCHEDULES)})",
     "--compute": "forward and backward of a stage for one micro-batch (default 6ms,12ms)",
     "--shape": "rows, positions and features of a micro-batch's activation (default 4x256x128)",
     "--model": "the folder of a causal language model, whose activations, width and size are "
-    "used (default: the built-in GPT's activations, and 24 blocks for FSDP2)",
+    "used (default: the built-in GPT's activations, and 24 blocks for the FSDP2 baseline)",
     "--microbatches": "parts of a batch (default 8)",
     "--rounds": "rounds, in each of which a row is timed twice (default 5); 0: predict alone",
 }

@@ -84,7 +84,7 @@ class Adaptive(Exchange):
 
     @functools.cached_property
     def options(self) -> list[Exchange]:
-        """From the most bytes to the fewest."""
+        """The exchanges among which each tensor's is chosen, from the most bytes to the fewest."""
         found = list(exchange(self.uniform).variants())
         while self.gain < 1 and len(found) < _MOST_OPTIONS:
             further = found[-1].variants()

@@ -130,26 +130,38 @@ class Exchange(Named):
         return 4 * math.prod(shape)
 
     def variants(self) -> Sequence[Exchange]:
-        """The same exchange at other widths, ranks or shares, itself included, from the most bytes
-        to the fewest; only itself where it has none."""
+        """Return this exchange at other bit widths, ranks or shares, among which ``lgreco``
+        chooses.
+
+        The list includes this exchange, and is ordered from the most bytes to the fewest.
+        """
         return [self]
 
     def error(self, x: Tensor) -> float:
-        """What a rank's message loses of a tensor: the norm of the difference."""
+        """Return the norm of the error that compressing the tensor ``x`` would cause."""
         return 0.0
 
     @property
     def reason(self) -> str:
-        """By what it chooses how far to compress, for a run's summary; empty where it does not."""
+        """The rule by which an adaptive exchange chooses its compression, for a run's summary.
+
+        It is empty for an exchange that does not adapt.
+        """
         return ""
 
     def shares(self, buckets: Sequence[Averaging]) -> dict[str, float]:
-        """By exchange the share of all values that it averages now; empty where one does it all."""
+        """Return the fraction of all values that each inner exchange averages now, by its spec.
+
+        The result is empty if all tensors use the same exchange.
+        """
         return {}
 
     def end_step(self, buckets: Sequence[Averaging], peers: Peers) -> None:
-        """After a step that counts, with the state of all buckets: what they decide together
-        (collective)."""
+        """Make decisions that concern all buckets, such as choosing each tensor's compression.
+
+        All ranks call this after each step that was not skipped for non-finite values, with the
+        state of their ``buckets``, so it may communicate over ``peers``. The default does nothing.
+        """
 
 
 #: The dtype of residuals, by its name in ``ef(…)``; None: that of the mean.

@@ -41,9 +41,10 @@ def laid_out(coder: Codec, sizes: Sequence[int], numbers: Sequence[int], ranks: 
 def coded(
     codec: Codec, x: Tensor, seed: int | Tensor, lengths: Sequence[int] | None = None
 ) -> Section | None:
-    """Encode ``x`` as a section; None if it has a value that cannot be coded.
+    """Encode ``x`` as a ``Section``, the part of a message that ``Round.send`` takes.
 
-    ``x`` is one row, or several rows of ``lengths`` values.
+    The result is None if ``x`` has a value that is not finite or is too large for the codec. ``x``
+    is one row, or several rows of ``lengths`` values.
     """
     if codec.keeps_non_finite and not all_finite(x):
         return None
@@ -164,7 +165,10 @@ class FirstMessage(NamedTuple):
 def with_presence(
     sections: Section | Sequence[Section] | None, present: Sequence[bool]
 ) -> list[Section]:
-    """Return the sections of a first-round message; ``sections`` None: non-finite values."""
+    """Return a message of ``sections`` with a mask of the tensors that this rank has gradients for.
+
+    If ``sections`` is None, the message says that this rank's values are not finite.
+    """
     sections = Section(Kind.NONFINITE) if sections is None else sections
     message = [sections] if isinstance(sections, Section) else list(sections)
     if all(present):

@@ -34,8 +34,13 @@ _STAGES = 5
 @register("exchange", "dgc")
 @dataclasses.dataclass(frozen=True)
 class DGC(Exchange):
-    """``share`` as in ``topk``; ``nesterov``: look-ahead momentum; ``mask``: momentum factor
-    masking."""
+    """Deep Gradient Compression, which sends the largest values of each rank's own momentum.
+
+    Attributes:
+        share: The fraction of the values that is sent, as in the codec ``topk``.
+        nesterov: Whether to use Nesterov momentum.
+        mask: Whether to clear the momentum of the values that were sent.
+    """
 
     has_momentum = True
 
@@ -53,7 +58,7 @@ class DGC(Exchange):
             raise SpecError(f"dgc: warmup={self.warmup} is no number of steps")
 
     def codec_at(self, step: int) -> TopK:
-        """Return the codec for v in ``step``, from 1."""
+        """Return the top-k codec of a step, counted from 1, whose share falls in the warm-up."""
         stage = (
             min(_STAGES * (step - 1) // self.warmup, _STAGES - 1) if self.warmup else _STAGES - 1
         )

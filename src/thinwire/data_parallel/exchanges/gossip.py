@@ -45,7 +45,14 @@ def _default_gamma(exchange: Gossip) -> float:
 @register("exchange", "gossip", remembers=False)
 @dataclasses.dataclass(frozen=True)
 class Gossip(Exchange):
-    """``gamma``: how far to go towards the neighbours, of what is safe without losses."""
+    """Gossip, in which each replica moves its parameters towards those of its neighbours.
+
+    Attributes:
+        codec: The codec of the messages.
+        graph: The neighbours: ``ring``, ``torus``, ``full``, or pairs such as ``0-1/1-2``.
+        gamma: The step size towards the neighbours. 1 is safe with a lossless codec.
+        remembers: Whether to send changes against an estimate, as CHOCO-SGD does.
+    """
 
     codec: Codec
     graph: str = "ring"

@@ -32,7 +32,10 @@ from thinwire.spec import register
 @register("exchange", "liec")
 @dataclasses.dataclass(frozen=True)
 class Liec(Exchange):
-    """``every``: steps from one average of the models to the next."""
+    """LIEC-SGD, in which each replica adds its own compression error to the averaged gradient.
+
+    The models thus drift apart, and are averaged after ``every`` steps.
+    """
 
     codec: Codec
     every: int = 32

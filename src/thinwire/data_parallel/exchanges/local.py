@@ -47,8 +47,11 @@ def _outer(local: Local) -> tuple[float, float]:
 @register("exchange", "local")
 @dataclasses.dataclass(frozen=True)
 class Local(Exchange):
-    """``spec`` names the exchange; ``lr`` and ``momentum`` are those of the outer optimizer.
-    ``overlap`` and ``fragments`` are those of ``tw.LocalSteps``."""
+    """Local steps (DiLoCo), as the spec string ``local(…)`` describes them.
+
+    The replicas average their progress by the exchange ``spec`` after ``every`` steps. The other
+    arguments are those of ``tw.LocalSteps``, which carries this out.
+    """
 
     every: int
     spec: Named = _FEEDBACK

@@ -59,9 +59,15 @@ def _default_momentum(exchange: PowerSGD) -> str:
 @register("exchange", "powersgd")
 @dataclasses.dataclass(frozen=True)
 class PowerSGD(Exchange):
-    """``rank``: columns of P and Q; ``warm``: start from the last Q; ``ef``: error feedback;
-    ``iters``: iterations on the matrix of a step; ``momentum``: that of the second and later
-    ones."""
+    """PowerSGD, which averages each gradient matrix as the product of two thin factors.
+
+    Attributes:
+        rank: The number of columns of the factors.
+        warm: Whether to start from the last step's factor.
+        ef: Whether to use error feedback.
+        iters: The number of power iterations in each step.
+        momentum: The momentum of the second and later iterations.
+    """
 
     rank: int = dataclasses.field(metadata={"positional": "4"})
     warm: bool = True

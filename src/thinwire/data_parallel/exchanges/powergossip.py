@@ -37,7 +37,13 @@ _RAW = codec("raw")
 @register("exchange", "powergossip")
 @dataclasses.dataclass(frozen=True)
 class PowerGossip(Exchange):
-    """``gamma``: how far to go towards the neighbours, of what is safe on any graph."""
+    """PowerGossip, in which neighbours exchange a low-rank approximation of their difference.
+
+    Attributes:
+        graph: The neighbours: ``ring``, ``torus``, ``full``, or pairs such as ``0-1/1-2``.
+        rank: The rank of the approximation of each matrix.
+        gamma: The step size towards the neighbours. 1 is safe on any graph.
+    """
 
     graph: str = dataclasses.field(default="ring", metadata={"positional": "ring"})
     rank: int = 1

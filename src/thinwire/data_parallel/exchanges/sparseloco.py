@@ -9,6 +9,7 @@ a small model's message.
 
 Two replicas send each other all that they have chosen. From three on, each averages some of the
 chunks and sends the same share of that mean on, so that a replica's bytes at most double.
+Vectors are then sparse too, which halves the number of messages and loses nothing measurable.
 
 The paper has decay 0.95 and a plain outer step. Runs of some dozen rounds then end about 0.05 above
 DiLoCo; with a shorter memory and some outer momentum they end beside it.
@@ -23,7 +24,7 @@ import torch
 from torch import Tensor
 
 from thinwire.codecs import codec
-from thinwire.codecs.sparsity import canonical, fraction
+from thinwire.codecs.sparsity import canonical
 from thinwire.data_parallel.exchanges.base import Averaging, Coded, Exchange, Member
 from thinwire.data_parallel.exchanges.mixed import MixedAveraging
 from thinwire.data_parallel.exchanges.peers import Peers
@@ -41,8 +42,12 @@ _SECOND_DECAY = 0.25
 @register("exchange", "sparseloco")
 @dataclasses.dataclass(frozen=True)
 class SparseLoCo(Exchange):
-    """``share``: of the values that are sent, and in what, as ``0.0625/sign2``; ``decay``: of what
-    is left of the others."""
+    """SparseLoCo, which sends only the largest values of the progress of local steps.
+
+    Attributes:
+        share: The fraction of the values that is sent, and their codec, as in ``0.0625/sign2``.
+        decay: The factor by which the values that were not sent shrink in each round.
+    """
 
     share: str = dataclasses.field(default="0.0625/sign2", metadata={"positional": "0.0625/sign2"})
     decay: float = 0.8
@@ -56,24 +61,19 @@ class SparseLoCo(Exchange):
         object.__setattr__(self, "share", share)
 
     @property
-    def fewest_rounds(self) -> int:
-        """The rounds that it needs to learn well, which suffice to send each value about twice."""
-        return round(1.875 / fraction(self.share))
-
-    @property
     def sparse(self) -> DecayingSparse:
-        """The exchange of matrices."""
+        """The inner top-k exchange, which matrices use, and from three replicas on all tensors."""
         return DecayingSparse(codec(f"topk:{self.share}"), "fp32", self.decay, _CHUNK)
 
     @property
     def dense(self) -> DecayingSparse:
-        """The exchange of vectors."""
+        """The inner exchange in which two replicas send the signs of all values of 1-D tensors."""
         return DecayingSparse(codec("sign"), "fp32", self.decay)
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers
     ) -> MixedAveraging:
-        choice = [int(len(member.shape) < 2) for member in members]
+        choice = [int(len(member.shape) < 2 and peers.size <= 2) for member in members]
         return _Both([self.sparse, self.dense], choice, members, dtype, device, peers)
 
     def nbytes(self, shape: Sequence[int]) -> int:

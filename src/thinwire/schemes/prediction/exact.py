@@ -29,7 +29,11 @@ def on_grid(x: Tensor) -> tuple[Tensor, Tensor]:
 
 @dataclasses.dataclass(frozen=True)
 class Map:
-    """A linear map: ``codes`` int8 [inputs, outputs], times 2^``exponents`` int8 [outputs]."""
+    """A quantized linear map, with which both ends of a link predict one tensor from another.
+
+    Its matrix is ``codes``, int8 [inputs, outputs], times 2 to the power of ``exponents``, int8
+    [outputs].
+    """
 
     codes: Tensor
     exponents: Tensor

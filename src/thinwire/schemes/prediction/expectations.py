@@ -35,8 +35,11 @@ class RowGroup:
 
 
 class Expectations:
-    """Predicts values and, with ``changes``, their changes; ``fits``: whether maps are fitted
-    here."""
+    """The predictor of one end of a link, which learns tables and maps from the values sent.
+
+    With ``changes`` it also predicts how a sample has changed since its last visit. ``fits`` is
+    true at the sender, which fits the linear maps and sends them.
+    """
 
     def __init__(self, by: SourceSet, changes: bool, fits: bool) -> None:
         self._by = by

@@ -24,7 +24,7 @@ SAMPLED = 64
 
 
 class Fit:
-    """The sums of a running least-squares fit."""
+    """The running sums from which a sender fits a linear predictor by least squares."""
 
     def __init__(self) -> None:
         self._inner = self._outer = torch.zeros(0, 0)

@@ -103,7 +103,7 @@ def register_source(name: str) -> Callable[[type[Source]], type[Source]]:
 
 @dataclasses.dataclass(frozen=True)
 class SourceSet:
-    """The sources of a scheme's predictions: of ids, the most informative first, and of vectors."""
+    """The parsed ``by=`` option of a scheme, which lists the sources that it predicts from."""
 
     ids: tuple[Source, ...] = ()
     vectors: frozenset[str] = frozenset()

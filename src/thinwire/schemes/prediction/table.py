@@ -27,7 +27,10 @@ MOST_IDS = 1 << 17
 
 
 class Table:
-    """``size`` vectors of ``width`` values, initially zero."""
+    """A table of ``size`` learned mean vectors of ``width`` values, such as one for each token.
+
+    Both ends of a link update it alike, and predict activations from it. It starts at zero.
+    """
 
     def __init__(self, size: int, width: int, device: torch.device | str = "cpu") -> None:
         self.size, self.width = size, width

@@ -11,7 +11,7 @@ from thinwire.schemes.prediction.table import Table
 
 
 class Tables:
-    """``count`` tables, whose sizes and width follow from their training data."""
+    """The ``count`` prediction tables of one link, whose sizes follow from their first data."""
 
     def __init__(self, count: int) -> None:
         self._count = count
