@@ -5,6 +5,7 @@ python -m benchmarks.timeline docs/images/timeline.svg
 
 from __future__ import annotations
 
+import itertools
 import json
 import subprocess
 import sys
@@ -27,6 +28,10 @@ def passes(schedule: str) -> list[dict]:
         subprocess.run([sys.executable, *words.split(), "--out", f"{folder}/run"], check=True)
         events = json.loads(Path(folder, "run", "trace.json").read_text())["traceEvents"]
     found = [one for one in events if one["ph"] == "X" and one["name"].split(",")[0] in COLOURS]
+    for one, wait in itertools.product(found, (one for one in events if one["name"] == "wait")):
+        end, resumed = one["ts"] + one["dur"], wait["ts"] + wait["dur"]
+        if wait["pid"] == one["pid"] and one["ts"] <= wait["ts"] and resumed <= end:
+            one.update(ts=resumed, dur=end - resumed)  # a pass begins by waiting for its input
     return [one for one in found if one["args"]["step"] == found[-1]["args"]["step"]]
 
 

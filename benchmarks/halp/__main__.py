@@ -2,7 +2,7 @@
 
 python -m benchmarks.halp             # floors, divergence, saturation, the stall; 20 seconds
 python -m benchmarks.halp replicas    # four ranks that exchange four bits; a minute
-python -m benchmarks.halp speed       # linear models in integers; three minutes, and 4 GB
+python -m benchmarks.halp speed       # linear models in integers; eight minutes, and 4 GB
 python -m benchmarks.halp resnet      # beside LP-SGD on Fashion-MNIST; five minutes
 python -m benchmarks.halp gpt         # the same on a small GPT; two minutes
 """

@@ -130,7 +130,10 @@ class Averages(Replicating):
         return self._averager.shares
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
-        """Let the exchange see the learning rate of ``optimizer``, which ``accordion`` uses."""
+        """Give the exchange access to the learning rate of ``optimizer``.
+
+        Only the exchange ``accordion`` needs it, which compresses less after the rate has fallen.
+        """
         self._averager.optimizer = optimizer
 
     def regroup(self, done: int, is_new: bool) -> None:

@@ -412,7 +412,7 @@ class Scheme(Named):
 
     @property
     def by_activations(self) -> bool:
-        """Whether its ends use the activations that the forward link has transmitted."""
+        """Whether this backward scheme predicts gradients from the activations sent forward."""
         return False
 
     @property

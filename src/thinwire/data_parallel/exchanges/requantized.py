@@ -44,7 +44,12 @@ from thinwire.frame import Section
 
 @dataclasses.dataclass(frozen=True)
 class Requantized(Coded):
-    """A requantized all-reduce that uses ``codec`` in both directions."""
+    """An all-reduce whose messages are compressed by ``codec``.
+
+    Each rank decodes and averages one part of all ranks' tensors, and encodes that mean again to
+    send it to all. ``residual`` is the dtype of the error feedback, ``fp32`` or ``bf16``, or empty
+    for none.
+    """
 
     def averaging(
         self, members: Sequence[Member], dtype: torch.dtype, device: torch.device, peers: Peers

@@ -138,7 +138,10 @@ def sources(text: str) -> SourceSet:
 
 
 def tables_of(text: str) -> str:
-    """Return those names in ``text`` whose sources index tables; ``off``: none."""
+    """Return the names in a ``by=`` option, such as ``token+drift``, that stand for lookup tables.
+
+    The names are joined by ``+``. If there are none, the result is ``off``.
+    """
     return "+".join(name for name in text.split("+") if name not in _VECTORS) or OFF
 
 
