@@ -228,8 +228,7 @@ def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Na
     add("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
     parser.add_json()
     for name in _SETTINGS[:4]:
-        about = _help(name)
-        add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=about)
+        add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=_help(name))
     options = parser.read(arguments)
     config, folder = _run_of({n: value for n, value in vars(options).items() if n != "out"})
     name = "".join(c if c.isalnum() else "-" for c in options.to)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-import numbers
 import operator
 import warnings
 from collections.abc import Iterator
@@ -152,7 +151,7 @@ def _check(
     if method not in METHODS:
         raise ValueError(f"method {method!r} is not one of {', '.join(METHODS)}")
     for name, value, least in (("batch", batch, 1), ("max_passes", passes, 1), ("tol", tol, 0)):
-        if not isinstance(value, numbers.Real) or not least <= float(value) < math.inf:
+        if not isinstance(value, int | float | np.number) or not least <= float(value) < math.inf:
             raise ValueError(f"{name}={value!r} is not a number from {least} on")
     if momentum is not None and not 0 <= momentum < math.inf:
         raise ValueError(f"momentum={momentum!r} is neither None nor a number from 0 on")

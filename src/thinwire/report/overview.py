@@ -117,8 +117,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
 def few_rounds(config: Config, steps: int) -> str | None:
     """Return a warning if a run ends before SparseLoCo has sent much of what it has learned."""
     every = config.parallel.sync_every
-    chosen = None if every is None else exchange(config.plan.gradients)
-    if every is None or not isinstance(chosen, SparseLoCo):
+    if every is None or not isinstance(exchange(config.plan.gradients), SparseLoCo):
         return None
     if (rounds := -(-steps // every)) >= _FEW_ROUNDS:
         return None

@@ -35,7 +35,7 @@ from thinwire.spec import register
 
 _CHUNK = 4096
 #: The decay of what a rank leaves out of the mean that it sends on. This has waited in the workers'
-#: residuals already; with their decay, eight replicas end 0.05 higher.
+#: residuals already; with their decay, eight replicas end 0.17 higher.
 _SECOND_DECAY = 0.25
 
 
