@@ -1,6 +1,6 @@
 """Write the generated pages of the manual: commands, settings and the Python API.
 
-python -m scripts.reference
+python -m scripts.reference [FOLDER]
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import functools
 import importlib
 import inspect
 import re
+import sys
 import textwrap
 import typing
 from collections.abc import Iterator
@@ -172,12 +173,8 @@ def api() -> Iterator[str]:
                     yield from _docstring(member)
 
 
-def pages() -> dict[Path, str]:
-    """Return the text of each generated page."""
-    made = commands, settings, api
-    return {FOLDER / f"{page.__name__}.md": "\n\n".join([*page(), _NOTE]) + "\n" for page in made}
-
-
 if __name__ == "__main__":
-    for path, text in pages().items():
-        path.write_text(text, encoding="utf-8")
+    folder = Path(sys.argv[1]) if sys.argv[1:] else FOLDER
+    for page in (commands, settings, api):
+        text = "\n\n".join([*page(), _NOTE]) + "\n"
+        (folder / f"{page.__name__}.md").write_text(text, encoding="utf-8")

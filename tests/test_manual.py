@@ -6,6 +6,8 @@ from __future__ import annotations
 import argparse
 import re
 import shlex
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -159,8 +161,13 @@ def test_the_settings_of_every_run_resolve(page: Path, tmp_path: Path, monkeypat
         assert resolve(by_name.build(in_file(path, values)), Launcher(nodes=nodes)), command
 
 
-def test_the_generated_pages_are_current() -> None:
-    stale = [name(p) for p, text in reference.pages().items() if p.read_text("utf-8") != text]
+def test_the_generated_pages_are_current(tmp_path: Path) -> None:
+    # in a new process, since torch adds methods to the classes of optimizers that have been used
+    command = [sys.executable, "-m", "scripts.reference", str(tmp_path)]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=200)
+    made = {page.name: page.read_bytes() for page in tmp_path.iterdir()}
+    assert len(made) == 3
+    stale = [page for page in made if made[page] != (reference.FOLDER / page).read_bytes()]
     assert stale == [], "run make docs"
 
 
