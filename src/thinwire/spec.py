@@ -361,6 +361,18 @@ def _parsed(text: str, kind: Literal["optimizer"] | None) -> Any:
     return value
 
 
+def _respelled(text: str, read: Callable[[str], object] = parse) -> str:
+    """Return a stored spec string in today's canonical spelling, for comparing it with another.
+
+    A user may have typed it otherwise, and another release may have printed it otherwise. A string
+    that ``read`` refuses, such as that of a plugin that is not loaded, is returned unchanged.
+    """
+    try:
+        return str(read(text))
+    except SpecError:
+        return text
+
+
 def forget() -> None:
     """Clear the cache, so that specs are parsed from scratch, as in another process."""
     _parsed.cache_clear()

@@ -34,8 +34,10 @@ from thinwire.data_parallel.exchanges import exchange
 from thinwire.devices import set_generator_states
 from thinwire.pipeline.state import fresh
 from thinwire.planning import storage
+from thinwire.resolving.replication import expanded
 from thinwire.settings import by_name, resumed_settings, spelling
 from thinwire.settings.config import BY_REPLICAS, Config, ConfigError
+from thinwire.spec import _respelled
 
 if TYPE_CHECKING:
     from thinwire.report.journal import Journal
@@ -80,6 +82,10 @@ def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
         return ResumedProgress()
     facts = _facts(choice, run_folder, place.rank)
     before = settings_of(facts, run_folder.folder)
+    # Earlier releases stored local steps as they were typed. If the stored exchange is unknown
+    # today, the run has been given another one, and the comparison below resets its state.
+    with contextlib.suppress(ConfigError):
+        before = expanded(before)
     facts["replicas"] = before.parallel.data
     _check(run, run_folder, facts, before, choice.key.step)
     for line in _notes(run, facts):
@@ -231,7 +237,7 @@ def _exchange_settings(config: Config) -> tuple[str, bool] | None:
     single replica."""
     if config.parallel.data == 1:
         return None
-    return config.plan.gradients, config.parallel.sync_every is None
+    return _respelled(config.plan.gradients, exchange), config.parallel.sync_every is None
 
 
 def _can_use_own_shards(before: Config, now: Config) -> bool:

@@ -23,8 +23,8 @@ from torch import Tensor
 from thinwire import devices, golden
 from thinwire.data_parallel.exchanges import Averaging, Call, Exchange, Member, Peers, exchange
 from thinwire.data_parallel.exchanges.base import Outcome, Steps
-from thinwire.errors import SpecError
 from thinwire.native import triton_use
+from thinwire.spec import _respelled
 
 #: A checked state to continue from: the number of steps begun, and the buckets.
 Prepared = tuple[int, dict[int, Averaging]]
@@ -361,7 +361,7 @@ class Averager:
         if spec is None or spec.dtype != torch.uint8:
             raise ValueError("the state has no 'spec': it was not saved by a gradient exchange")
         saved_spec = bytes(spec.cpu().contiguous().numpy()).decode("utf-8", "replace")
-        if _canonical(saved_spec) != str(self.exchange):
+        if _respelled(saved_spec, exchange) != str(self.exchange):
             raise ValueError(f"the state is of {saved_spec[:80]!r}, not of {str(self.exchange)!r}")
         buckets = {}
         for bucket, numbers in enumerate(self.split()):
@@ -412,14 +412,6 @@ def counted(state: Mapping[str, Tensor], name: str) -> int:
     if count is None or count.dtype != torch.int64 or count.dim() or not 0 <= int(count) < 1 << 53:
         raise ValueError(f"the state has no {name!r}: it was saved by something else")
     return int(count)
-
-
-def _canonical(spec: str) -> str:
-    """Return ``spec`` as it is written now, which leaves out today's defaults."""
-    try:
-        return str(exchange(spec))
-    except SpecError:
-        return spec
 
 
 def _copied(state: Mapping[str, Tensor]) -> dict[str, Tensor]:

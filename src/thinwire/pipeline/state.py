@@ -13,6 +13,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
 from thinwire.counters import SUMS, LinkCounters, Tally, link_name
+from thinwire.data_parallel.exchanges import exchange
 from thinwire.form import (
     Sometimes,
     fault,
@@ -28,6 +29,7 @@ from thinwire.pipeline.frozen import Frozen
 from thinwire.pipeline.references import LinkReferences, rows_of
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import scheme
+from thinwire.spec import _respelled
 from thinwire.store import checkpoint
 
 _FROZEN_FILE = "frozen.safetensors"
@@ -194,7 +196,7 @@ def load_tied(tied: TiedGradients, folder: Path, written: str | None) -> str | N
     if written is None or not tied.state():
         return None
     reason = f"saved for {written}, not {tied.exchange}"
-    if written == str(tied.exchange):
+    if _respelled(written, exchange) == str(tied.exchange):
         try:
             tied.load(load_file(folder / _TIED_FILE))
             return None
@@ -216,11 +218,9 @@ def without_references(reasons: Mapping[str, str]) -> list[str]:
 
 def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[str, Any]]) -> None:
     """Continue counting from ``saved``; a link with a changed codec starts from zero."""
-    by_link = {
-        (counter["edge"], counter["direction"], counter["codec"]): counter for counter in saved
-    }
+    by_link = {(one["edge"], one["direction"], _respelled(one["codec"])): one for one in saved}
     for counter in counters:
-        before = by_link.get((counter.edge, counter.direction, counter.codec))
+        before = by_link.get((counter.edge, counter.direction, _respelled(counter.codec)))
         if before is not None:
             counter.add(before)
 

@@ -12,6 +12,7 @@ from thinwire.console.words import typed
 from thinwire.settings import by_name, chat_template, quantities, spelling
 from thinwire.settings.by_name import Setting
 from thinwire.settings.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, counts_of
+from thinwire.spec import _respelled
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
 _MEETING = ("machines", "address")
@@ -195,8 +196,11 @@ def _values(folder: Path, option: str) -> dict[str, Any]:
 
 
 def begun(values: dict[str, Any]) -> dict[str, Any]:
-    """Complete the settings of a stored run; earlier versions did not store ``data.rules``."""
-    return {"data.rules": 1} | values
+    """Complete the settings of a stored run with those that its release did not have."""
+    if "data.rules" in values:
+        return values
+    # The first release had no data rules, and it summed tied gradients without compression.
+    return {"data.rules": 1, "plan.tied": "raw"} | values
 
 
 def changed(before: Config, now: Config) -> Iterator[Setting]:
@@ -208,8 +212,19 @@ def changed(before: Config, now: Config) -> Iterator[Setting]:
             free = bool(before.data.validation_path and now.data.validation_path)
         if free or entry.name == "out" or entry.of(before) == entry.of(now):
             continue
+        if entry.name == "train.optimizer" and _is_same_optimizer(before, now):
+            continue
         if entry.name not in _REFERENCES or not _may_change(before, entry, now.plugin):
             yield entry
+
+
+def _is_same_optimizer(before: Config, now: Config) -> bool:
+    """Return whether two spellings name the same optimizer. This imports torch."""
+    plugins.load([file for file in now.plugin if Path(file).is_file()], quiet=True)
+    from thinwire.optimizers import optimizer
+
+    stored = _respelled(before.train.optimizer, optimizer)
+    return stored == _respelled(now.train.optimizer, optimizer)
 
 
 def _machines(values: Mapping[str, Any]) -> int:

@@ -16,13 +16,14 @@ import itertools
 import math
 import statistics
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
 
 import thinwire as tw
 from thinwire import ranks
+from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.planning import budgets
 from thinwire.planning.simulation.widths import (
@@ -41,6 +42,7 @@ from thinwire.resolving import combinations
 from thinwire.resolving.replication import check_replicas, expanded
 from thinwire.settings.config import LAYERS, Config, ConfigError, PlanConfig, ResolvedConfig
 from thinwire.settings.plans import OFF, plan_of, write_edges
+from thinwire.spec import _respelled
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.auto import measurements
@@ -248,8 +250,7 @@ def begin(
     links = links_of(config)
     if "gradients" in automatic:
         specs = _fitting(config, _ADAPTED) if LAYERS in automatic else _AVERAGED
-        alike = (s for s in specs if _with_gradients(config, s).plan.gradients == earlier)
-        spec = measurements.gradients(config, model, place, specs, next(alike, None))
+        spec = measurements.gradients(config, model, place, specs, _among(config, specs, earlier))
         config = _with_gradients(config, spec)
         screen.print(f"auto: gradients {spec}", soft_wrap=True, markup=False)
     if not links or not {"forward", "backward"} & set(automatic):
@@ -269,6 +270,17 @@ def begin(
         expected = f"; {expected_ms:.0f} ms a step are expected, {torch_ms:.0f} by torch alone"
         screen.print(f"auto: {described(config.plan)}{expected}", soft_wrap=True, markup=False)
     return config, automatic_plan
+
+
+def _among(config: Config, specs: Iterable[str], earlier: str | None) -> str | None:
+    """Return the one of ``specs`` that a resumed run has stored as ``earlier``, if there is one."""
+    if earlier is None:
+        return None
+    for spec in specs:
+        stored = _with_gradients(config, spec).plan.gradients
+        if _respelled(stored, exchange) == _respelled(earlier, exchange):
+            return spec
+    return None
 
 
 def _fitting(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
