@@ -19,7 +19,9 @@ class Totals:
     """
 
     def __init__(self, earlier: Mapping[str, list[int]]) -> None:
-        self._counts: dict[bytes, Mapping[str, list[int]]] = {b"": earlier}
+        # The key is not the name of the link: a rank that has just left may dial once more, and
+        # the empty counters of that new guest would replace all that the rank has sent.
+        self._counts: dict[Guest | None, Mapping[str, list[int]]] = {None: earlier}
 
     def note(self, guest: Guest, is_remote: bool) -> None:
         """Take in a guest's counters; its link to the hub counts only if it ``is_remote``."""
@@ -27,7 +29,7 @@ class Totals:
         if is_remote:
             sent, resent = sent + link.sent_bytes + link.received_bytes, resent + link.resent_bytes
         files = guest.transferred if is_remote or guest.card else {}
-        self._counts[link.name] = {**files, _RESENT: [resent] * 2, _ALL: [sent] * 2}
+        self._counts[guest] = {**files, _RESENT: [resent] * 2, _ALL: [sent] * 2}
 
     @property
     def sums(self) -> dict[str, list[int]]:
