@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import types
 import typing
 from collections.abc import Iterator, Mapping
@@ -81,18 +82,24 @@ class Setting:
 
 def settings() -> Iterator[Setting]:
     """Every setting, the top-level ones first, then section by section."""
+    return iter(_settings())
+
+
+@functools.cache  # Evaluating the annotations takes milliseconds, and a run asks dozens of times.
+def _settings() -> tuple[Setting, ...]:
     sections: list[tuple[str, Any]] = [("", Config)]
     hints = typing.get_type_hints(Config)
     for name, kind in hints.items():
         if dataclasses.is_dataclass(kind):
             sections.append((f"{TRAFFIC if name == 'traffic' else name}.", kind))
+    found = []
     for prefix, section in sections:
         kinds = typing.get_type_hints(section)
         for field in dataclasses.fields(section):
             if "help" in field.metadata:
-                yield Setting(
-                    prefix + field.name, kinds[field.name], field.default, **field.metadata
-                )
+                name = prefix + field.name
+                found.append(Setting(name, kinds[field.name], field.default, **field.metadata))
+    return tuple(found)
 
 
 def values_of(config: Config) -> dict[str, Any]:
