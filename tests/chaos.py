@@ -155,6 +155,12 @@ def trial(folder, layout, fault=None, seed=0):
         return how, cluster.result()
 
 
+def case_of(number):
+    """Return the layout and the fault of a trial; 27 consecutive ones have every pair."""
+    turn, place = divmod(number, len(FAULTS))
+    return [*LAYOUTS][(turn + place) % len(LAYOUTS)], FAULTS[place]
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--trials", type=int, default=10)
@@ -164,8 +170,7 @@ def main():
         folders = (Path(name, str(number)) for number in itertools.count())
         expected = functools.cache(lambda layout: trial(next(folders), layout)[1])
         for number in range(options.first, options.first + options.trials):
-            turn, place = divmod(number, len(FAULTS))
-            fault, layout = FAULTS[place], [*LAYOUTS][(turn + place) % len(LAYOUTS)]
+            layout, fault = case_of(number)
             try:
                 how, result = trial(next(folders), layout, fault, number)
                 how += ", equal" if result == expected(layout) else ", DIFFERS"

@@ -1,4 +1,4 @@
-"""Trains with each pair of distributed features that the manual allows: make test-combinations.
+"""Trains with each pair of distributed features that the manual allows.
 
 Fault-tolerant pairs lose a rank on the way.
 """

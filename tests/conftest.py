@@ -1,11 +1,13 @@
-"""Fixtures for all tests: the devices, and the worker processes of a session. And which tests have
-the machine to themselves, where several processes run them."""
+"""The fixtures of all tests, the selection of tests, and those that need the whole machine."""
 
 import fcntl
+import gc
 import os
 import signal
 import sys
+import zlib
 from collections.abc import Generator, Iterator
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -32,18 +34,37 @@ ALONE = (
     "tests/network/test_emulate.py::test_on_the_clock",
     "tests/test_benchmarks.py::test_shaped_hosts",
 )
+#: All tests that were collected, before any is deselected.
+COLLECTED = pytest.StashKey[list[pytest.Item]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shard", default="0/1", help="K/N: run every Nth test, from test K on")
+    parser.addoption("--part", default="0/1", help="K/N: run part K of N of the tests")
 
 
-@pytest.hookimpl(trylast=True)
+@pytest.hookimpl(tryfirst=True)  # before -m selects by the marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    first, count = map(int, config.getoption("--shard").split("/"))
-    if others := [item for place, item in enumerate(items) if place % count != first % count]:
-        config.hook.pytest_deselected(items=others)
-        items[:] = items[first % count :: count]
+    for item in items:
+        mark = item.get_closest_marker("long_except")
+        if mark and not any(fnmatchcase(item.callspec.id, pattern) for pattern in mark.args):
+            item.add_marker("long")
+    config.stash[COLLECTED] = [*items]
+    part = config.getoption("--part")
+    config.hook.pytest_deselected(items=[x for x in items if not is_in_part(x.nodeid, part)])
+    items[:] = [item for item in items if is_in_part(item.nodeid, part)]
+
+
+def is_in_part(name: str, part: str) -> bool:
+    """Return whether a test belongs to the part ``K/N``.
+
+    Its name decides, so that a new test moves no other into a part that has just run.
+    """
+    number, count = map(int, part.split("/"))
+    return zlib.crc32(name.encode()) % count == number % count
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # Each search for garbage would otherwise visit all modules and tests again.
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

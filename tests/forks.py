@@ -1,4 +1,8 @@
-"""Processes that begin with torch and thinwire imported, which takes others some 10 s of a core."""
+"""Processes that begin with torch, transformers and thinwire imported, which saves each some 7 s.
+
+They are forks of a server that has done the imports. A simulated GPU has to be installed before
+torch is imported, so each kind of machine has a server of its own.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +16,41 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
-from multiprocessing import get_context
+from functools import cache, partial
+from multiprocessing import forkserver, get_context
 from pathlib import Path
 from typing import Self
+from unittest import mock
 
 from thinwire.cli import main
 
 CONTEXT = get_context("forkserver")
-CONTEXT.set_forkserver_preload(["thinwire.launch.rank", "thinwire.commands.execute"])
+CONTEXT.set_forkserver_preload(["tests.preloaded"])
+_SIMULATOR = Path(__file__).with_name("fake_gpu")
+
+
+def with_device(kind: str, memory: float = 16e9) -> dict[str, str]:
+    """Return the environment variables of a machine with one simulated GPU, or only a ``cpu``."""
+    return {
+        "FAKE_GPU": "" if kind == "cpu" else kind,
+        "FAKE_GPU_COUNT": "1",
+        "FAKE_GPU_BYTES": str(memory),
+        "PYTHONPATH": os.pathsep.join([str(_SIMULATOR), *sys.path]),
+    }
+
+
+def _devices_of(environment: Mapping[str, str]) -> tuple[str, str]:
+    return environment.get("FAKE_GPU", ""), environment.get("FAKE_GPU_COUNT", "1")
+
+
+@cache
+def _server(kind: str, count: str) -> forkserver.ForkServer:
+    """Return the running server for machines with other devices than this process has."""
+    server = forkserver.ForkServer()
+    server.set_forkserver_preload(["tests.preloaded"])
+    with mock.patch.dict(os.environ, with_device(kind or "cpu"), FAKE_GPU_COUNT=count):
+        server.ensure_running()
+    return server
 
 
 class Fork:
@@ -47,7 +77,11 @@ class Fork:
         self._process = CONTEXT.Process(
             target=_be, args=(run, folder, environment, *streams), daemon=True
         )
-        self._process.start()
+        connect = forkserver.connect_to_new_process
+        if _devices_of(environment) != _devices_of(os.environ):
+            connect = _server(*_devices_of(environment)).connect_to_new_process
+        with mock.patch.object(forkserver, "connect_to_new_process", connect):
+            self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
 
@@ -119,8 +153,27 @@ def _be(
     # what Python made of the streams before depends on what those were
     sys.stdout = sys.__stdout__ = open(1, "w", closefd=False)  # noqa: SIM115
     sys.stderr = sys.__stderr__ = open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
+    if environment.get("FAKE_GPU"):
+        _simulate_gpu(float(environment.get("FAKE_GPU_BYTES", "16e9")))
     gc.freeze()  # the modules, which each search would copy for this process
     sys.exit(run())
+
+
+def _simulate_gpu(memory: float) -> None:
+    """Set the size of the simulated GPU, and spare the command the processes that import torch.
+
+    It forks its workers, which a machine with a GPU never does. The simulated device allows that
+    until it has been used, and the launcher must not use it. The trial of the device is left out.
+    ``tests/devices/test_runs.py`` also starts the README's commands without these savings.
+    """
+    import fake_gpu
+
+    from thinwire.launch import processes
+    from thinwire.resolving import device
+
+    fake_gpu.set_memory(int(memory))
+    processes.can_fork = lambda: len(list(Path("/proc/self/task").iterdir())) == 1
+    device.check_works = lambda name: None
 
 
 def thinwire(

@@ -1,4 +1,4 @@
-"""GGUF exports compute in llama.cpp what the model computes in transformers: ``make test-gguf``."""
+"""GGUF exports compute in llama.cpp what the model computes in transformers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Fine-tuning beside transformers, PEFT and TRL, on checkpoints as they are published.
 
-Run it with ``make test-parity``. Each family takes one step of plain SGD with a learning rate of 1,
+This is the suite ``parity``. Each family takes one step of plain SGD with a learning rate of 1,
 so the change of its weights is the gradient.
 """
 

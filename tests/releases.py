@@ -1,4 +1,4 @@
-"""What a release of torch can break: ``make test-torch`` runs these on one of its own."""
+"""What a release of torch can break: the suite ``torch`` runs these on one of its own."""
 
 from __future__ import annotations
 

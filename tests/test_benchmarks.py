@@ -37,6 +37,7 @@ def train_and_watch() -> None:
     assert [epoch["epoch"] for epoch in watch.epochs()] == [1, 2, 3], watch.epochs()
 
 
+@pytest.mark.long
 def test_a_quality_run_reports_losses_traffic_and_how_far_activations_move(tmp_path: Path) -> None:
     with Fork(train_and_watch, tmp_path) as process:
         _, errors = process.communicate(timeout=100)
@@ -66,6 +67,7 @@ def test_the_time_to_a_loss_lies_between_two_epochs() -> None:
     assert replicas.seconds_to(3.5, run) == 10
 
 
+@pytest.mark.long
 def test_shaped_hosts_reach_each_other_at_their_rate_and_leave_nothing() -> None:
     if problem := shaped.why_not():
         pytest.skip(f"no shaped network on this machine: {problem}")

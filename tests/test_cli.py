@@ -110,6 +110,7 @@ def test_what_needs_no_torch_is_told_before_it_is_imported(tmp_path: Path) -> No
     assert result.stdout == "[2, 2, 2, 2] False\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [["selftest", "--json"], ["selftest"]])
 def test_a_command_whose_output_nobody_reads_ends_without_traceback(
     words: list[str], tmp_path: Path
@@ -119,6 +120,7 @@ def test_a_command_whose_output_nobody_reads_ends_without_traceback(
     assert (process.returncode, errors) == (141, "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("delay", [0.3, 1.0])
 def test_an_interrupt_while_starting_is_exit_code_130_without_traceback(
     delay: float, tmp_path: Path

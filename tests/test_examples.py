@@ -25,6 +25,7 @@ def losses(out: Path, folder: Path) -> list[str]:
     return [line for line in shown if line.startswith("step ")]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_the_fine_tuning_example_goes_on_as_if_it_had_not_stopped(tmp_path: Path) -> None:
     whole = losses(tmp_path, tmp_path / "whole")
@@ -44,6 +45,7 @@ def test_the_example_of_a_trainable_boundary_sends_a_quarter(tmp_path: Path) -> 
     assert sent[3] == pytest.approx(sent[1] / 4, rel=0.05)
 
 
+@pytest.mark.long
 def test_the_example_of_replicas_ends_with_equal_weights(tmp_path: Path) -> None:
     *epochs, last = example(tmp_path, 4, "replicas.py", "--epochs", "2")
     assert len(epochs) == 2
@@ -70,6 +72,7 @@ def test_a_pretrained_model_is_tuned_by_a_short_loop(tmp_path: Path) -> None:
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.long
 def test_the_recommender_learns_from_a_fifth_of_the_bytes(tmp_path: Path) -> None:
     words = ["--epochs=1", "--steps=40", "--adapt", "--json"]
     figures = json.loads(example(tmp_path, 2, "recommender.py", *words)[-1])
@@ -77,6 +80,7 @@ def test_the_recommender_learns_from_a_fifth_of_the_bytes(tmp_path: Path) -> Non
     assert figures["sent_bytes"]["forward"] < 40 * 1024 * 4 * 32 * 4 / 5
 
 
+@pytest.mark.long
 def test_eight_bits_reach_round_off_on_digits(tmp_path: Path) -> None:
     *lines, _ = example(tmp_path, 1, "halp.py")
     sgd, fixed, svrg, halp = (float(line.split()[-1]) for line in lines)

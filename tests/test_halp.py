@@ -23,6 +23,7 @@ def regressed(make, **options):
     return problem.gap(w), optimizer
 
 
+@pytest.mark.long_except("HALP-*-1e-16")
 @pytest.mark.parametrize(
     ("make", "options", "least", "most"),
     [
@@ -198,6 +199,7 @@ def test_four_bits_between_replicas_reach_round_off_where_sgd_has_a_floor(pool):
     assert min(pool.run(replica, None, None, 400)) > 1e-3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [(2, ["--model.dropout=0.1", "--model.tied"]), (4, ["--parallel.data=2", "--train.frozen=2"])],

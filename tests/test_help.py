@@ -40,6 +40,7 @@ def test_help_begins_with_examples_and_fits_a_screen(command, capsys) -> None:
     assert flags(short) <= flags(whole)
 
 
+@pytest.mark.long
 def test_help_imports_no_torch() -> None:
     program = f"""
 import contextlib, sys

@@ -70,6 +70,7 @@ def test_several_classes_are_fitted_against_the_rest():
     np.testing.assert_allclose(ours.predict_proba(scale(x)), expected, atol=1e-7)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize("estimator", [HALPRegressor, HALPClassifier])
 def test_the_checks_of_scikit_learn_pass(estimator):

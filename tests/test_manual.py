@@ -161,6 +161,7 @@ def test_the_settings_of_every_run_resolve(page: Path, tmp_path: Path, monkeypat
         assert resolve(by_name.build(in_file(path, values)), Launcher(nodes=nodes)), command
 
 
+@pytest.mark.long
 def test_the_generated_pages_are_current(tmp_path: Path) -> None:
     # in a new process, since torch adds methods to the classes of optimizers that have been used
     command = [sys.executable, "-m", "scripts.reference", str(tmp_path)]
@@ -249,6 +250,7 @@ def changed(diff: str) -> str:
     return "".join(line[1:] for line in diff.splitlines(keepends=True) if line[0] != "-")
 
 
+@pytest.mark.long
 def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
     wrapped, staged = (changed(*blocks(page, "diff")) for page in ("../README.md", "pipeline.md"))
     pool.run(run, wrapped + "model(torch.ones(1, 8)).sum().backward()", WRAPPED)
@@ -261,6 +263,7 @@ def test_short_pieces_run_where_they_belong(pool: Pool) -> None:
     run(0, 1, blocks("codecs.md")[0], "x = torch.randn(3, 50)")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_the_first_commands_run(tmp_path: Path) -> None:
     (tmp_path / "texts").mkdir()
@@ -272,6 +275,7 @@ def test_the_first_commands_run(tmp_path: Path) -> None:
         assert done(*words, cwd=tmp_path, timeout=250).stdout, command
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     ["thinwire selftest", "thinwire plan --quick --link.rate 10mbit"],

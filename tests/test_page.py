@@ -68,6 +68,7 @@ def test_a_browser_draws_the_summarys_numbers_and_names_stay_text(run, tmp_path)
     assert f"{summary['traffic']['sent_bytes'] / 1e3:.2f} kB" in drawn
 
 
+@pytest.mark.long
 def test_tensorboard_and_wandb_have_the_scalars(run):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -78,6 +79,7 @@ def test_tensorboard_and_wandb_have_the_scalars(run):
     assert repr(summary_of(run)["val_loss"]).encode() in offline.read_bytes()
 
 
+@pytest.mark.long
 def test_the_trace_has_each_message_after_its_pass(run):
     events = json.loads((run / "trace.json").read_text())["traceEvents"]
     passes, sent = (

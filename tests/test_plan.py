@@ -173,6 +173,7 @@ def test_durations_read_well() -> None:
     ]
 
 
+@pytest.mark.long
 def test_what_doctor_has_measured_counts_for_the_model_too(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -291,6 +292,7 @@ def test_odd_files_are_one_line(text: str, says: str, tmp_path: Path) -> None:
         sites.read(tmp_path / "links.toml")
 
 
+@pytest.mark.long
 def test_of_many_machines_a_few_may_be_best() -> None:
     machines = [Site(f"m{k}", 1e9, 1e9) for k in range(7)]
     way, ways, _ = best(*machines)
@@ -298,6 +300,7 @@ def test_of_many_machines_a_few_may_be_best() -> None:
     assert way.seconds < 0.8 * min(w.seconds for w in ways if w.kind == "one machine")
 
 
+@pytest.mark.long
 def test_commands_undo_what_the_settings_say_of_another_way(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -139,6 +139,7 @@ def in_a_new_process(path: Path, then: str) -> str:
     return subprocess.run(words, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
+@pytest.mark.long
 def test_what_is_built_in_is_not_taken_for_a_plugins(tmp_path: Path) -> None:
     assert in_a_new_process(written(tmp_path, SIGN), "print(found)") == "['sign']\n"
 

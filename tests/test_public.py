@@ -26,6 +26,7 @@ def test_importing_the_package_imports_no_torch() -> None:
     assert run("import sys, thinwire; print('torch' in sys.modules)") == "False"
 
 
+@pytest.mark.long
 def test_a_scheme_is_known_to_the_first_name_that_is_used() -> None:
     code = (
         "import thinwire as tw\n"

@@ -22,6 +22,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selftest, "SCHEMES", {"delta(int4)": selftest.SCHEMES["delta(int4)"]})
 
 
+@pytest.mark.long
 def test_every_level_here_agrees_with_the_recorded_hashes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -43,6 +43,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.long
 def test_commands_on_windows(tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("A text of some words.\n" * 60)
     torchrun = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1"}
@@ -62,6 +63,7 @@ def test_commands_on_windows(tmp_path: Path) -> None:
         assert says in shown
 
 
+@pytest.mark.long
 def test_what_macos_lacks_is_not_asked_for() -> None:
     result = subprocess.run(
         [sys.executable, "-m", "tests.systems", "darwin", "check --spec int4", "bench pipeline"],
@@ -81,6 +83,7 @@ def on(system: str, folder: Path, *words: str) -> forks.Fork:
     return forks.Fork(run, folder, {"THINWIRE_KEY": KEY})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("system", ["win32", "darwin"])
 def test_one_process_resumes_a_run_and_deletes_the_checkpoint_that_it_read(system, tmp_path):
     text_in(tmp_path)
@@ -121,6 +124,7 @@ def _trained_on(rank, size, system, words, folder):
         return runs.run(rank, size, words, folder).how
 
 
+@pytest.mark.long
 def test_two_replicas_of_two_stages_train_alike_with_lengths_sent_apart(pool, tmp_path):
     words = [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2", "--train.steps=8"]
     for system in ("linux", "darwin"):

@@ -1,4 +1,4 @@
-"""The architectures that people use most, each trained in stages: ``make test-zoo``."""
+"""The architectures that people use most, each trained in stages: ``make test-all SUITES=zoo``."""
 
 from __future__ import annotations
 

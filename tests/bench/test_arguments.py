@@ -75,6 +75,7 @@ def test_quick_can_be_overridden_by_sizes() -> None:
     assert read_options(["--quick", "--sizes", "64k,1M,64K"]).sizes == (1 << 16, 1 << 20)
 
 
+@pytest.mark.long
 def test_json_is_all_of_stdout_and_the_same_in_the_file(tmp_path: Path) -> None:
     words = ["--sizes", "8K", "--rounds", "1", "--codecs", "int4:group=64,symmetric,topk:0.1"]
     result = done("bench", "codecs", *words, "--json", "--out", "b.json", cwd=tmp_path)

@@ -61,6 +61,7 @@ def test_rows_have_what_was_sent_taken_and_predicted(tmp_path: Path) -> None:
         assert row["predicted_ms"] == pytest.approx(row["step_ms"], rel=0.5)
 
 
+@pytest.mark.long
 @needs_namespaces
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
@@ -134,6 +135,7 @@ def test_a_comma_after_a_number_without_unit_is_a_decimal_one() -> None:
     assert listed("--latency", ["0,30ms"], parse_latency) == [0, 0.03]
 
 
+@pytest.mark.long
 @needs_namespaces
 @pytest.mark.timeout(300)
 def test_exchanges_stand_beside_a_hook_with_their_bytes_on_the_wire(tmp_path: Path) -> None:

@@ -67,6 +67,7 @@ def test_a_mistake_is_one_line_and_exit_code_2(
     assert message in captured.err
 
 
+@pytest.mark.long
 def test_what_a_file_registers_is_checked_and_exit_code_0_if_all_holds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

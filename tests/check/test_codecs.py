@@ -24,6 +24,7 @@ from thinwire.codecs import codec
 BUILT_IN = [*ALL, "int6:hadamard,group=100", "tile:bits=3", "topk:0.3", "threshold:2/tile"]
 
 
+@pytest.mark.long_except("int4:group=row", "randk:0.2")
 @pytest.mark.parametrize("spec", BUILT_IN)
 def test_built_in_codecs_do_all_that_is_asked(spec: str) -> None:
     report = examine(spec)
@@ -44,6 +45,7 @@ def test_a_sign_codec_is_twelve_lines() -> None:
     assert len([line for line in block("plugins.md", "sign").splitlines() if line]) <= 12
 
 
+@pytest.mark.long_except("halve:keep=5")
 @pytest.mark.usefixtures("registry")
 @pytest.mark.parametrize("spec", ["sign", "grid:bits=8", "above:share=0.3", "halve:keep=5"])
 def test_codecs_of_the_documentation_do_all_that_is_asked(spec: str, tmp_path: Path) -> None:
@@ -381,6 +383,7 @@ def failures(cls: type[Right]) -> list[Result]:
     return [result for result in examine("wrong").results if result.status == "failed"]
 
 
+@pytest.mark.long_except("WrongDelta", "WrongRows")
 @pytest.mark.usefixtures("registry")
 @pytest.mark.parametrize("cls", WRONG, ids=lambda cls: cls.__name__)
 def test_what_is_wrong_fails_the_requirement_that_asks_for_it_and_no_other(

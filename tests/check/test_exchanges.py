@@ -25,6 +25,7 @@ def statuses(spec: str) -> dict[str, str]:
     return {result.requirement: result.status for result in examine(spec).results}
 
 
+@pytest.mark.long_except("lion-lion*", "*-local(*")
 @pytest.mark.parametrize(
     ("own", "spec", "left_out"),
     [

@@ -33,6 +33,9 @@ BUILT_IN = [
 ]
 
 
+@pytest.mark.long_except(
+    "delta(int2,by=token+drift)", "ef(tile,key=slot)", "predicted(int4,by=position+mean)"
+)
 @pytest.mark.parametrize("spec", BUILT_IN)
 def test_built_in_schemes_do_all_that_is_asked(spec: str) -> None:
     assert [r for r in examine(spec).results if r.status != "passed"] == []
@@ -259,6 +262,7 @@ def failures(last: ModuleType, *methods: Methods) -> list[Result]:
     return [result for result in examine("wrong(int8)").results if result.status == "failed"]
 
 
+@pytest.mark.long_except("agree", "evaluation")
 @pytest.mark.parametrize("name", WRONG)
 def test_what_is_wrong_fails_the_requirement_that_asks_for_it_and_no_other(
     name: str, last: ModuleType

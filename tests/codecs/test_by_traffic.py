@@ -90,6 +90,7 @@ def test_the_bound_holds_for_any_bits(x, error, absolute):
     assert_bounded(x, error, absolute)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [1e-2, 1e-4, 1e-6])
 @pytest.mark.parametrize("dtype", FLOATS[:4])
 def test_the_bound_holds_for_twelve_million_values(error, dtype):
@@ -114,6 +115,7 @@ def test_the_entropy_coder_is_left_out_on_a_link_that_is_faster():
     assert few < 6500 < 10000 < many
 
 
+@pytest.mark.long_except("zfp:4", "bf16:zstd", "raw:zstd")
 @pytest.mark.parametrize("spec", ["raw:zstd", "bf16:zstd", "zfp:4", "bound:0.01", "bound:1e-6"])
 def test_a_damaged_payload_is_refused_or_decoded(spec):
     x, codec, draw = randn(4, 16).repeat(8, 1), tw.codec(spec), random.Random(0).randrange

@@ -141,6 +141,7 @@ def test_messages_that_pandas_has_printed_into_cells_are_messages(tmp_path):
     assert contents(records.load(path, CHATS).train) == [[question, answer]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", ['"Hi" he said,a', "text,label", '"a ""b"",\nc",a'])
 def test_an_unusual_row_of_a_stored_table_is_read_as_in_memory(row, tmp_path):
     (path := tmp_path / "a.csv").write_text("text,label\n" + "Some more words,b\n" * 20_000 + row)

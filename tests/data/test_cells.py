@@ -48,6 +48,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.long_except("semicolons.csv")
 @pytest.mark.parametrize("name", WRITERS)
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(data=st.data(), names=NAMES)

@@ -271,6 +271,7 @@ def test_rows_that_are_trained_on_are_not_validated_on(hub, path, validation):
         texts(path, validation)
 
 
+@pytest.mark.long_except("shop/card")
 @pytest.mark.parametrize(
     "path",
     [

@@ -74,6 +74,7 @@ def test_conversations_are_stored_with_all_that_they_have(tmp_path: Path) -> Non
     assert stored[3:5] == [stored[3], stored[4]]
 
 
+@pytest.mark.long
 def test_what_is_validated_on_is_never_trained_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -251,6 +251,7 @@ def test_a_last_letter_of_another_encoding_is_no_cut_utf8(tmp_path):
     assert document.text == "Un café"
 
 
+@pytest.mark.long_except("a.csv-2", "a.txt-2", "a.jsonl-2", "a.txt-200000")
 @pytest.mark.parametrize("count", [2, 200_000])
 @pytest.mark.parametrize("name", ["a.csv", "a.jsonl", "a.txt"])
 def test_a_letter_in_another_encoding_is_named_with_its_line(tmp_path, name, count):

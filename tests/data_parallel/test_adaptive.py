@@ -119,6 +119,7 @@ def test_a_rank_beyond_a_matrix_is_no_saving() -> None:
     assert (sizes[0], errors[0]) == (4 * x.numel(), 0)
 
 
+@pytest.mark.long_except("gravac(ef(topk:0.1),gain=0.05,every=3)")
 @pytest.mark.parametrize(
     "spec",
     [

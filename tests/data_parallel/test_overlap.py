@@ -90,6 +90,7 @@ def test_progress_beside_an_exchange_counts_once(pool: Pool) -> None:
     assert found[0]["timers"]["hidden_s"] >= 0
 
 
+@pytest.mark.long_except("7")
 @pytest.mark.parametrize("stopped", [7, 8, 12])  # during an exchange, after it, as one begins
 def test_it_goes_on_from_a_checkpoint_to_the_bit(pool: Pool, stopped: int) -> None:
     for fragments in (1, 2):
@@ -140,6 +141,7 @@ def timed(rank: int, world_size: int) -> tuple[int, list[Tensor]]:
     return steps, [p.detach() for p in model.parameters()]
 
 
+@pytest.mark.long
 def test_a_slow_machine_takes_fewer_steps_a_round(pool: Pool) -> None:
     (fast, one), (slow, other) = pool.run(timed, world_size=2)
     assert fast > slow

@@ -23,6 +23,7 @@ def assert_is_eigh(found, x, tolerance=1e-6):
     torch.testing.assert_close(cosines, torch.ones_like(cosines), rtol=tolerance, atol=0)
 
 
+@pytest.mark.long_except("*-full-*", "*-minibatch-*")
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.int16])
 @pytest.mark.parametrize(
     ("method", "batch"),
@@ -70,6 +71,7 @@ def of_a_rank(rank, size, method):
     return tw.pca(part, 3, method=method, group=dist.group.WORLD)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["full", "variance-reduced"])
 def test_ranks_with_unequal_parts_find_the_components_of_all(method, pool):
     first, *others = pool.run(of_a_rank, method, world_size=3)

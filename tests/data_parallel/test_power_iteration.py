@@ -46,6 +46,7 @@ def angle(q: Tensor, wanted: Tensor) -> float:
     return float(torch.linalg.matrix_norm(wanted - base @ (base.t() @ wanted), 2))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("momentum", "spare", "error", "iterations"),
     [

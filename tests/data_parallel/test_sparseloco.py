@@ -121,6 +121,7 @@ def normal(*shapes):
     ]
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("ranks", [4, 8])
 def test_more_replicas_still_send_a_seventh_of_four_bits_and_agree(ranks):
     tensors = normal((64, 4096), (300,))

@@ -1,7 +1,7 @@
 """The commands on an accelerator, in two processes: each run ends at the loss of the CPU's."""
 
-import contextlib
 import json
+import os
 import re
 import signal
 import socket
@@ -13,13 +13,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from tests.chaos import KEY, Cluster
 from tests.devices.common import (
     CLOSE,
     DEVICES,
     KIND,
     document,
     losses,
-    machine,
     on_an_accelerator,
     on_cuda,
     simulated,
@@ -28,7 +28,9 @@ from tests.devices.common import (
 )
 from tests.distributed.runs import TINY, text_in
 from tests.distributed.test_pretrained import options as llama_on_chats
+from tests.forks import with_device
 from tests.images import idx_in
+from tests.machines import test_finetune
 from tests.models import saved
 from tests.train.pretrained import test_seq2seq
 from thinwire import devices
@@ -102,6 +104,28 @@ def test_the_first_command_of_the_readme_runs_as_users_start_it(tmp_path):
     assert done.returncode == 0, done.stderr
     assert f" on {KIND}\n" in done.stdout
     assert losses(tmp_path / "run")[-1] < losses(tmp_path / "run")[0]
+
+
+@simulated
+@on_cuda
+def test_finetune_on_two_machines_runs_as_users_start_it(tmp_path):
+    with Cluster(tmp_path) as cluster:
+        test_finetune.prepare(cluster, longest=200, hidden_size=64, intermediate_size=256)
+        (tmp_path / "second").mkdir()
+        address = f"127.0.0.1:{cluster.port}"
+        lines = {"first": [*test_finetune.FINETUNE, f"--address={address}"]}
+        lines["second"] = ["join", address]
+        machines = []
+        for folder, words in lines.items():
+            process = subprocess.Popen(
+                [sys.executable, "-m", "thinwire", *words],
+                cwd=tmp_path / folder,
+                env=os.environ | with_device(KIND) | {"THINWIRE_KEY": KEY},
+            )
+            machines.append(cluster.enter_context(process))
+            cluster.callback(process.kill)
+        assert [process.wait(300) for process in machines] == [0, 0]
+    test_finetune.assert_peft_reads_the_trained_model(cluster.run)
 
 
 def test_the_default_is_the_cpu_and_one_line_names_the_accelerator(tmp_path):
@@ -244,14 +268,6 @@ def test_doctor_and_auto_measure_on_the_device(tmp_path):
     assert losses(tmp_path / "run")[-1] < losses(tmp_path / "run")[0]
 
 
-def launched(stack, words, folder, environment):
-    command = [sys.executable, "-m", "thinwire", *words]
-    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    process = stack.enter_context(subprocess.Popen(command, cwd=folder, env=environment, **output))
-    stack.callback(process.kill)
-    return process
-
-
 @simulated
 @pytest.mark.parametrize(
     ("other", "words"),
@@ -265,12 +281,13 @@ def test_a_machine_with_another_device_joins(other, words, tmp_path):
     thinwire("train", *words, "--nproc=2", "--device=cpu", "--out=cpu", cwd=tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    key = {"THINWIRE_KEY": "k7qzt2mwb5xhd3rfy6cnp4ja"}
+    key = {"THINWIRE_KEY": KEY}
     words += [f"--address={address}", "--link.interface=lo", f"--device={KIND}", "--out=there"]
-    with contextlib.ExitStack() as stack:
-        first = launched(stack, ["start", *words], tmp_path, machine(KIND) | key)
-        second = launched(stack, ["join", address], tmp_path, machine(other) | key)
-        shown = [process.communicate(timeout=300)[0] for process in (first, second)]
+    with (
+        started("start", *words, cwd=tmp_path, more=with_device(KIND) | key) as first,
+        started("join", address, cwd=tmp_path, more=with_device(other) | key) as second,
+    ):
+        shown = ["".join(process.communicate(timeout=300)) for process in (first, second)]
     assert (first.returncode, second.returncode) == (0, 0), shown
     assert f"ready on {other}" in shown[1]
     assert losses(tmp_path / "there") == pytest.approx(losses(tmp_path / "cpu"), abs=CLOSE)
@@ -283,10 +300,7 @@ def test_a_machine_with_another_device_joins(other, words, tmp_path):
 )
 def test_out_of_memory_names_what_took_it_and_what_helps(memory, holder, tmp_path):
     words = ["train", "--quick", f"--device={KIND}", "--forward=int8"]
-    with contextlib.ExitStack() as stack:
-        process = launched(stack, words, tmp_path, machine(KIND, memory))
-        shown = process.communicate(timeout=200)[0]
-    assert process.returncode == 1
+    _, shown = thinwire(*words, cwd=tmp_path, code=1, more=with_device(KIND, memory))
     assert "Traceback" not in shown
     line = shown.splitlines()[-1]
     assert re.search(rf"no room for [1-9][\d.]* [kM]?B more on {KIND}:\d .*{holder}", line), shown

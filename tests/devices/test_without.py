@@ -38,6 +38,7 @@ def test_a_wrong_device_is_one_line(words, said, tmp_path):
     assert said in line
 
 
+@pytest.mark.long
 @without_one
 def test_auto_is_the_cpu_where_there_is_nothing_else(tmp_path):
     words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--train.steps=1"]
@@ -80,6 +81,7 @@ def with_groups(rank, size, words, folder, gpus):
     return members
 
 
+@pytest.mark.long
 def test_ranks_with_different_gpus_get_a_group_for_their_edge(pool, tmp_path):
     words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--train.steps=3"]
     words += ["--forward=off", "--backward=off", "--pipeline.schedule=1F1B"]
@@ -105,6 +107,7 @@ def agreeing(rank, size, words, folder, digests):
         golden.difference.cache_clear()
 
 
+@pytest.mark.long
 def test_releases_of_torch_may_differ_if_their_bytes_do_not(pool, tmp_path):
     words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}"]
     assert pool.run(agreeing, words, tmp_path / "run", {}) == [None, None]

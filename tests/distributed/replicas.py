@@ -1,8 +1,9 @@
-"""Replicas of a small model, trained in worker processes in each of the ways that there are."""
+"""Replicas of a small model, trained in processes or threads in each of the ways that there are."""
 
 from __future__ import annotations
 
 import io
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 
 ROWS = 6
+_SEEDING = threading.Lock()  # Replicas that are threads share the random generator.
 
 
 class Model(nn.Module):
@@ -23,10 +25,11 @@ class Model(nn.Module):
 
     def __init__(self, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()
-        torch.manual_seed(0)
-        self.conv = nn.Conv2d(3, 5, 3)
+        with _SEEDING:
+            torch.manual_seed(0)
+            self.conv = nn.Conv2d(3, 5, 3)
+            self.up, self.norm, self.down = nn.Linear(5, 67), nn.LayerNorm(67), nn.Linear(67, 3)
         self.conv.weight.data = self.conv.weight.data.contiguous(memory_format=torch.channels_last)
-        self.up, self.norm, self.down = nn.Linear(5, 67), nn.LayerNorm(67), nn.Linear(67, 3)
         self.gain = nn.Parameter(torch.tensor(1.0))
         self.frozen = nn.Parameter(torch.ones(3), requires_grad=False)
         self.seldom = nn.Parameter(torch.zeros(3))
@@ -54,6 +57,19 @@ def values(model: nn.Module) -> list[Tensor]:
     return [p.detach().clone() for p in model.parameters()]
 
 
+def same(found: list[list[Tensor]]) -> bool:
+    """Whether all ranks have the same, and all of it is finite."""
+    return all(
+        torch.equal(a, b) and bool(torch.isfinite(a).all())
+        for other in found
+        for a, b in zip(found[0], other, strict=True)
+    )
+
+
+def furthest(one: list[Tensor], other: list[Tensor]) -> float:
+    return max(float((a - b).abs().max()) for a, b in zip(one, other, strict=True))
+
+
 def alone(rank: int, world: int, replicas: int, steps: int, dtype: torch.dtype) -> list[Tensor]:
     """One process on all replicas' data."""
     model = Model(dtype)
@@ -70,9 +86,7 @@ def reduced(
 ) -> list[Tensor]:
     model = Model(dtype)
     reducer = tw.GradientReducer(model.named_parameters(), None, spec)
-    optimizer: Any = torch.optim.AdamW(model.parameters(), 3e-3)
-    if spec.startswith("dgc"):
-        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    optimizer = torch.optim.AdamW(model.parameters(), 3e-3)
     for step in range(steps):
         optimizer.zero_grad()
         loss(model, rank, step, dtype).backward()
@@ -109,27 +123,31 @@ def hooked(
 Stepped = tuple[Any, Callable[[int], None], Callable[[], dict[str, Any]], Callable[[Any], None]]
 
 
-def trainer(kind: str, group: dist.ProcessGroup | None, rank: int) -> Stepped:
-    """(model, a step, what it saves, what loads that) of one way to train."""
+def trainer(kind: str, rank: int, **among: Any) -> Stepped:
+    """Return the model, a step, and the functions that save and load, of one way to train.
+
+    ``among`` is the ``group`` or the ``transport`` of the replicas.
+    """
     model = Model()
     parameters = list(model.named_parameters())
     way, _, spec = kind.partition(" ")
     if way == "adam":
-        exchanging: Any = tw.QuantizedAdam(
-            model.parameters(), 3e-3, warmup=3, group=group, spec=spec
-        )
+        exchanging: Any = tw.QuantizedAdam(model.parameters(), 3e-3, warmup=3, spec=spec, **among)
         optimizer: Any = exchanging
     else:
         optimizer = torch.optim.AdamW(model.parameters(), 3e-3)
         if way == "local":
-            exchanging = tw.LocalSteps(parameters, 2, group, spec)
+            exchanging = tw.LocalSteps(parameters, 2, spec=spec, **among)
         elif way == "ddp":
             ddp = DistributedDataParallel(
-                model, process_group=group, bucket_cap_mb=0.0005, find_unused_parameters=True
+                model,
+                process_group=among["group"],
+                bucket_cap_mb=0.0005,
+                find_unused_parameters=True,
             )
             exchanging = tw.compress_ddp(ddp, spec)
         else:
-            exchanging = tw.GradientReducer(parameters, group, spec)
+            exchanging = tw.GradientReducer(parameters, spec=spec, **among)
 
     def step(number: int) -> None:
         optimizer.zero_grad()
@@ -155,26 +173,23 @@ def trainer(kind: str, group: dist.ProcessGroup | None, rank: int) -> Stepped:
     return model, step, save, load
 
 
-def resumed(rank: int, world: int, kind: str) -> bool:
-    """Whether, in a sub-group, going on from a checkpoint is the same as not having stopped."""
-    half = [r for r in range(world) if r % 2 == rank % 2]
-    group = dist.new_group(half, use_local_synchronization=True)
-    model, step, save, _ = trainer(kind, group, rank)
+def whole_and_resumed(kind: str, rank: int, **among: Any) -> list[list[Tensor]]:
+    """Return the parameters after nine steps: of one run, and of one resumed after five."""
+    model, step, save, _ = trainer(kind, rank, **among)
     for number in range(5):
         step(number)
     saved = save()
     for number in range(5, 9):
         step(number)
-    again, step, _, load = trainer(kind, group, rank)
+    again, step, _, load = trainer(kind, rank, **among)
     load(saved)
     for number in range(5, 9):
         step(number)
-    return all(torch.equal(a, b) for a, b in zip(values(model), values(again), strict=True))
+    return [values(model), values(again)]
 
 
-def trained(rank: int, world: int, kind: str, steps: int) -> list[Tensor]:
-    """Parameters after so many steps of one way to train."""
-    model, step, _, _ = trainer(kind, None, rank)
-    for number in range(steps):
-        step(number)
-    return values(model)
+def resumed(rank: int, world: int, kind: str) -> bool:
+    """Return whether a sub-group that resumes ends as one that has not stopped."""
+    half = [r for r in range(world) if r % 2 == rank % 2]
+    group = dist.new_group(half, use_local_synchronization=True)
+    return same(whole_and_resumed(kind, rank, group=group))

@@ -69,6 +69,7 @@ def test_codecs_change_between_steps_and_references_stay(pool: Pool) -> None:
     assert forward["kinds"]["change"]["messages"] == 8 * forward["kinds"]["first"]["messages"]
 
 
+@pytest.mark.long
 def test_a_rank_of_two_stages_changes_its_plan_too(pool: Pool, tmp_path: Path) -> None:
     several = ["--pipeline.schedule=ZBV", "--model.layers=4", "--train.epochs=2"]
     options = [*TINY, *AUTO, *several, "--train.measure_every=1", "--data.path", text_in(tmp_path)]
@@ -116,6 +117,7 @@ def steady(rank: int, world_size: int, options: list[str], folder: str, rate: fl
         return run(rank, world_size, options, folder)
 
 
+@pytest.mark.long
 def test_a_fast_link_is_left_to_torch(pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, *AUTO, "--link.rate=none", "--data.path", text_in(tmp_path)]
     found = pool.run(steady, options, str(tmp_path / "run"), 1e11, world_size=2)
@@ -185,6 +187,7 @@ def begun_fine(rank: int, world_size: int, *others: Any) -> Outcome:
         return slowed(rank, world_size, *others)
 
 
+@pytest.mark.long
 def test_replicas_begin_anew_where_their_gradients_need_fewer_bits(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -209,6 +212,7 @@ def left(rank: int, world_size: int, options: list[str], folder: str, anew: bool
         return run(rank, world_size, options, folder)
 
 
+@pytest.mark.long
 def test_a_run_goes_on_with_another_pipeline_as_if_nothing_had_happened(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -223,6 +227,7 @@ def test_a_run_goes_on_with_another_pipeline_as_if_nothing_had_happened(
     assert steps == list(range(1, len(steps) + 1))
 
 
+@pytest.mark.long
 def test_a_run_whose_link_was_left_to_torch_goes_on_and_is_evaluated(
     pool: Pool, tmp_path: Path
 ) -> None:

@@ -252,6 +252,7 @@ def _killed(rank: int, world: int, way: str) -> tuple[str, float]:
     return str(caught.value), time.monotonic() - began
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["reducer", "transport"])
 def test_a_peer_that_died_before_is_named_at_once(pool: Pool, way: str) -> None:
     found = pool.run(_killed, way, world_size=3, raises=False)
@@ -276,6 +277,7 @@ def _late(rank: int, world: int, backend: str) -> tuple[str, float]:
         return str(caught.value), time.monotonic() - began
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["cpu:gloo,cuda:gloo", "cuda:nccl"])
 def test_a_peer_that_does_not_come_is_named_by_the_deadline(pool: Pool, backend: str) -> None:
     line, seconds = pool.run(_late, backend, world_size=2)[0]

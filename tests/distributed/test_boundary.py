@@ -108,6 +108,7 @@ def expected(use_second: bool) -> tuple[float, dict[str, Tensor], dict[str, Tens
     )
 
 
+@pytest.mark.long_except("True-1F1B", "False-1F1B")
 @pytest.mark.parametrize("name", ["GPipe", "1F1B", "Interleaved1F1B"])
 @pytest.mark.parametrize("use_second", [True, False])
 def test_extra_boundary_tensors_train_as_in_one_process(
@@ -177,6 +178,7 @@ def two_dtypes(rank: int, world_size: int, forward: str, backward: str) -> Any:
     return losses, pipeline.state_digests()[f"edge 0 forward 0 {role}"]
 
 
+@pytest.mark.long_except("raw-raw")
 @pytest.mark.parametrize(
     ("forward", "backward"), [("raw", "raw"), ("bf16", "bf16"), ("delta(int4)", "int8")]
 )

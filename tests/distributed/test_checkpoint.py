@@ -61,6 +61,7 @@ def differing(rank: int, world_size: int, folder: str, harm: str, room: int | No
     return [*lines, str(digests[f"edge 0 forward 0 {'receiver' if rank else 'sender'}"])]
 
 
+@pytest.mark.long_except("nothing of ours-None", "changed-10000")
 @pytest.mark.parametrize(
     ("harm", "room"), [*zip(HARMS, [None, 10_000] * 3, strict=False), ("changed", 10_000)]
 )
@@ -158,6 +159,7 @@ def test_samples_whose_inputs_cannot_be_read_run_once_more(pool: Pool, tmp_path:
         assert "frozen.safetensors: it does not have a hash for each sample" in line
 
 
+@pytest.mark.long_except("other weights later")
 @pytest.mark.parametrize("harm", ["other weights", "other weights later"])
 def test_a_frozen_stage_with_other_weights_than_in_the_checkpoint_is_refused(
     pool: Pool, tmp_path: Path, harm: str
@@ -181,6 +183,7 @@ def restored_from(rank: int, world_size: int, folder: str, junk: Any) -> None:
         pipeline.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("junk", "what"),
     [

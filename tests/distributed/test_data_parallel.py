@@ -1,4 +1,7 @@
-"""Replicas: the same to the bit on all ranks, whatever travels; exact where nothing is lost."""
+"""Replicas in processes: beside torch's DDP and FSDP2, in sub-groups, and when a rank fails.
+
+The arithmetic of each exchange is tested without processes, in ``data_parallel/test_reducer.py``.
+"""
 
 from __future__ import annotations
 
@@ -16,63 +19,10 @@ from torch.nn.parallel import DistributedDataParallel
 import thinwire as tw
 from tests.distributed import replicas
 from tests.distributed.pool import Pool, WorkerError
-
-STEPS = 16
-LOSSY = [
-    "ef(int4:symmetric)",
-    "ef(int4:symmetric,residual=bf16)",
-    "ef(int1)",
-    "ef(sign)",
-    "ef(int8)",
-    "ef(topk:0.05)",
-    "ef(topk:0.1/bf16)",
-    "int4:symmetric,round=stochastic",
-    "tile",
-    "bf16",
-    "powersgd:1",
-    "powersgd:2,warm=false",
-    "dgc:0.05,warmup=8",
-    "dgc:0.05,nesterov=true,mask=false",
-    "sidco:0.05,fit=gp",
-]
+from tests.distributed.replicas import furthest, same
 
 
-def same(found: list[list[Tensor]]) -> bool:
-    """Whether all ranks have the same, and all of it is finite."""
-    return all(
-        torch.equal(a, b) and bool(torch.isfinite(a).all())
-        for other in found
-        for a, b in zip(found[0], other, strict=True)
-    )
-
-
-def furthest(one: list[Tensor], other: list[Tensor]) -> float:
-    return max(float((a - b).abs().max()) for a, b in zip(one, other, strict=True))
-
-
-@pytest.mark.parametrize("spec", LOSSY)
-def test_replicas_stay_the_same_to_the_bit(pool: Pool, spec: str) -> None:
-    world = 2 + LOSSY.index(spec) % 2
-    steps = 60 if spec == LOSSY[0] else STEPS
-    assert same(pool.run(replicas.reduced, spec, steps, world_size=world))
-
-
-@pytest.mark.parametrize(
-    "kind",
-    ["adam ef(int4:symmetric)", "adam ef(sign)", "local ef(int4:symmetric)", "local powersgd:1"],
-)
-def test_replicas_stay_the_same_in_an_optimizer_too(pool: Pool, kind: str) -> None:
-    assert same(pool.run(replicas.trained, kind, STEPS, world_size=3))
-
-
-@pytest.mark.parametrize(
-    ("spec", "world"),
-    [("raw", 5), ("ef(int4:symmetric)", 4), ("ef(topk:0.05)", 5), ("powersgd:2", 4)],
-)
-def test_any_number_of_replicas_will_do(pool: Pool, spec: str, world: int) -> None:
-    assert same(pool.run(replicas.reduced, spec, 4, world_size=world))
-
-
+@pytest.mark.long
 @pytest.mark.parametrize("spec", ["ef(int4:symmetric)", "ef(topk:0.05)", "powersgd:2", "dgc:0.1"])
 def test_replicas_of_torch_s_ddp_stay_the_same(pool: Pool, spec: str) -> None:
     assert same(pool.run(replicas.hooked, spec, 12, world_size=3))
@@ -85,6 +35,7 @@ def test_without_loss_a_reducer_is_one_process_on_all_data(pool: Pool) -> None:
     assert furthest(found[0], alone) < 1e-9
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("accumulate", [1, 3])
 def test_without_loss_the_hook_is_torch_s_ddp(pool: Pool, accumulate: int) -> None:
     ours = pool.run(replicas.hooked, "raw", 8, torch.float32, accumulate, world_size=2)
@@ -93,120 +44,20 @@ def test_without_loss_the_hook_is_torch_s_ddp(pool: Pool, accumulate: int) -> No
     assert furthest(ours[0], torchs[0]) < 1e-6
 
 
+@pytest.mark.long_except("ddp ef(int4:symmetric)")
 @pytest.mark.parametrize(
     "kind",
-    [f"reduce {spec}" for spec in LOSSY]
-    + ["ddp ef(int4:symmetric)", "ddp powersgd:1", "ddp int4:symmetric,round=stochastic"]
-    + ["adam ef(int4:symmetric)", "adam ef(sign)", "local ef(int4:symmetric)", "local raw"],
+    [
+        "reduce ef(int4:symmetric)",
+        "ddp ef(int4:symmetric)",
+        "ddp powersgd:1",
+        "ddp int4:symmetric,round=stochastic",
+        "adam ef(sign)",
+        "local ef(int4:symmetric)",
+    ],
 )
 def test_going_on_in_a_sub_group_is_not_having_stopped(pool: Pool, kind: str) -> None:
     assert all(pool.run(replicas.resumed, kind, world_size=4))
-
-
-# What is lost is kept, and nothing else.
-
-
-def _balance(rank: int, world: int, spec: str) -> list[float]:
-    """By step, how far mean + residuals are from gradients + earlier residuals."""
-    sizes = [(33,), (5, 40), (), (0,), (300, 7)]
-    parameters = [nn.Parameter(torch.zeros(s)) for s in sizes]
-    reducer = tw.GradientReducer(parameters, None, spec)
-    generator = torch.Generator().manual_seed(rank)
-
-    def held() -> Tensor:
-        """The sum of all ranks' residuals, as it will be part of a mean."""
-        state = reducer.state_dict()
-        whole = [state[f"worker.{k}"].double() / world for k in range(len(sizes))]
-        layout_parts = {k: v.double() for k, v in state.items() if k.startswith("server.")}
-        total = torch.cat([w.flatten() for w in whole])
-        sums = torch.tensor([float(w.sum()) for w in whole], dtype=torch.float64)
-        for name, part in layout_parts.items():
-            sums[int(name.partition(".")[2])] += part.sum()
-        dist.all_reduce(sums)
-        assert torch.isfinite(total).all()
-        return sums
-
-    errors = []
-    before = held()
-    for step in range(6):
-        for p in parameters:
-            p.grad = torch.randn(p.shape, generator=generator) * 10.0 ** (step - 3)
-        given = torch.tensor(
-            [float(p.grad.double().sum()) for p in parameters if p.grad is not None]
-        )
-        given = given.double() / world
-        dist.all_reduce(given)
-        assert not reducer.reduce()
-        out = torch.tensor([float(p.grad.double().sum()) for p in parameters if p.grad is not None])
-        after = held()
-        scale = 1e-9 + float(given.abs().max() + before.abs().max())
-        errors.append(float((out.double() + after - given - before).abs().max()) / scale)
-        before = after
-    return errors
-
-
-@pytest.mark.parametrize(
-    "spec", ["ef(int4:symmetric)", "ef(int1)", "ef(topk:0.1)", "ef(int8)", "sidco:0.1"]
-)
-def test_what_is_sent_and_what_is_kept_are_what_was_there(pool: Pool, spec: str) -> None:
-    for errors in pool.run(_balance, spec, world_size=3):
-        assert max(errors) < 1e-5
-
-
-def _one_bad(rank: int, world: int, spec: str, bad: float, where: int) -> dict[str, Any]:
-    model = replicas.Model()
-    reducer = tw.GradientReducer(model.named_parameters(), None, spec, bucket=100)
-    for step in range(3):
-        model.zero_grad()
-        replicas.loss(model, rank, step).backward()
-        assert not reducer.reduce()
-    before = reducer.state_dict()
-    model.zero_grad()
-    replicas.loss(model, rank, 3).backward()
-    if rank == 1:
-        gradient = [p.grad for p in model.parameters() if p.grad is not None][where]
-        gradient[(-1,) * gradient.dim()] = bad
-    skipped = reducer.reduce()
-    after = reducer.state_dict()
-    grads = [p.grad for p in model.parameters() if p.grad is not None]
-    model.zero_grad()
-    replicas.loss(model, rank, 4).backward()
-    again = reducer.reduce()
-    return {
-        "skipped": skipped,
-        "same": all(torch.equal(before[k], after[k]) for k in before if k != "steps"),
-        "bad": [bool(torch.isnan(g).any()) for g in grads],
-        "again": again,
-        "finite": all(
-            bool(torch.isfinite(p.grad).all()) for p in model.parameters() if p.grad is not None
-        ),
-    }
-
-
-@pytest.mark.parametrize(
-    ("spec", "bad", "where"),
-    [
-        ("raw", torch.nan, 0),
-        ("ef(int4:symmetric)", torch.inf, -1),
-        ("ef(topk:0.05)", -torch.inf, 2),
-        ("powersgd:1", torch.inf, -1),  # of a vector
-        ("powersgd:1", torch.nan, 0),  # of a matrix
-        ("dgc:0.1", torch.nan, 2),
-        ("bf16", -torch.inf, -1),
-        ("sidco:0.1", torch.inf, 0),
-    ],
-)
-def test_one_bad_value_on_one_rank_skips_the_step_everywhere(
-    pool: Pool, spec: str, bad: float, where: int
-) -> None:
-    found = pool.run(_one_bad, spec, bad, where, world_size=3)
-    for one in found:
-        assert one["skipped"]
-        assert one["same"]
-        assert any(one["bad"])
-        assert one["bad"] == found[0]["bad"]
-        assert not one["again"]
-        assert one["finite"]
 
 
 def _bad_under_ddp(rank: int, world: int, spec: str) -> dict[str, Any]:
@@ -235,31 +86,6 @@ def _bad_under_ddp(rank: int, world: int, spec: str) -> dict[str, Any]:
 def test_the_hook_leaves_nan_on_all_ranks(pool: Pool, spec: str) -> None:
     for one in pool.run(_bad_under_ddp, spec, world_size=2):
         assert one == {"skipped": True, "same": True, "nan": True}
-
-
-# Bytes.
-
-
-def _sent(rank: int, world: int, spec: str, sizes: list[tuple[int, ...]]) -> int:
-    parameters = [nn.Parameter(torch.zeros(s)) for s in sizes]
-    reducer = tw.GradientReducer(parameters, None, spec)
-    before = reducer.report()
-    for p in parameters:
-        p.grad = torch.randn(p.shape)
-    reducer.reduce()
-    after = reducer.report()
-    return sum(after[k] - before[k] for k in ("payload_bytes", "header_bytes"))
-
-
-@pytest.mark.parametrize("world", [2, 3, 5])
-@pytest.mark.parametrize("sizes", [[(1 << 20,)], [(768, 768), (768,)] * 4, [(1001, 333)] * 7])
-def test_four_bits_are_an_eighth_of_a_ring_s_bytes(
-    pool: Pool, world: int, sizes: list[tuple[int, ...]]
-) -> None:
-    values = sum(torch.Size(s).numel() for s in sizes)
-    ring = 2 * (world - 1) / world * 4 * values
-    for sent in pool.run(_sent, "int4:symmetric", sizes, world_size=world):
-        assert sent <= 0.135 * ring
 
 
 # What models do.
@@ -371,12 +197,14 @@ def _sharded(rank: int, world: int, spec: str | None, params: str | None) -> lis
     return [p.full_tensor().detach().clone() for p in model.parameters()]  # type: ignore[attr-defined]
 
 
+@pytest.mark.long
 def test_fsdp2_without_loss_is_fsdp2(pool: Pool) -> None:
     ours = pool.run(_sharded, "raw", "raw", world_size=3)
     assert same(ours)
     assert furthest(ours[0], pool.run(_sharded, None, None, world_size=3)[0]) < 1e-6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("spec", "params"),
     [("int4:symmetric,round=stochastic", None), ("ef(int4:symmetric)", "bf16")],
@@ -406,6 +234,7 @@ def _hybrid(rank: int, world: int, spec: str) -> list[Tensor]:
     return [p.full_tensor().detach().clone() for p in model.parameters()]  # type: ignore[attr-defined]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("spec", ["raw", "ef(int4:symmetric)", "powersgd:1"])
 def test_only_what_leaves_a_machine_is_compressed(pool: Pool, spec: str) -> None:
     assert same(pool.run(_hybrid, spec, world_size=4))
@@ -502,6 +331,7 @@ def _leaves(rank: int, world: int) -> str:
     return str(caught.value)
 
 
+@pytest.mark.long
 def test_a_rank_that_does_not_come_is_named_in_time(pool: Pool) -> None:
     line, _ = pool.run(_leaves, world_size=2)
     assert "no gradients from rank 1" in line
@@ -707,6 +537,7 @@ def _fsdp_resumed(rank: int, world: int, spec: str) -> bool:
     )
 
 
+@pytest.mark.long_except("ef(int4:symmetric)")
 @pytest.mark.parametrize("spec", ["int4:symmetric,round=stochastic", "ef(int4:symmetric)"])
 def test_fsdp2_goes_on_as_if_it_had_not_stopped(pool: Pool, spec: str) -> None:
     assert all(pool.run(_fsdp_resumed, spec, world_size=2))

@@ -25,6 +25,7 @@ def examined(rank: int, world_size: int, words: list[str]) -> dict[str, Any]:
     return examine(config, data, place_of(config, rank, world_size), Console(file=io.StringIO()))
 
 
+@pytest.mark.long
 def test_an_emulated_link_is_found_as_it_was_set(pool: Pool) -> None:
     words = ["--link.rate=20mbit", "--link.latency=10ms"]
     expected = dict.fromkeys(

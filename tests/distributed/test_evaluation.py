@@ -67,6 +67,7 @@ def evaluate_on(rank: int, world_size: int, schedule: str, transport: str) -> fl
     return trained
 
 
+@pytest.mark.long_except("LoopedBFS-memory")
 @pytest.mark.parametrize(
     ("schedule", "transport"),
     [
@@ -84,6 +85,7 @@ def test_evaluation_works_where_neighbours_share_a_rank(
     assert len(set(found)) == 1
 
 
+@pytest.mark.long
 def test_validation_loss_depends_neither_on_microbatches_nor_on_ranks(pool: Pool) -> None:
     by_microbatches = [pool.run(evaluate, 4, n, world_size=2)[0][0] for n in (2, 4)]
     by_ranks = pool.run(evaluate, 4, 4, world_size=4)[0][0]
@@ -108,6 +110,7 @@ def changing_shapes(rank: int, world_size: int, schedule_name: str) -> list[floa
     return [*losses, digests[f"edge 0 forward 0 {'sender' if rank == 0 else 'receiver'}"]]
 
 
+@pytest.mark.long_except("GPipe")
 @pytest.mark.parametrize("schedule", ["GPipe", "1F1B", "Interleaved1F1B"])
 def test_short_batches_and_sequences_of_any_length_train_and_evaluate(
     pool: Pool, schedule: str

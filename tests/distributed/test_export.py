@@ -52,6 +52,7 @@ def test_the_end_of_a_run_collects_the_weights_of_all_machines(home):
     }
 
 
+@pytest.mark.long
 def test_the_dtype_of_an_export_can_be_chosen(home):
     expected = {n: x.half() for n, x in load_file(home / "out" / "model.safetensors").items()}
     torch.testing.assert_close(exported(home, "--dtype=float16"), expected, atol=0, rtol=0)
@@ -59,6 +60,7 @@ def test_the_dtype_of_an_export_can_be_chosen(home):
         export.export(None, home, "adapter", home / "adapter", "float16")
 
 
+@pytest.mark.long
 def test_a_signal_finds_no_half_written_folder(home, monkeypatch):
     def leave(number, frame):
         assert not [*home.glob("*later*")]

@@ -89,6 +89,7 @@ def _again(pipeline: tw.Pipeline, x: Tensor, y: Tensor, ids: Tensor) -> str:
     return "went on"
 
 
+@pytest.mark.long_except("delta(int4)-nan")
 @pytest.mark.parametrize(
     ("forward", "value"),
     [
@@ -116,6 +117,7 @@ def test_a_bad_activation_stops_all_ranks_naming_stage_microbatch_and_tensor(
     assert all("was aborted" in o["again"] for o in found)
 
 
+@pytest.mark.long
 def test_no_reference_is_updated_with_a_bad_activation(pool: Pool) -> None:
     # the first micro-batch of step 1: no later one of that link has been sent
     found = pool.run(train_with, DELTA, 1, 4, math.nan, world_size=4)
@@ -196,6 +198,7 @@ def test_a_killed_peer_is_named_within_ten_seconds(pool: Pool) -> None:
         assert "rank 2" in error.message
 
 
+@pytest.mark.long
 def test_a_silent_peer_is_named_after_the_deadline(pool: Pool) -> None:
     found = pool.run(train_and_lose, "hang", 3.0, world_size=4, raises=False)
     for rank in (1, 3):
@@ -220,6 +223,7 @@ def train_broken(rank: int, world_size: int, index: int) -> None:
     pipeline.step(*((x,) if rank == 0 else ()), target=y, sample_ids=ids)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("index", [0, 1, 3])
 def test_an_exception_in_a_users_module_reaches_all_ranks_at_once(pool: Pool, index: int) -> None:
     found = pool.run(train_broken, index, world_size=4, raises=False)
@@ -303,6 +307,7 @@ def other_ids(rank: int, world_size: int, agreed: int) -> None:
         pipeline.step(*((x,) if rank == 0 else ()), target=y, sample_ids=ids)
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("agreed", [0, 2])
 def test_loaders_that_disagree_on_the_samples_are_found_at_once(pool: Pool, agreed: int) -> None:
     first, second = pool.run(other_ids, agreed, world_size=2, raises=False)
@@ -357,6 +362,7 @@ def train_larger(rank: int, world_size: int, how: str) -> None:
     pipeline.step(*((x,) if rank == 0 else ()), target=y, sample_ids=ids)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["shape", "narrow", "dtype", "count"])
 def test_an_output_that_was_not_declared_is_refused_before_it_is_sent(pool: Pool, how: str) -> None:
     first, second = pool.run(train_larger, how, world_size=2, raises=False)
@@ -378,6 +384,7 @@ def step_or_eval(rank: int, world_size: int) -> None:
         pipeline.eval(*inputs, target=y)
 
 
+@pytest.mark.long
 def test_ranks_that_call_different_kinds_of_steps_are_told_at_once(pool: Pool) -> None:
     for error in pool.run(step_or_eval, world_size=2, raises=False):
         assert "another kind of step" in error.message
@@ -417,6 +424,7 @@ def survive(rank: int, world_size: int, victim: int, phase: str) -> tuple[str, f
     return "no error", 0.0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("victim", "phase"), [(0, "forward"), (1, "backward"), (3, "forward")])
 def test_survivors_tell_each_other_of_a_killed_rank(pool: Pool, victim: int, phase: str) -> None:
     found = pool.run(survive, victim, phase, world_size=4, raises=False)
@@ -503,6 +511,7 @@ def end_as_it_may(rank: int, meet: str) -> None:
             ctypes.pythonapi.Py_Exit(7)
 
 
+@pytest.mark.long
 def test_survivors_of_a_killed_rank_leave_with_their_own_exit_code(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         ranks = [

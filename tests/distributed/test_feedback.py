@@ -87,6 +87,7 @@ PLANS = [
 ]
 
 
+@pytest.mark.long_except("plan0")
 @pytest.mark.parametrize("plan", PLANS)
 def test_in_one_process_it_is_the_same_to_the_bit(plan: tuple[str, str], pool: Pool) -> None:
     apart = pool.run(train, plan, world_size=2)
@@ -105,6 +106,7 @@ def test_what_was_lost_before_counts_as_no_further_values(pool: Pool) -> None:
     assert any("residual" in kinds for kinds in mixed)
 
 
+@pytest.mark.long
 def test_by_slot_no_sample_ids_are_needed(pool: Pool) -> None:
     without = pool.run(train, SLOT, ids=False, world_size=2)
     assert pool.run(train, SLOT, world_size=2) == without
@@ -118,6 +120,7 @@ def test_a_step_that_overflows_leaves_no_residual(pool: Pool) -> None:
     assert [one.parameters for one in spoiled] == [one.parameters for one in shorter]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "plan", [("ef21(topk:0.1)", "ef(topk:0.1)"), ("topk:0.1", "topk:0.1,mask=shared")]
 )
@@ -160,6 +163,7 @@ def measured(rank: int, world_size: int, plan: tuple[str, str], transport: str) 
     return found
 
 
+@pytest.mark.long_except("plan0")
 @pytest.mark.parametrize("plan", PLANS)
 def test_all_ranks_learn_what_coding_loses_on_each_link(plan: tuple[str, str], pool: Pool) -> None:
     one, other = pool.run(measured, plan, "gloo", world_size=2)
@@ -209,6 +213,7 @@ def recompute(rank: int, world_size: int, reentrant: bool | None) -> tuple[list[
     return losses, stores
 
 
+@pytest.mark.long
 def test_recomputed_activations_leave_the_same_residuals(pool: Pool) -> None:
     plain = pool.run(recompute, None, world_size=2)
     assert all(len(stores) == 1 for _, stores in plain)
@@ -237,6 +242,7 @@ def test_batches_of_several_sizes_go_by_slot(pool: Pool) -> None:
     assert len(one) == 3
 
 
+@pytest.mark.long_except("ef(int4)")
 @pytest.mark.parametrize(
     "backward",
     [
@@ -251,6 +257,7 @@ def test_a_loss_scale_may_change_from_step_to_step(backward: str, pool: Pool) ->
     assert [one.parameters for one in other] == [one.parameters for one in same]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backward", ["int8", "int4", "topk:0.2/int8", "ef(topk:0.1)", "tile"])
 def test_a_loss_scale_that_is_a_power_of_two_changes_no_bit(backward: str, pool: Pool) -> None:
     plain = pool.run(train, ("raw", backward), world_size=2)

@@ -7,6 +7,7 @@ from tests.distributed.test_pretrained import as_a_whole, losses, options
 from tests.distributed.test_scoring import scored
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("batch", "stages"), [(1, 2), (1, "none"), (5, 2)])
 def test_a_tied_model_trains_as_in_a_single_process(pool, tmp_path, batch, stages):
     words = options(tmp_path, f"--train.batch={batch}", f"--pipeline.microbatches={batch}")

@@ -180,6 +180,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long_except("GPipe-2-2-1")
 @pytest.mark.parametrize(("schedule", "num_stages", "ranks", "frozen"), CASES)
 def test_skipping_changes_no_bit_where_references_are_exact(
     pool: Pool, schedule: str, num_stages: int, ranks: int, frozen: int
@@ -193,6 +194,7 @@ def test_skipping_changes_no_bit_where_references_are_exact(
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("schedule", "frozen"), [("Interleaved1F1B", 1), ("Interleaved1F1B", 3), ("LoopedBFS", 2)]
 )
@@ -207,6 +209,7 @@ def test_both_ends_in_one_process_skip_as_two_processes_do(
     assert one.sent[-1] == {k: v for f in two for k, v in f.sent[-1].items()}
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("frozen", [1, 2])
 def test_from_the_second_epoch_on_frozen_stages_compute_and_send_nothing(
     pool: Pool, frozen: int
@@ -232,6 +235,7 @@ def test_from_the_second_epoch_on_frozen_stages_compute_and_send_nothing(
         )
 
 
+@pytest.mark.long
 def test_a_v_of_frozen_stages_skips_the_arm_that_hands_over_in_its_process(pool: Pool) -> None:
     # stages 1 and 2 share a rank: nothing is remembered between them, and stage 2 rests
     case = Case("ZBV", 4, forward=EXACT, backward="int8", frozen=3)
@@ -274,6 +278,7 @@ def test_ranks_that_disagree_on_skipping_are_refused(pool: Pool) -> None:
         pool.run(disagreeing, Case(frozen=1), world_size=2)
 
 
+@pytest.mark.long
 def test_weights_behind_frozen_stages_get_their_gradients_under_all_schedules(pool: Pool) -> None:
     # torch's split backward loses them where a stage's inputs need no gradient
     found = []
@@ -340,6 +345,7 @@ def normed_in_evaluation(stage: nn.Module) -> nn.Module:
     return Normed(stage, evaluating=True)
 
 
+@pytest.mark.long_except("Normed")
 @pytest.mark.parametrize("wrap", [dropping, Functional, Normed, Counting])
 def test_a_stage_that_does_not_compute_the_same_again_runs_at_each_visit(
     pool: Pool, wrap: Any
@@ -350,6 +356,7 @@ def test_a_stage_that_does_not_compute_the_same_again_runs_at_each_visit(
     assert found[0].sent[-1]["0 forward"][2] == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wrap", [without_dropping, normed_in_evaluation])
 def test_a_module_that_is_switched_off_does_not_keep_its_stage_from_resting(
     pool: Pool, wrap: Any
@@ -370,6 +377,7 @@ class Second(nn.Module):
         return nn.functional.dropout(self.stage(x), 0.1 if self.drops else 0.0, self.training)
 
 
+@pytest.mark.long
 def test_a_stage_that_draws_does_not_keep_those_before_it_from_resting(pool: Pool) -> None:
     case = Case("1F1B", 4, forward="delta(int4)", backward="int8", frozen=2)
     found = pool.run(train, case, world_size=4, wrap=Second)
@@ -411,6 +419,7 @@ def padded(rank: int, world_size: int, skip: bool) -> Any:
     return trainer.found()
 
 
+@pytest.mark.long
 def test_rows_of_any_length_rest_too(pool: Pool) -> None:
     on = pool.run(padded, True, world_size=4)
     off = pool.run(padded, False, world_size=4)
@@ -469,6 +478,7 @@ def evaluated(rank: int, world_size: int) -> Any:
     return found, module.calls, module.evaluations
 
 
+@pytest.mark.long
 def test_evaluation_runs_all_stages(pool: Pool) -> None:
     found = pool.run(evaluated, world_size=4)
     assert [calls for _, calls, _ in found] == [4, 4, 12, 12]
@@ -507,6 +517,7 @@ def changed(rank: int, world_size: int, how: str, early: bool) -> Any:
     return trainer.found().calls
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["load", "write", "replace", "unfreeze"])
 def test_a_frozen_stage_that_is_changed_is_refused(pool: Pool, how: str) -> None:
     found = pool.run(changed, how, False, world_size=4, raises=False)
@@ -559,12 +570,14 @@ def behind(rank: int, world_size: int, fails: bool) -> Any:
     return trainer.found().losses
 
 
+@pytest.mark.long
 def test_a_stage_at_rest_waits_for_the_whole_step_of_the_others(pool: Pool) -> None:
     # 1.6 s without a message, with a deadline of 1 s a message
     first, second = pool.run(behind, False, world_size=2)
     assert first == second
 
 
+@pytest.mark.long
 def test_a_stage_at_rest_hears_of_a_failure(pool: Pool) -> None:
     found = pool.run(behind, True, world_size=2, raises=False)
     assert found[0].type_name == "PeerAborted"

@@ -21,6 +21,7 @@ from thinwire.report.page.content import Runs
 from thinwire.tasks.pretrained import texts
 
 
+@pytest.mark.long
 def test_a_run_on_quantized_weights_resumes_to_the_bit_and_merges_as_peft(pool, tmp_path):
     import peft
     from transformers import AutoModelForCausalLM
@@ -39,6 +40,7 @@ def test_a_run_on_quantized_weights_resumes_to_the_bit_and_merges_as_peft(pool, 
     torch.testing.assert_close(ours.state_dict(), theirs.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.long
 def test_a_stage_without_adapters_sends_each_sample_once(pool, tmp_path):
     words = ["--lora.rank=2", "--model.dtype=int8", "--train.frozen=2", "--pipeline.cuts=2"]
     pool.run(run, options(tmp_path, *words), str(tmp_path / "run"), world_size=2)
@@ -91,6 +93,7 @@ def test_the_card_names_the_base_as_the_hub_reads_it(tmp_path):
     assert (card.base_model, card.library_name) == ("some/model", "peft")
 
 
+@pytest.mark.long
 def test_a_run_is_exported_and_pushed_at_its_end(tmp_path, monkeypatch):
     posted = {}
 
@@ -149,6 +152,7 @@ def test_trainer_equals_itself_with_raw_and_resumes_what_is_compressed(tmp_path)
     assert "all alike" in forks.as_ranks(functools.partial(with_trainers, tmp_path), 2, tmp_path)
 
 
+@pytest.mark.long
 def test_a_checkpoint_written_beside_the_steps_resumes_to_the_bit(pool, tmp_path):
     words = [*TINY, "--data.path", text_in(tmp_path), "--steps=34", "--checkpoint.every=20"]
     whole, parted = tmp_path / "whole", tmp_path / "parted"

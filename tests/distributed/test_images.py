@@ -84,6 +84,7 @@ def by_hand(options: list[str]) -> tuple[list[float], dict[str, str]]:
     return found, {name: entry_digest(entry) for name, entry in entries.items()}
 
 
+@pytest.mark.long_except("None")
 @pytest.mark.parametrize("cuts", ["layer1.2,layer2.1,layer3.0", None])
 def test_four_stages_equal_the_network_in_one_piece_bit_for_bit(
     cuts: str | None, pool: Pool, tmp_path: Path
@@ -102,6 +103,7 @@ def test_four_stages_equal_the_network_in_one_piece_bit_for_bit(
 SCHEDULES = ["GPipe", "Interleaved1F1B", "InterleavedZeroBubble", "ZBV"]
 
 
+@pytest.mark.long
 def test_every_schedule_trains_the_same_network(pool: Pool, tmp_path: Path) -> None:
     options = options_in(tmp_path, "--model.kind=resnet20", "--train.steps=2", *RAW)
     found = {}
@@ -119,6 +121,7 @@ def test_every_schedule_trains_the_same_network(pool: Pool, tmp_path: Path) -> N
             assert others == tensors, schedule
 
 
+@pytest.mark.long
 def test_what_is_seen_in_training_is_learned_and_evaluation_moves_nothing(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -171,6 +174,7 @@ CASES: dict[str, tuple[int, list[str]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_a_stopped_and_resumed_run_equals_an_uninterrupted_one_bit_for_bit(
     case: str, pool: Pool, tmp_path: Path
@@ -213,6 +217,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", OTHERS)
 def test_other_stages_go_on_with_the_same_weights_and_statistics(
     case: str, pool: Pool, tmp_path: Path

@@ -98,6 +98,7 @@ def merged(found: list[tuple[list[float], Gradients]]) -> Gradients:
     return {k: v for _, gradients in found for k, v in gradients.items()}
 
 
+@pytest.mark.long_except("1F1B")
 @pytest.mark.parametrize("name", ["1F1B", "InterleavedZeroBubble", "ZBV"])
 def test_a_mean_loss_has_the_gradients_of_torchs_own_pipeline(pool: Pool, name: str) -> None:
     arguments = ([4 * MOST], nn.CrossEntropyLoss())
@@ -108,6 +109,7 @@ def test_a_mean_loss_has_the_gradients_of_torchs_own_pipeline(pool: Pool, name: 
         assert all(torch.equal(found[k], expected[k]) for k in expected)
 
 
+@pytest.mark.long_except("1F1B-False-mean")
 @pytest.mark.parametrize(
     ("name", "own", "reduction"),
     [("1F1B", True, "mean"), ("1F1B", False, "mean"), ("ZBV", False, "mean"), ("ZBV", True, "sum")],

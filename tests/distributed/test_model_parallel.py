@@ -42,6 +42,7 @@ def swap(rank, ranks):
     return tw.all_to_all(torch.arange(3) + 10 * rank, [2, 0, 1]).tolist()
 
 
+@pytest.mark.long
 def test_uneven_and_empty_parts_arrive_and_their_gradients_return(pool):
     assert pool.run(swap, world_size=3) == [[0, 1, 10, 11, 20, 21], [], [2, 12, 22]]
 
@@ -53,6 +54,7 @@ def dies(rank, ranks):
     tw.all_to_all(torch.ones(2))
 
 
+@pytest.mark.long
 def test_a_rank_that_dies_is_named(pool):
     error = pool.run(dies, raises=False)[0]
     assert error.type_name == "LinkError"

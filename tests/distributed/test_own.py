@@ -30,6 +30,7 @@ def run_with(rank: int, world_size: int, own: str, *arguments: Any, **named: Any
     return run(rank, world_size, *arguments, **named)
 
 
+@pytest.mark.long
 def test_replicas_that_gossip_learn_and_are_their_mean_when_they_are_saved(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -52,6 +53,7 @@ def test_replicas_that_gossip_learn_and_are_their_mean_when_they_are_saved(
     assert losses[-1] < losses[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("own", "optimizer", "more"),
     [

@@ -115,11 +115,13 @@ def test_an_exit_can_be_a_result(pool: Pool) -> None:
     assert [(e.type_name, e.message) for e in exits] == [("SystemExit", "2")] * 2
 
 
+@pytest.mark.long
 def test_a_hang_is_killed_and_shown(pool: Pool) -> None:
     with pytest.raises(WorkerError, match=r"(?s)rank 0: Hang.*in hang_on_rank_0"):
         pool.run(hang_on_rank_0, timeout=2)
 
 
+@pytest.mark.long
 def test_the_pool_works_after_a_hang(pool: Pool) -> None:
     with pytest.raises(WorkerError):
         pool.run(hang_on_rank_0, timeout=2)
@@ -139,6 +141,7 @@ def test_a_killed_worker_is_replaced(pool: Pool) -> None:
     assert after[1] != before[1]
 
 
+@pytest.mark.long
 def test_env_is_set_before_torch_is_imported(pool: Pool) -> None:
     first, second = pool.run(capability, env=[{"ATEN_CPU_CAPABILITY": "default"}, {}])
     assert (first, second) == ("DEFAULT", torch.backends.cpu.get_cpu_capability())

@@ -37,6 +37,7 @@ def test_a_step_whose_gradient_overflows_is_left_out_everywhere(pool: Pool, tmp_
     assert usual != whole
 
 
+@pytest.mark.long
 def test_a_compiled_run_learns_the_same(pool: Pool, tmp_path: Path) -> None:
     words = [*TINY, "--steps=2", "--data.path", text_in(tmp_path)]
     pool.run(run, words, str(tmp_path / "one"), world_size=2)

@@ -215,6 +215,7 @@ def without_a_map(rank: int, world_size: int, forward: str) -> list[float]:
     return losses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("forward", ["ef(topk:0.1)", "efmixed(topk:0.2)", "ef(int4)"])
 def test_what_one_end_alone_holds_predicts_nothing(forward: str, pool: Pool) -> None:
     one, other = pool.run(without_a_map, forward, world_size=2)
@@ -271,6 +272,7 @@ def both_ways(rank: int, world_size: int, steps: int) -> Found:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("world_size", [2, 4])
 def test_both_directions_are_predicted_by_maps(pool: Pool, world_size: int) -> None:
     everyone = pool.run(both_ways, 40, world_size=world_size)
@@ -351,6 +353,7 @@ def adopted(rank: int, world_size: int, folder: str, scheme: str) -> tuple[list[
     return lines, before, after
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("scheme", "why"),
     [

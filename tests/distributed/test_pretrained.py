@@ -101,6 +101,7 @@ def test_steps_over_raw_links_are_those_of_a_single_process(pool: Pool, tmp_path
     assert transformers.AutoTokenizer.from_pretrained(str(out)).chat_template == saved.TEMPLATE
 
 
+@pytest.mark.long
 def test_adapters_alone_are_trained_saved_and_exported(pool: Pool, tmp_path: Path) -> None:
     import peft
     import transformers
@@ -149,6 +150,7 @@ def continued(rank: int, world_size: int, words: list[str]) -> dict[str, Any] | 
         return str(error)
 
 
+@pytest.mark.long
 def test_a_run_continues_a_text_as_its_export_does(pool: Pool, tmp_path: Path) -> None:
     import transformers
 
@@ -173,6 +175,7 @@ def test_a_run_continues_a_text_as_its_export_does(pool: Pool, tmp_path: Path) -
     assert 4 * 16 + 16 + 104 <= found["bytes_per_token"] <= 4 * 16 + 16 + 104 + 15
 
 
+@pytest.mark.long
 def test_a_classifier_is_trained_and_kept_with_the_names_of_its_classes(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -194,6 +197,7 @@ def test_a_classifier_is_trained_and_kept_with_the_names_of_its_classes(
     assert "can't continue a text" in str(pool.run(continued, [str(folder), "x"], world_size=2)[0])
 
 
+@pytest.mark.long
 def test_the_default_gpt_is_exported_as_the_gpt2_that_it_is(pool: Pool, tmp_path: Path) -> None:
     import transformers
 
@@ -212,6 +216,7 @@ def test_the_default_gpt_is_exported_as_the_gpt2_that_it_is(pool: Pool, tmp_path
         folder = tmp_path / "other"
 
 
+@pytest.mark.long
 def test_frozen_blocks_of_a_pretrained_model_rest(pool: Pool, tmp_path: Path) -> None:
     words = options(tmp_path, "--train.frozen=2", "--train.epochs=3", "--forward=delta(int4)")
     folder = tmp_path / "run"
@@ -222,6 +227,7 @@ def test_frozen_blocks_of_a_pretrained_model_rest(pool: Pool, tmp_path: Path) ->
     assert losses(folder)[-1] < losses(folder)[0]
 
 
+@pytest.mark.long
 def test_a_split_backward_pass_learns_the_same(pool: Pool, tmp_path: Path) -> None:
     words = options(tmp_path, "--train.steps=4", "--forward=raw", "--backward=raw")
     pool.run(run, words, str(tmp_path / "one"), world_size=2)
@@ -231,6 +237,7 @@ def test_a_split_backward_pass_learns_the_same(pool: Pool, tmp_path: Path) -> No
     assert losses(tmp_path / "one") == pytest.approx(losses(tmp_path / "other"), abs=1e-5)
 
 
+@pytest.mark.long
 def test_what_tied_weights_do_not_allow_is_refused(pool: Pool, tmp_path: Path) -> None:
     for more, says in (
         (["--lora.rank=2", "--lora.targets=lm_head, q_proj"], "are one matrix"),
@@ -246,6 +253,7 @@ def test_what_tied_weights_do_not_allow_is_refused(pool: Pool, tmp_path: Path) -
         assert says in found[0].how
 
 
+@pytest.mark.long
 def test_a_run_does_without_the_model_that_it_began_with(pool: Pool, tmp_path: Path) -> None:
     import transformers
 

@@ -118,6 +118,7 @@ def digests_agree(outcomes: list[Outcome]) -> bool:
 CASE = Case(forward="delta(int4)", backward="int8", steps=4 * EPOCH)
 
 
+@pytest.mark.long_except("bf16")
 @pytest.mark.parametrize("ref", ["fp32", "bf16", "int8", "int4"])
 def test_a_disk_changes_nothing_but_where_references_lie(
     pool: Pool, tmp_path: Path, ref: str
@@ -132,6 +133,7 @@ def test_a_disk_changes_nothing_but_where_references_lie(
     assert [f["late"] for _, f in tiered] == [0, 0]
 
 
+@pytest.mark.long
 def test_four_ranks_with_different_rooms_hold_the_same_within_the_smallest(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -173,6 +175,7 @@ def save_often(rank: int, step: int, pipeline: tw.Pipeline) -> None:
     assert sum(file.stat().st_size for file in folder.glob("*.rows")) <= 16 * SLOT
 
 
+@pytest.mark.long
 def test_checkpoints_and_rows_of_all_lengths_cost_first_visits_not_the_budget(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -207,6 +210,7 @@ def lose_all(rank: int, step: int, pipeline: tw.Pipeline) -> None:
             store.drop(list(store.lengths))
 
 
+@pytest.mark.long_except("lose-3")
 @pytest.mark.parametrize(("harm", "lost"), [(lose, 3), (lose_all, SAMPLES)])
 def test_an_end_that_has_lost_samples_gets_them_anew(pool: Pool, harm: Any, lost: int) -> None:
     found = pool.run(run, CASE, announce=False, harm=harm, world_size=2)
@@ -247,6 +251,7 @@ def flip(rank: int, step: int, pipeline: tw.Pipeline) -> None:
             row.view(torch.uint8)[-1] ^= 1
 
 
+@pytest.mark.long
 def test_a_periodic_digest_finds_contents_that_differ(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -268,6 +273,7 @@ def flip_all(rank: int, step: int, pipeline: tw.Pipeline) -> None:
                 row.view(torch.uint8)[-1] ^= 1
 
 
+@pytest.mark.long
 def test_what_many_links_hold_otherwise_can_be_told(pool: Pool) -> None:
     both = "delta(int4)"
     case = Case(forward=both, backward=both, num_stages=20, steps=12)
@@ -301,6 +307,7 @@ def in_one_folder(rank: int, world_size: int, folder: str) -> None:
     )
 
 
+@pytest.mark.long
 def test_two_ranks_with_one_folder_are_refused(pool: Pool, tmp_path: Path) -> None:
     found = pool.run(in_one_folder, str(tmp_path), world_size=2, raises=False)
     for error in found:

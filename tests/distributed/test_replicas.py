@@ -43,6 +43,7 @@ def test_too_few_samples_for_each_replica_are_refused(pool: Pool, tmp_path: Path
     assert "3 samples" in found[0].how
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("gradients", ["ef(int4:symmetric)", "powersgd:2"])
 def test_replicas_end_with_the_same_weights(gradients: str, pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), *TWO, f"--gradients={gradients}"]
@@ -78,6 +79,7 @@ def test_replicas_with_exact_gradients_learn_what_one_does(pool: Pool, tmp_path:
     assert summary_of(one)["val_loss"] == pytest.approx(summary_of(two)["val_loss"], rel=1e-4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "replicas",
     [
@@ -104,6 +106,7 @@ def test_replicas_that_differ_stop_and_go_on_together(
     assert files["rank-0/model.safetensors"] == files["rank-2/model.safetensors"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("gradients", ["powergossip:ring", "choco(int4)"])
 def test_a_stop_does_not_change_what_gossip_learns(gradients, pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), *TWO, f"--gradients={gradients}"]
@@ -116,6 +119,7 @@ def test_a_stop_does_not_change_what_gossip_learns(gradients, pool: Pool, tmp_pa
     assert digests(cut, ("model", "optimizer")) == digests(whole, ("model", "optimizer"))
 
 
+@pytest.mark.long
 def test_a_validation_between_two_exchanges_waits_for_the_next(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     options = [*TINY, "--data.path", text_in(tmp_path), *TWO, "--gradients=local(every=3)"]
@@ -134,6 +138,7 @@ def unequal(rank: int, world_size: int, *args: Any, **options: Any) -> Any:
         return run(rank, world_size, *args, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("more", "world_size", "steps"),
     [
@@ -159,6 +164,7 @@ def test_a_slow_replica_leaves_out_steps(more, world_size, steps, pool, tmp_path
     assert {one.how for one in found} == {"stopped"}
 
 
+@pytest.mark.long
 def test_fragments_go_on_after_a_stop_to_the_bit(pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), *TWO, "--gradients=sparseloco"]
     options += ["--parallel.sync-every=4", "--parallel.fragments=2"]
@@ -169,6 +175,7 @@ def test_fragments_go_on_after_a_stop_to_the_bit(pool: Pool, tmp_path: Path) -> 
     assert digests(cut, ("model", "exchange")) == digests(whole, ("model", "exchange"))
 
 
+@pytest.mark.long
 def test_exchanges_beside_the_steps_go_on_after_a_stop(pool: Pool, tmp_path: Path) -> None:
     beside = ["--parallel.data=2", "--parallel.sync-every=3", "--parallel.overlap=1"]
     options = [*TINY, "--data.path", text_in(tmp_path), *beside, "--gradients=sparseloco"]
@@ -200,6 +207,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.long_except("fewer")
 @pytest.mark.parametrize("case", CHANGES)
 def test_a_run_goes_on_with_other_replicas(case: str, pool: Pool, tmp_path: Path) -> None:
     world_size, words, line = CHANGES[case]
@@ -211,6 +219,7 @@ def test_a_run_goes_on_with_other_replicas(case: str, pool: Pool, tmp_path: Path
     assert line in found[0].shown
 
 
+@pytest.mark.long
 def test_gradients_are_averaged_where_replicas_had_trained_by_themselves(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -230,6 +239,7 @@ def test_gradients_are_averaged_where_replicas_had_trained_by_themselves(
     assert files["rank-1/optimizer.safetensors"] == files["rank-3/optimizer.safetensors"]
 
 
+@pytest.mark.long
 def test_exchanges_fall_on_the_same_steps_after_a_run_went_on_in_another_way(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -245,6 +255,7 @@ def test_exchanges_fall_on_the_same_steps_after_a_run_went_on_in_another_way(
     assert begun[0][0] == begun[2][0]
 
 
+@pytest.mark.long
 def test_replicas_whose_weights_differ_take_those_of_the_first(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     options = [*TINY, "--data.path", text_in(tmp_path), *TWO]
@@ -274,6 +285,7 @@ def moved(rank: int, world_size: int, folder: str) -> bool:
     return True
 
 
+@pytest.mark.long
 def test_frozen_replicas_remember_the_samples_of_their_own_shard(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -288,6 +300,7 @@ def test_frozen_replicas_remember_the_samples_of_their_own_shard(
     assert hits["shuffled"] < hits["fixed"] - 0.1
 
 
+@pytest.mark.long
 def test_what_replicas_keep_is_in_the_checkpoint(pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), *TWO, "--gradients=ef(int4:symmetric)"]
     pool.run(run, options, str(tmp_path / "run"), world_size=4)

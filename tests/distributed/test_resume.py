@@ -76,6 +76,7 @@ CASES = {  # each has some settings that may well be combined, since whole runs 
 }
 
 
+@pytest.mark.long_except("stochastic, dropout", "replicas, in memory")
 @pytest.mark.parametrize("case", CASES)
 def test_a_stopped_and_resumed_run_equals_an_uninterrupted_one_bit_for_bit(
     case: str, pool: Pool, tmp_path: Path
@@ -110,6 +111,7 @@ BUDGETS = {  # of the run, and of its two resumptions
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", BUDGETS)
 def test_another_budget_of_ram_in_a_resumed_run_changes_no_result(
     case: str, pool: Pool, tmp_path: Path
@@ -130,6 +132,7 @@ def test_another_budget_of_ram_in_a_resumed_run_changes_no_result(
     assert bool([*Path(cut).glob("rank-*/references")]) == ("checkpoint" in before)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("checkpoints", ["", "--checkpoint.every=1"])
 def test_files_of_references_keep_to_the_disk_they_may_take_over_all_stops(
     checkpoints: str, pool: Pool, tmp_path: Path
@@ -148,6 +151,7 @@ def test_files_of_references_keep_to_the_disk_they_may_take_over_all_stops(
     assert "dropped" not in "".join(shown)
 
 
+@pytest.mark.long
 def test_each_rank_with_a_disk_of_its_own_resumes_from_it(pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), "--checkpoint.every=4"]
     apart = {rank: str(tmp_path / f"machine-{rank}" / "run") for rank in range(2)}
@@ -220,6 +224,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.long_except("2 to 1")
 @pytest.mark.parametrize("case", OTHERS)
 def test_other_stages_begin_with_the_same_weights_wherever_they_are(
     case: str, pool: Pool, tmp_path: Path
@@ -267,6 +272,7 @@ def test_another_forward_scheme_drops_the_references_and_says_so(
     )
 
 
+@pytest.mark.long
 def test_references_stay_where_only_their_changes_are_coded_otherwise(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -305,6 +311,7 @@ def steps_of(folder: Path) -> list[int]:
     return list(checkpoint_part.step_folders(folder))
 
 
+@pytest.mark.long
 def test_a_run_whose_checkpoints_move_to_another_folder_takes_its_rows_along(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -325,6 +332,7 @@ def test_a_run_whose_checkpoints_move_to_another_folder_takes_its_rows_along(
         assert not (cut / f"rank-{rank}").exists()
 
 
+@pytest.mark.long
 def test_on_fewer_ranks_the_checkpoint_before_stays_whole_as_long_as_it_may_be_needed(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -347,6 +355,7 @@ def test_on_fewer_ranks_the_checkpoint_before_stays_whole_as_long_as_it_may_be_n
     assert {name.rpartition("-")[0] for name in rows} == {"0-forward-0-receiver"}
 
 
+@pytest.mark.long
 def test_other_ranks_in_between_leave_what_a_checkpoint_needs_on_disk(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -365,6 +374,7 @@ def test_other_ranks_in_between_leave_what_a_checkpoint_needs_on_disk(
     assert_equal_runs(Path(whole), Path(cut))
 
 
+@pytest.mark.long
 def test_a_checkpoint_in_the_folder_that_a_run_returns_to_stays_whole(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -386,6 +396,7 @@ def test_a_checkpoint_in_the_folder_that_a_run_returns_to_stays_whole(
     assert_equal_runs(Path(whole), Path(cut))
 
 
+@pytest.mark.long
 def test_another_folder_and_another_budget_at_once_drop_nothing(pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), "--ref.budget=7kb"]
     whole, cut = str(tmp_path / "whole"), str(tmp_path / "cut")
@@ -398,6 +409,7 @@ def test_another_folder_and_another_budget_at_once_drop_nothing(pool: Pool, tmp_
     assert results(Path(whole)) == results(Path(cut))
 
 
+@pytest.mark.long
 def test_a_damaged_checkpoint_is_none_of_the_two_that_are_kept(pool: Pool, tmp_path: Path) -> None:
     options = [*TINY, "--data.path", text_in(tmp_path), "--checkpoint.every=3"]
     folder = tmp_path / "run"
@@ -429,6 +441,7 @@ def on_a_full_disk(rank: int, world_size: int, options: list[str], folder: str) 
         checkpoint_part.begin = write
 
 
+@pytest.mark.long
 def test_a_full_disk_ends_the_run_on_all_ranks_and_the_checkpoint_before_is_left(
     pool: Pool, tmp_path: Path
 ) -> None:

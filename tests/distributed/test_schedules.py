@@ -29,6 +29,7 @@ ON_FOUR = [
 LAYOUTS = [(s, n, 2) for s, n in ON_TWO] + [(s, n, 4) for s, n in ON_FOUR]
 
 
+@pytest.mark.long_except("GPipe-2-2", "1F1B-2-2")
 @pytest.mark.parametrize(("schedule", "num_stages", "ranks"), LAYOUTS)
 def test_raw_is_bit_identical_to_torchs_own_stage(
     pool: Pool, schedule: str, num_stages: int, ranks: int
@@ -41,6 +42,7 @@ def test_raw_is_bit_identical_to_torchs_own_stage(
     assert all(o.losses == last.losses for o in ours)
 
 
+@pytest.mark.long_except("V1F1B-4-2")
 @pytest.mark.parametrize(
     ("schedule", "num_stages", "ranks"), [x for x in LAYOUTS if x[1:] in ((4, 2), (4, 4))]
 )
@@ -56,6 +58,7 @@ def test_an_edge_that_is_off_uses_torchs_operations_and_sends_no_message(
     assert {link["codec"] for link in links} == {"off"}
 
 
+@pytest.mark.long_except("2-1")
 @pytest.mark.parametrize(("ranks", "ahead"), [(2, 1), (2, 3), (2, 100), (4, 2), (4, 3)])
 def test_running_ahead_changes_no_bit_of_torchs_1f1b(pool: Pool, ranks: int, ahead: int) -> None:
     stock = pool.run(run, Case("1F1B", ranks, 8, 3, transport="stock"), world_size=ranks)
@@ -67,6 +70,7 @@ def test_running_ahead_changes_no_bit_of_torchs_1f1b(pool: Pool, ranks: int, ahe
         assert ours[0].losses == stock[-1].losses
 
 
+@pytest.mark.long
 def test_a_run_goes_further_ahead_over_a_far_link_and_learns_the_same(pool: Pool, tmp_path) -> None:
     options = [
         *runs.TINY,
@@ -91,6 +95,7 @@ def coded(outcome: Outcome) -> list[dict[str, Any]]:
     ]
 
 
+@pytest.mark.long_except("Interleaved1F1B-delta(int2,first=int4)-int4:round=stochastic")
 @pytest.mark.parametrize(
     ("schedule", "forward", "backward"),
     [
@@ -110,6 +115,7 @@ def test_memory_and_gloo_give_bit_identical_runs_and_equal_byte_counts(
     assert coded(memory[0]) == coded(gloo[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schedule", ["GPipe", "1F1B", "Interleaved1F1B"])
 def test_both_ends_of_each_link_hold_the_same_references(pool: Pool, schedule: str) -> None:
     case = Case(schedule, 4, forward="delta(int3)", backward="delta(int6)", steps=9)
@@ -121,6 +127,7 @@ def test_both_ends_of_each_link_hold_the_same_references(pool: Pool, schedule: s
             assert digests[f"{name} sender"] == digests[f"{name} receiver"] != 0
 
 
+@pytest.mark.long
 def test_compressed_runs_are_the_same_under_all_schedules(pool: Pool) -> None:
     found = set()
     for schedule in ("GPipe", "1F1B", "Interleaved1F1B"):

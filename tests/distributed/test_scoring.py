@@ -59,6 +59,7 @@ def summary_of(folder: str) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_a_run_is_what_its_summary_says(processes: int, pool: Pool, tmp_path: Path) -> None:
     folder = str(tmp_path / "run")
@@ -78,6 +79,7 @@ def test_a_run_is_what_its_summary_says(processes: int, pool: Pool, tmp_path: Pa
     assert sorted(path for path in Path(folder).rglob("*")) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "forward", ["delta(int2,first=int2,by=token+drift)", "predicted(int2,by=token)"]
 )
@@ -104,6 +106,7 @@ def test_what_was_learned_is_used_in_evaluation(forward: str, pool: Pool, tmp_pa
     assert plain["scores"][0]["loss"] != summary["val_loss_codec"]
 
 
+@pytest.mark.long
 def test_any_codec_may_stand_on_the_links(pool: Pool, tmp_path: Path) -> None:
     folder = str(tmp_path / "run")
     options = [*TINY, "--data.path", text_in(tmp_path)]
@@ -117,6 +120,7 @@ def test_any_codec_may_stand_on_the_links(pool: Pool, tmp_path: Path) -> None:
     assert abs(dense["loss"] - exact["loss"]) < abs(coarse["loss"] - exact["loss"])
 
 
+@pytest.mark.long
 def test_statistics_are_those_of_what_the_layers_are_given(pool: Pool, tmp_path: Path) -> None:
     folder = str(tmp_path / "run")
     options = [*IMAGES, "--data.path", idx_in(tmp_path), "--forward=topk:0.1", "--backward=int8"]
@@ -179,6 +183,7 @@ def by_hand(rank: int, world_size: int, folder: str) -> dict[str, list[float]]:
     return found
 
 
+@pytest.mark.long
 def test_what_cannot_be_evaluated_is_told_in_one_line(pool: Pool, tmp_path: Path) -> None:
     folder = str(tmp_path / "run")
     options = [*TINY, "--data.path", text_in(tmp_path)]
@@ -223,6 +228,7 @@ def test_statistics_of_another_model_are_refused(pool: Pool, tmp_path: Path) -> 
     assert "the statistics are those of another model" in found
 
 
+@pytest.mark.long
 def test_compression_begins_when_it_is_told_and_what_it_loses_is_noted(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -244,6 +250,7 @@ def test_compression_begins_when_it_is_told_and_what_it_loses_is_noted(
             assert link["direction"] in ("forward", "backward")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "plan",
     [

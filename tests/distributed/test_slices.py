@@ -32,6 +32,7 @@ def course(folder):
     return [r[name] for r in runs.records(folder) if "loss" in r for name in ("loss", "grad_norm")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("slices", "options"),
     [
@@ -65,18 +66,21 @@ def test_slices_stay_alike_and_resume_to_the_bit(train, options):
     runs.assert_equal_runs(whole, train("cut", 4, resumed=True))
 
 
+@pytest.mark.long
 def test_a_run_goes_on_with_other_slices(train):
     train("cut", 2, *RAW, SLICED, stop_at=3)
     resumed = train("cut", 1, "--parallel.tensor=1", resumed=True)
     assert course(resumed) == pytest.approx(course(train("whole", 1, *RAW)), rel=1e-4)
 
 
+@pytest.mark.long
 def test_small_messages_are_not_compressed(train):
     folder = train("run", 4, SLICED, "--plan.traffic=naive-zfp", "--plan.traffic.min-bytes=99999")
     summary = json.loads((folder / "summary.json").read_text())
     assert all(link["bits_per_value"] > 32 for link in summary["links"] + summary["tensor"])
 
 
+@pytest.mark.long
 def test_lossless_links_change_nothing_and_say_where_they_do_not_pay(train):
     lossless = train("zstd", 2, "--plan.traffic=naive-mpc", "--link.rate=10gbit")
     assert "zstd does not pay" in train.shown

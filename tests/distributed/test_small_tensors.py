@@ -27,6 +27,7 @@ def _averaged(rank: int, world: int, spec: str) -> list[Tensor]:
     return [p.grad for p in parameters if p.grad is not None]
 
 
+@pytest.mark.long_except("int2")
 @pytest.mark.parametrize("spec", FEW_BITS)
 def test_a_constant_gradient_comes_back_whatever_its_size(pool: Pool, spec: str) -> None:
     level = 0.8**2 if "sign" in spec else 1.0  # what it makes of one value by itself, twice

@@ -65,6 +65,7 @@ def tied_run(rank: int, world_size: int, steps: int) -> Any:
     return weight.detach(), norms, losses
 
 
+@pytest.mark.long
 def test_a_tied_embedding_and_head_are_equal_after_a_hundred_steps(pool: Pool) -> None:
     found = pool.run(tied_run, 100, world_size=4)
     assert torch.equal(found[0][0], found[3][0])

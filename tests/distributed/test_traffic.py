@@ -48,6 +48,7 @@ KINDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_total_is_what_crosses_the_sockets(kind: str, pool: Pool, tmp_path: Path) -> None:
     ranks, options = KINDS[kind]

@@ -46,6 +46,7 @@ def one_process(case: Case) -> tuple[list[float], list[nn.Module]]:
     return losses, modules
 
 
+@pytest.mark.long_except("None")
 @pytest.mark.parametrize("clip", [None, 0.5])
 def test_four_stages_equal_one_process_with_global_clipping(pool: Pool, clip: float | None) -> None:
     case = Case("1F1B", 4, clip=clip, steps=8)
@@ -230,6 +231,7 @@ def frozen_run(rank: int, world_size: int, frozen: int, num_stages: int) -> Any:
     return losses, parameter_hash(stages[0].submod) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("frozen", [0, 1, 3])
 def test_a_stage_without_trainable_parameters_trains_the_others(pool: Pool, frozen: int) -> None:
     found = pool.run(frozen_run, frozen, 4, world_size=4)
@@ -287,6 +289,7 @@ def many_pipelines(rank: int, world_size: int) -> Any:
     return found
 
 
+@pytest.mark.long
 def test_a_closed_pipeline_leaves_no_connection_behind(pool: Pool) -> None:
     for after_four, after_eight in pool.run(many_pipelines, world_size=2):
         assert after_eight <= after_four

@@ -77,6 +77,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES, ids=lambda c: c.schedule)
 @pytest.mark.parametrize("spec", ["raw", "ef(int4:symmetric)"])
 def test_replicas_of_a_pipeline_stay_the_same(pool: Pool, case: Case, spec: str) -> None:
@@ -105,6 +106,7 @@ def unequal(rank: int, world: int, schedule: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.long_except("1F1B")
 @pytest.mark.parametrize("schedule", ["1F1B", "InterleavedZeroBubble"])
 def test_without_loss_two_replicas_are_one_process_on_all_data(pool: Pool, schedule: str) -> None:
     found = pool.run(unequal, schedule, world_size=4)
@@ -168,6 +170,7 @@ def failing(rank: int, world: int) -> None:
     pipeline.step(x, target=y, sample_ids=ids)
 
 
+@pytest.mark.long
 def test_what_ends_one_replica_ends_all(pool: Pool) -> None:
     with pytest.raises(WorkerError) as caught:
         pool.run(failing, world_size=4)
@@ -185,6 +188,7 @@ def given(rank: int, world: int) -> None:
     pipeline.step(x if replica else x[:1], target=y, sample_ids=ids)
 
 
+@pytest.mark.long
 def test_a_wrong_batch_in_one_replica_is_told_to_the_others(pool: Pool) -> None:
     with pytest.raises(WorkerError) as caught:
         pool.run(given, world_size=4)

@@ -78,6 +78,8 @@ void fake_register(bool is_mps, int devices, int64_t capacity) {
   kernels.impl("record_stream", [](at::Tensor&, c10::Stream) {});
 }
 
+void fake_set_capacity(int64_t capacity) { fake::setup.capacity = capacity; }
+
 void fake_use_generator(c10::GeneratorImpl* generator) {
   fake::device_generator = at::Generator(c10::intrusive_ptr<c10::GeneratorImpl>::reclaim_copy(generator));
 }

@@ -51,14 +51,15 @@ def install(kind, count, memory):
     _installed.library = library = ctypes.CDLL(compiled())
     count = 1 if kind == "mps" else count
     library.fake_register(kind == "mps", count, ctypes.c_int64(memory))
+    _installed.properties = types.SimpleNamespace(total_memory=memory)
     import torch
 
     generator = torch.Generator()
     library.fake_use_generator(ctypes.c_void_p(generator._cdata))
     if kind == "mps":
-        _bind_mps(torch, generator, memory)
+        _bind_mps(torch, generator)
     else:
-        _bind_cuda(torch, generator, memory, count)
+        _bind_cuda(torch, generator, count)
     _bind_storage(torch, kind)
     _installed.kernels = torch.library.Library("aten", "IMPL")
     for key in (kind.upper(), f"Autograd{kind.upper()}"):
@@ -68,7 +69,13 @@ def install(kind, count, memory):
             _installed.kernels.impl("histc", _histogram, "CUDA")
 
 
-def _bind_mps(torch, generator, memory):
+def set_memory(memory):
+    """Give each device so many bytes, as a fork does that stands for another machine."""
+    _installed.properties.total_memory = memory
+    _installed.library.fake_set_capacity(ctypes.c_int64(memory))
+
+
+def _bind_mps(torch, generator):
     """Supply what the Python extension of a build with MPS has."""
     vars(torch._C).update(
         _has_mps=True,
@@ -80,14 +87,15 @@ def _bind_mps(torch, generator, memory):
         _mps_emptyCache=lambda: None,
         _mps_currentAllocatedMemory=torch.accelerator.memory_allocated,
         _mps_driverAllocatedMemory=torch.accelerator.memory_reserved,
-        _mps_recommendedMaxMemory=lambda: memory,
+        _mps_recommendedMaxMemory=lambda: _installed.properties.total_memory,
     )
 
 
-def _bind_cuda(torch, generator, memory, count):
+def _bind_cuda(torch, generator, count):
     """Supply what the Python extension of a build with CUDA has, by ``torch.accelerator``."""
     accelerator = torch.accelerator
-    properties = types.SimpleNamespace(name="Simulated GPU", major=8, minor=0, total_memory=memory)
+    properties = _installed.properties
+    vars(properties).update(name="Simulated GPU", major=8, minor=0)
     properties.memory_clock_rate, properties.memory_bus_width = 1_215_000, 5120  # kHz and bits
     vars(torch._C).update(
         _cuda_getDeviceCount=lambda: count,

@@ -1,4 +1,4 @@
-"""``start`` and ``join`` behind routers and on faulty lines: make test-networks.
+"""``start`` and ``join`` behind routers and on faulty lines: make test-all SUITES=networks.
 
 SLEEPS=20 lets the replica of the last test sleep twenty times.
 """

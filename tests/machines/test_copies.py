@@ -86,6 +86,7 @@ def copied(folder, setting, rate):
     return part, sent
 
 
+@pytest.mark.long_except("auto-0.1-3")
 @pytest.mark.parametrize(
     ("setting", "seconds", "content"),
     [
@@ -106,6 +107,7 @@ def test_references_are_copied_if_they_come_in_time(
     assert sent > ROWS if is_whole else sent < ROWS / 4
 
 
+@pytest.mark.long
 def test_a_whole_part_is_preferred_to_a_copy_without_references(stopped):
     copied(stopped, "never", 1e9)
     # Earlier places of checkpoints are looked at after the run folder.
@@ -131,6 +133,7 @@ def finished(undisturbed, tmp_path):
         yield cluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("machine", "is_exact"), [("second", True), ("third", False)])
 def test_only_a_stand_in_loses_references_and_says_so(undisturbed, tmp_path, machine, is_exact):
     with Cluster(tmp_path) as cluster:
@@ -142,11 +145,13 @@ def test_only_a_stand_in_loses_references_and_says_so(undisturbed, tmp_path, mac
         assert (cluster.result() == undisturbed.result()) == is_exact
 
 
+@pytest.mark.long
 def test_the_end_of_a_run_fetches_only_weights(undisturbed):
     files = {path.name for path in (undisturbed.run / "rank-1").rglob("*") if path.is_file()}
     assert files == {"manifest.json", "model.safetensors"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "line",
     [
@@ -160,6 +165,7 @@ def test_the_weights_suffice_to_use_the_model(finished, line):
     forks.done(*line.split(), cwd=finished.run.parent)
 
 
+@pytest.mark.long
 def test_a_complete_run_trains_longer_when_the_same_machine_joins(finished):
     first = finished.start("--resume=run", "--steps=82")
     finished.completes(first, finished.join())
@@ -167,12 +173,14 @@ def test_a_complete_run_trains_longer_when_the_same_machine_joins(finished):
     assert ("goes on after step 80" in shown, "dropped" in shown) == (True, False), shown
 
 
+@pytest.mark.long
 def test_without_that_machine_one_line_says_what_is_missing(finished):
     machines = finished.start("--resume=run", "--steps=82"), finished.join("third")
     assert [machine.wait(60) for machine in machines] == [2, 2], finished.shown()
     assert "optimizer state of rank-1 is missing" in machines[0].err.read_text().splitlines()[-1]
 
 
+@pytest.mark.long
 def test_one_whole_replica_is_enough_to_train_longer(pool, tmp_path):
     words, folder = [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"], tmp_path / "r"
     pool.run(run, [*words, "--steps=3"], str(folder), world_size=2)

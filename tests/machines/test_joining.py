@@ -41,6 +41,7 @@ def test_a_run_cut_a_hundred_times_equals_one_over_gloo(cluster, pool, tmp_path)
     assert (cuts, cluster.result()[1]) == (100, digests(plain, ("model", "optimizer")))
 
 
+@pytest.mark.long
 def test_three_machines_of_which_two_cannot_reach_each_other(tmp_path):
     with hosts(tmp_path, "office", "cloud", "home") as (office, cloud, home):
         cloud.port.run(f"ip route add blackhole {home.port.address}")
@@ -94,6 +95,7 @@ def texts_on(machine, *names):
         (machine / "texts" / name).write_text(f"This is the text {name}. " * 60)
 
 
+@pytest.mark.long
 def test_a_pattern_comes_over_with_commas_in_names(cluster, tmp_path):
     texts_on(tmp_path / "first", "a b.txt", "c,d.txt")
     first = cluster.start(*TINY, "--data.path=texts/*.txt", "--send=data", "--steps=2")
@@ -130,6 +132,7 @@ def test_data_are_compared_by_what_is_read_and_found_again_after_a_resume(tmp_pa
         localized()
 
 
+@pytest.mark.long
 def test_a_full_disk_is_one_line_also_where_temporary_files_are_on_it(cluster, tmp_path):
     (disk := tmp_path / "second").mkdir()
     if subprocess.run(
@@ -151,6 +154,7 @@ def _has_ended_on_a_full_disk(machine, disk):
     return machine.poll() is not None
 
 
+@pytest.mark.long
 def test_a_run_resumes_without_the_folder_of_a_replica(pool, tmp_path):
     words, folder = (
         [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"],

@@ -56,6 +56,7 @@ def ended(*hosts: Host, code: int) -> list[str]:
     return [host.shown.splitlines()[-1] for host in hosts]
 
 
+@pytest.mark.long
 def test_a_mistake_on_either_machine_ends_both_with_a_line(office: Host, cloud: Host) -> None:
     missing = "can't read the config file away.toml: No such file or directory"
     for one, other in ((office, cloud), (cloud, office)):
@@ -72,6 +73,7 @@ def other_version() -> int:
     return command(LINE)
 
 
+@pytest.mark.long
 def test_another_version_is_told_on_both(office: Host, cloud: Host) -> None:
     cloud.start(*LINE)
     office.run(other_version)
@@ -80,6 +82,7 @@ def test_another_version_is_told_on_both(office: Host, cloud: Host) -> None:
         assert line.endswith(" on cloud; install the same")
 
 
+@pytest.mark.long
 def test_a_port_that_does_not_answer_is_told_on_both(office: Host, cloud: Host) -> None:
     office.port.run("ip link add inner type bridge")
     office.port.run("ip address add 10.214.0.1/24 dev inner")
@@ -91,6 +94,7 @@ def test_a_port_that_does_not_answer_is_told_on_both(office: Host, cloud: Host) 
         assert " of office for 10.213.0.2" in line
 
 
+@pytest.mark.long
 def test_a_wrong_address_is_told_where_it_was_typed(office: Host, cloud: Host) -> None:
     office.start(*LINE)
     cloud.start("train", "run.toml", "--address", "10.215.0.9")
@@ -114,6 +118,7 @@ def test_a_signal_ends_one_that_waits_and_the_other_waits_on(office: Host, cloud
     office.shows("office waits for 2 more machines")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)  # torch is imported in four processes, which may share two busy cores
 def test_the_two_lines_train_as_one_machine_does(
     office: Host, cloud: Host, pool: Pool, tmp_path: Path

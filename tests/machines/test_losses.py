@@ -76,6 +76,7 @@ def test_replicas_come_and_go(cluster):
     assert statistics.fmean(cluster.losses()[-20:]) < statistics.fmean(cluster.losses()[80:100])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "words", [["--parallel.sync-every=4"], ["--parallel.keep-going"]], ids=["local", "gradients"]
 )
@@ -108,6 +109,7 @@ def test_a_replica_that_has_missed_the_best_step_does_not_claim_it(cluster):
     assert bool(best) != ("is not in this folder" in first.out.read_text())
 
 
+@pytest.mark.long
 def test_a_stopped_elastic_run_resumes_to_the_bit(cluster, tmp_path):
     words = ["--parallel.data=2", "--parallel.pipeline=2", "--parallel.sync-every=4", "--steps=40"]
     machines = cluster.train(*words), cluster.join()

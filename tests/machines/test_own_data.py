@@ -38,6 +38,7 @@ def test_a_step_follows_the_gradient_of_both_machines_data(tmp_path):
         AutoPeftModelForCausalLM.from_pretrained(tmp_path / name / "tuned").state_dict()
         for name in ("first", "both")
     )
-    assert all(x.any() for name, x in pooled.items() if "lora_B" in name)
+    # These begin as zeros. Each of four blocks has seven linear layers.
+    assert [bool(x.any()) for name, x in pooled.items() if "lora_B" in name] == [True] * 4 * 7
     torch.testing.assert_close(ours, pooled, rtol=1e-3, atol=1e-6)
     assert len([*tmp_path.rglob("own.jsonl")]) == 3

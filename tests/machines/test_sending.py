@@ -100,6 +100,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.long_except("fp8", "two stages", "own head")
 @pytest.mark.parametrize("case", CASES)
 def test_received_stages_equal_those_of_the_source_and_are_no_larger(case, tmp_path):
     write, *words = CASES[case]
@@ -117,6 +118,7 @@ def test_a_received_stage_is_refused_as_a_whole_model():
         tw.load(folder, 0, 1)
 
 
+@pytest.mark.long_except("*columns are*", "*not distinct*")
 @pytest.mark.parametrize(
     ("change", "says"),
     [

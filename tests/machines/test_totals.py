@@ -17,6 +17,8 @@ from tests.machines.test_copies import Machine
 from tests.models import saved
 from thinwire.launch import blocks
 from thinwire.launch.conversation import Wanted
+from thinwire.launch.guest import Guest
+from thinwire.launch.totals import Totals, completed
 
 
 @given(
@@ -75,6 +77,19 @@ def test_the_total_is_that_of_the_sockets(tmp_path):
     assert (folder / "tuned/model.safetensors").is_file()
 
 
+def test_a_rank_that_dials_again_after_leaving_keeps_its_bytes():
+    async def total():
+        totals = Totals({})
+        left, again = (Guest(b"one name", ("", ""), dict) for _ in range(2))
+        left.on_links(sent=42_000, resent=0, paths={})
+        for guest in (left, again):
+            totals.note(guest, is_remote=True)
+        return completed({"kinds": []}, totals.sums, "overhead")["sent_bytes"]
+
+    assert asyncio.run(total()) == 42_000
+
+
+@pytest.mark.long
 def test_a_resumed_run_keeps_its_key(tmp_path):
     with Cluster(tmp_path) as cluster:
         first = cluster.train("--steps=100000")

@@ -14,6 +14,7 @@ from thinwire.models.balance import balanced, costs, thrifty
 from thinwire.models.watched import watched
 
 
+@pytest.mark.long
 def test_a_model_that_nobody_described_costs_what_its_adapter_finds() -> None:
     model = made("BertForSequenceClassification")
     for kind in ("time", "memory"):

@@ -83,6 +83,7 @@ def test_a_model_whose_rope_follows_the_length_has_shapes_and_logits(rope, tmp_p
     assert_read_alike(tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("model", [mixtral, lambda: made("LlamaForCausalLM")])
 def test_an_example_may_be_a_batch_by_keywords(model):
     model, x = model().eval(), tokens(2)

@@ -57,6 +57,7 @@ def test_a_tied_layer_is_left_out_and_refused_by_name():
         tw.Compensator(model, [8, 4], "2")
 
 
+@pytest.mark.long
 def test_three_quarters_of_what_dropping_topk_loses_are_won_back():
     right = accuracies(*images(), seed=0)
     lost = right["as trained"] - right["bare"]

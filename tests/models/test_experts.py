@@ -81,6 +81,7 @@ def logits_of(stages, tokens=TOKENS):
     return outputs[0]
 
 
+@pytest.mark.long_except("qwen3_moe", "mixtral")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_lora_has_the_logits_and_gradients_of_peft_on_the_rounded_weights(family, tmp_path):
     model = save(tmp_path, family)
@@ -171,6 +172,7 @@ def trained(base, *options):
     return losses, load_file(out / "adapter_model.safetensors")
 
 
+@pytest.mark.long
 def test_a_run_in_two_stages_equals_one_on_the_rounded_weights(tmp_path):
     model = save(tmp_path / "base", "mixtral")
     dequantize_into(model, [tw.load(tmp_path / "base", 0, 1, dtype="nf4")])

@@ -113,6 +113,7 @@ def test_a_full_disk_is_told_as_that(hub: Path, monkeypatch: pytest.MonkeyPatch)
         Files("somebody/model").weights()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lacking", "says"),
     [

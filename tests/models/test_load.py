@@ -18,6 +18,7 @@ from thinwire.settings.config import ConfigError
 from thinwire.tasks.pretrained.tokens import Tokenizer
 
 
+@pytest.mark.long_except("LlamaForCausalLM", "GPT2LMHeadModel", "BertForSequenceClassification")
 @pytest.mark.parametrize("name", FAMILIES)
 def test_stages_that_are_loaded_apart_make_up_the_model(name: str, tmp_path: Path) -> None:
     model = made(name).eval()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import torch
 
 import thinwire as tw
@@ -37,6 +38,7 @@ def trained(rank: int, world_size: int, plan: tuple[str, str], steps: int) -> di
     return {"losses": losses, "kinds": {*kinds[0]} if kinds else None}
 
 
+@pytest.mark.long
 def test_two_processes_train_an_encoder_and_its_decoder(pool: Pool) -> None:
     exact, _ = pool.run(trained, ("raw", "raw"), 4, timeout=110)
     coded, _ = pool.run(trained, ("delta(int8)", "int8"), 4, timeout=110)

@@ -39,6 +39,7 @@ def flops(model, x):
     return counter.get_total_flops()
 
 
+@pytest.mark.long_except("mlp-0.5")
 @pytest.mark.parametrize("budget", [0.25, 0.5, 0.8])
 @pytest.mark.parametrize("make", [cnn, mlp, resnet])
 def test_the_budget_is_met_and_the_layout_rebuilds_the_model(make, budget):
@@ -68,6 +69,7 @@ def test_dead_channels_and_low_rank_are_both_found():
     assert errors["both"] < 1e-3 * min(errors["prune"], errors["decompose"])
 
 
+@pytest.mark.long_except("GPT2LMHeadModel")
 @pytest.mark.parametrize("name", ["GPT2LMHeadModel", "LlamaForCausalLM"])
 def test_a_tied_head_is_named_and_the_rest_is_pruned(name, caplog):
     model, ids = families.made(name), families.tokens(4)
@@ -132,6 +134,7 @@ def test_the_last_token_is_the_mean_of_all():
     torch.testing.assert_close(tw.merge_tokens(x, 10), expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["timm vit", "torchvision vit"])
 def test_stages_go_on_with_fewer_tokens(name):
     stages, x = tw.split(families.IMAGES[name](), 2), torch.randn(2, 3, 32, 32)

@@ -21,6 +21,7 @@ def run(stages: list[tw.ModelStage], x: Tensor, lengths: Tensor | None = None) -
     return x
 
 
+@pytest.mark.long_except("*-sdpa", "Deberta*")
 @pytest.mark.parametrize("attention", ["eager", "sdpa"])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_stages_compute_the_same_logits_to_the_bit(name: str, attention: str) -> None:
@@ -48,6 +49,7 @@ def test_the_parts_of_a_model_have_its_names_and_its_very_weights(name: str) -> 
     assert all(found[key] is expected[key] for key in expected)
 
 
+@pytest.mark.long_except("torchvision vit-params", "torchvision vit-time", "torchvision vit-memory")
 @pytest.mark.parametrize("balance", ["params", "time", "memory"])
 @pytest.mark.parametrize("name", IMAGES)
 def test_networks_on_images_are_cut_wherever_it_balances(name: str, balance: Any) -> None:
@@ -170,6 +172,7 @@ def test_an_adapter_in_a_plugin_counts_as_what_it_registers(tmp_path: Path, regi
     assert plugins.sources_of(file) == ["mine.Model"]
 
 
+@pytest.mark.long
 def test_a_stage_may_be_compiled() -> None:
     model = made("LlamaForCausalLM").eval()
     stages = tw.split(model, 4)

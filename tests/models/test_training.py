@@ -73,6 +73,7 @@ def as_a_whole(name: str, steps: int) -> tuple[dict[str, Tensor], list[float]]:
     return model.state_dict(), losses
 
 
+@pytest.mark.long_except("LlamaForCausalLM")
 @pytest.mark.parametrize("name", FAMILIES)
 def test_steps_in_stages_are_those_of_the_whole_model(pool: Pool, name: str) -> None:
     weights, losses = as_a_whole(name, 6)
@@ -87,6 +88,7 @@ def test_steps_in_stages_are_those_of_the_whole_model(pool: Pool, name: str) -> 
     assert names == set(weights) - tied
 
 
+@pytest.mark.long
 def test_a_tied_embedding_stays_tied_over_many_steps(pool: Pool) -> None:
     (first, losses), (last, _) = pool.run(
         in_stages, "GPT2LMHeadModel", 30, False, "delta(int4)", world_size=2

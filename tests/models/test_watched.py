@@ -55,6 +55,7 @@ def run(stages: list[tw.ModelStage], x: Tensor, **more: Any) -> Tensor:
     return x
 
 
+@pytest.mark.long_except("DistilBertForSequenceClassification", "GemmaForCausalLM")
 @pytest.mark.parametrize("name", MODELS)
 def test_stages_compute_what_the_model_does(name: str) -> None:
     model = made(name)
@@ -123,6 +124,7 @@ SEQUENCE_TO_SEQUENCE: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.long_except("BartForConditionalGeneration")
 @pytest.mark.parametrize("name", SEQUENCE_TO_SEQUENCE)
 def test_an_encoder_and_its_decoder_take_two_inputs(name: str) -> None:
     model = made(name, **SEQUENCE_TO_SEQUENCE[name]).eval()

@@ -1,10 +1,10 @@
 """The kernels compiled for aarch64 and run by an emulator: their bytes are those of the twin.
 
-To compile them takes more than a minute, which is why ``make test-aarch64`` runs this and not
+To compile them takes more than a minute, which is why the suite ``aarch64`` runs this and not
 ``make test``. (On an aarch64 machine every test of the kernels is one of these.) Compiled at -O1,
 to save time; with the options of a release, or another compiler:
 
-    CMAKE_ARGS=-DCMAKE_BUILD_TYPE=Release make test-aarch64
+    CMAKE_ARGS=-DCMAKE_BUILD_TYPE=Release make test-all SUITES=aarch64
     CMAKE_ARGS='-DCMAKE_CXX_COMPILER=clang++ -DCMAKE_CXX_COMPILER_TARGET=aarch64-linux-gnu' ...
 """
 

@@ -144,6 +144,7 @@ def steps(draw, how: StorageFormat, rotated: bool = False) -> Step:
 in_place_or_not = pytest.mark.parametrize("in_place", [True, False], ids=["in place", "apart"])
 
 
+@pytest.mark.long_except("bfloat16-in place", "int4-apart")
 @in_place_or_not
 @pytest.mark.parametrize("kept", REFERENCES)
 @several
@@ -158,6 +159,7 @@ def test_a_step_is_encoded_as_by_the_twin(kept, in_place, data):
             assert step.moved(after)
 
 
+@pytest.mark.long_except("bfloat16-in place", "int4-apart")
 @in_place_or_not
 @pytest.mark.parametrize("kept", REFERENCES)
 @several
@@ -218,6 +220,7 @@ def test_a_sum_that_cannot_be_kept_is_refused_at_both_ends(kept, level):
     assert not step.decode(False, level, None)[0]
 
 
+@pytest.mark.long_except("int8 symmetric-shape1", "int4-shape1")
 @pytest.mark.parametrize("shape", LARGE)
 @pytest.mark.parametrize("kept", REFERENCES)
 def test_two_threads_do_a_step_as_the_twin(kept, shape, two_threads):

@@ -357,6 +357,7 @@ def test_where_triton_does_not_serve_a_gpu_the_twin_does_and_one_line_says_why(
     assert "codecs run on the slower torch twin, with the same bytes" in record.getMessage()
 
 
+@pytest.mark.long
 def test_on_the_cpu_triton_is_not_imported():
     code = (
         "import sys, torch, thinwire as tw; c = tw.codec('int4'); x = torch.zeros(2, 300);"

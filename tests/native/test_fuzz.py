@@ -42,11 +42,13 @@ def run(fuzz: Path, *arguments: object) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 def test_hostile_input_stays_within_its_buffers_and_all_levels_agree(fuzz: Path) -> None:
     shown = run(fuzz, SECONDS, random.SystemRandom().randrange(2**63))
     print(shown)
     assert f"levels {' '.join(library.levels())}," in shown
 
 
+@pytest.mark.long
 def test_an_iteration_can_be_run_again_by_its_number(fuzz: Path) -> None:
     assert "iteration 12 is fine" in run(fuzz, 0, 1, 12)

@@ -102,6 +102,7 @@ def test_payloads_and_values_are_those_of_the_twin(level, fmt, given_values):
             assert not y[dtype][row, size:].any()
 
 
+@pytest.mark.long_except("True-baseline")
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("in_place", [False, True])
 @settings(max_examples=40, deadline=None)

@@ -14,6 +14,7 @@ from tests.native.digest import GOLDEN, digest
 from thinwire.codecs import codec
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("capability", ["default", "avx2"])  # this process has the best one
 def test_bytes_do_not_depend_on_the_isa(capability):
     code = (

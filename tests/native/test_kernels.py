@@ -245,6 +245,7 @@ def test_a_matrix_that_is_transposed_is_encoded_by_its_rows(level):
 # Large tensors: threads, and writing past the caches.
 
 
+@pytest.mark.long_except("symmetric-shape2", "symmetric stochastic-shape1", "symmetric-shape0")
 @pytest.mark.parametrize("shape", LARGE)
 @pytest.mark.parametrize("mode", MODES)
 def test_two_threads_encode_and_decode_as_the_twin(mode, shape, two_threads):
@@ -302,6 +303,7 @@ sys.exit(status or outs[0].numpy().tobytes() != outs[2].numpy().tobytes())
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")
 def test_a_forked_child_and_its_parent_encode_on_two_threads():
     subprocess.run([sys.executable, "-c", FORK], timeout=60, check=True)

@@ -31,6 +31,7 @@ def test_the_library_is_there_wherever_there_is_a_compiler() -> None:
     assert library.levels()[-1] == "baseline"
 
 
+@pytest.mark.long
 @needs_library
 def test_the_best_level_is_in_use_in_a_new_process() -> None:
     code = "from thinwire.native import library as l; print(l.level(), *l.levels())"

@@ -68,6 +68,7 @@ def check_decoding(payload: Tensor, sizes: list[int], fmt: TileFormat, n: int, l
             assert not y[row, size:].any()
 
 
+@pytest.mark.long_except("baseline")
 @pytest.mark.parametrize("level", LEVELS)
 @settings(max_examples=60, deadline=None)
 @given(st.integers(3, 8), values())
@@ -87,6 +88,7 @@ def test_payloads_and_values_are_those_of_the_twin(level, bits, given_values):
         check_decoding(expected, sizes, fmt, n, level)
 
 
+@pytest.mark.long_except("baseline")
 @pytest.mark.parametrize("level", LEVELS)
 @settings(max_examples=40, deadline=None)
 @given(
@@ -155,6 +157,7 @@ def test_bytes_do_not_depend_on_the_number_of_threads(level, lengths):
     assert torch.equal(found[0][1], found[1][1])
 
 
+@pytest.mark.long_except("baseline")
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_long_row_is_that_of_the_twin(level):
     generator = torch.Generator().manual_seed(1)

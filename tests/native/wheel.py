@@ -1,6 +1,6 @@
 """The sdist, and the wheel that pip builds from it, with a compiler and without.
 
-Needs the package index, for what builds it; so it is run by ``make test-wheel`` and not with the
+Needs the package index, for what builds it; so it is run by the suite ``wheel`` and not with the
 other tests.
 """
 

@@ -34,5 +34,5 @@ def test_random_collectives_give_the_results_of_gloo_to_the_bit(tmp_path, ranks)
 @pytest.mark.gpu
 def test_tensors_of_a_device_give_them_too(tmp_path):
     if not torch.accelerator.is_available():
-        pytest.skip("no accelerator; make test-fake-gpu simulates one")
+        pytest.skip("no accelerator; make test-all SUITES=simulated-cuda simulates one")
     compare(tmp_path, 2, 120, torch.accelerator.current_accelerator().type)

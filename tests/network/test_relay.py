@@ -107,6 +107,7 @@ def test_a_relay_needs_only_the_standard_library_and_serves_a_run(tmp_path):
         assert f"thinwire join {address} --key {KEY}" in first.err.read_text()
 
 
+@pytest.mark.long
 def test_a_run_goes_on_beside_ten_thousand_strangers(tmp_path):
     with Cluster(tmp_path) as cluster, contextlib.ExitStack() as strangers:
         first, second = cluster.train("--steps=100000"), cluster.join()

@@ -49,6 +49,7 @@ def test_a_capture_shows_nothing_of_a_message(way):
     assert b"a tensor" not in seen
 
 
+@pytest.mark.long
 def test_a_hundred_cuts_lose_nothing(way):
     (proxy, *pair), draw = way, random.Random(0)
     while proxy.connections <= 200:

@@ -184,6 +184,7 @@ def test_gloo_refuses_a_length_beyond_what_was_announced():
         b.wait(handle, 5)
 
 
+@pytest.mark.long_except("True-sealed")
 @pytest.mark.parametrize("kind", ["gloo", "emulated gloo", "sealed", "relayed"])
 @pytest.mark.parametrize("posted", [True, False])
 def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
@@ -197,6 +198,7 @@ def test_a_peer_that_is_gone_is_an_error_well_before_the_deadline(kind, posted):
     assert time.monotonic() - begun < 8
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["gloo", "emulated gloo", "sealed"])
 def test_sending_to_a_peer_that_is_gone_is_an_error(kind):
     pair = KINDS[kind]()
@@ -349,6 +351,7 @@ def test_drain_ends_at_the_deadline_and_leaves_the_message_under_way(pair):
     assert arrive(b, b.post_receive(0, 1, 10)) == b"last words"
 
 
+@pytest.mark.long_except("emulated memory", "memory", "relayed", "sealed")
 def test_drain_gives_a_message_behind_an_event_its_time(pair):
     a, b = pair
     gate = Gate()

@@ -10,11 +10,18 @@ import io
 import json
 import re
 
-MODULES = ("thinwire", "thinwire.optim", "thinwire.exchange", "thinwire.predict")
+MODULES = (
+    "thinwire",
+    "thinwire.optim",
+    "thinwire.exchange",
+    "thinwire.predict",
+    "thinwire.linear",
+    "thinwire.data_parallel",
+)
 COMMANDS = (
     "train, start, join, eval, generate, export, recalibrate, compensate, shrink, convert, doctor, "
     "data, plan, study, inspect, report, watch, check, selftest, bench codecs, bench pipeline, "
-    "bench exchange"
+    "bench exchange, finetune, relay"
 )
 
 

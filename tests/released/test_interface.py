@@ -15,7 +15,7 @@ from thinwire.codecs.reference_format import REFERENCE_FORMATS
 SNAPSHOTS = {
     file.stem: json.loads(file.read_text()) for file in Path(__file__).parent.glob("*.json")
 }
-releases = pytest.mark.parametrize("release", ["69e97e5", "126108d"])
+releases = pytest.mark.parametrize("release", sorted(SNAPSHOTS))
 options = functools.cache(interface.options)
 
 

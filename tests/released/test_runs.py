@@ -1,23 +1,35 @@
-"""The stopped runs of a release go on with the losses that the release itself reaches."""
+"""The stopped runs of a release resume with the losses that the release itself reaches."""
 
 import json
+import re
 import shutil
+import zipfile
 from pathlib import Path
 
 import pytest
 
-from tests.distributed import runs
-from thinwire.checkpoint.metrics import read_metrics
+from tests.released import store
 
-CASES = [("69e97e5", "delta"), ("69e97e5", "local-steps")]
-CASES += [("126108d", "delta"), ("126108d", "local-steps"), ("126108d", "nf4")]
+ARCHIVES = {path.stem: path for path in sorted(Path(__file__).parent.glob("*.zip"))}
+LOSSES = {
+    release: json.loads(zipfile.Path(path, "losses.json").read_text())
+    for release, path in ARCHIVES.items()
+}
 
 
-@pytest.mark.parametrize(("release", "case"), CASES)
+@pytest.mark.long_except(
+    "69e97e5-*",
+    "126108d-sparseloco",
+    "126108d-local-spec",
+    "a89ab461-nf4",
+    "a89ab461-finetune-pipeline",
+)
+@pytest.mark.parametrize(
+    ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]
+)
 def test_a_stored_run_resumes(release, case, pool, tmp_path):
-    shutil.unpack_archive(Path(__file__).with_name(f"{release}.zip"), tmp_path)
-    outcome, _ = pool.run(runs.run, [], str(tmp_path / case), True)
-    assert outcome.how == "complete"
-    losses = [record["loss"] for record in read_metrics(tmp_path / case) if "loss" in record]
-    expected = json.loads((tmp_path / "losses.json").read_text())[case]
-    assert losses == pytest.approx(expected, abs=1e-5)  # Other CPUs round otherwise.
+    shutil.unpack_archive(ARCHIVES[release], tmp_path)
+    losses, shown = store.resume(pool, tmp_path, case)
+    assert "resume: goes on after step" in shown
+    assert not re.search("resume: .*(reset|dropped|from scratch)", shown), shown
+    assert losses == pytest.approx(LOSSES[release][case], abs=1e-5)  # Other CPUs round otherwise.

@@ -138,6 +138,7 @@ def _part(there: Visit) -> Any:
     return RowGroup(0, Kind.CHANGE, range(ROWS), shape, there.context, 1.0, None)
 
 
+@pytest.mark.long_except("drift-int3,second=int4,ref=int4")
 @pytest.mark.parametrize(
     ("by", "codecs"),
     [

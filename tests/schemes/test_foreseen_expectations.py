@@ -101,6 +101,7 @@ FORWARD = [
 ]
 
 
+@pytest.mark.long_except("delta(int2,first=int4,*")
 @needs_library
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("spec", FORWARD)

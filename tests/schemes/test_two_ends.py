@@ -57,6 +57,7 @@ def one_end(rank: int, world_size: int, spec: str, steps: int, sender: int) -> l
     return digests
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("sender", [1, 0], ids=["at the sender", "at the receiver"])
 def test_references_are_equal_to_the_bit_with_the_baseline_instruction_set(

@@ -81,6 +81,7 @@ ROW = 102  # bytes of a full reference
 SLOT = slot_size(ROW)
 
 
+@pytest.mark.long_except("fp32-True")
 @pytest.mark.parametrize(
     ("ref", "announced"), [("fp32", True), ("bf16", False), ("int8", True), ("int4", False)]
 )

@@ -172,6 +172,7 @@ def test_a_plan_that_cannot_be_is_refused_before_anything_runs(tmp_path: Path) -
         read_options([str(file)])
 
 
+@pytest.mark.long_except("topk-11-21")
 @pytest.mark.parametrize(
     ("name", "plans", "runs"),
     [

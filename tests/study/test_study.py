@@ -52,6 +52,7 @@ def forked(self: runner.Runner, words: Sequence[str]) -> tuple[Fork, IO[str]]:
     return process, process.err.open()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_study_runs_what_it_lacks_and_tells_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -92,6 +93,7 @@ def test_a_study_runs_what_it_lacks_and_tells_it(
     assert json.loads(capsys.readouterr().out) == found
 
 
+@pytest.mark.long
 def test_a_study_that_is_stopped_saves_its_runs_and_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

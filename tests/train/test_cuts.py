@@ -48,6 +48,7 @@ def test_a_cut_that_cannot_be_is_one_line(words: list[str], says: str) -> None:
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.long
 def test_where_a_model_is_cut_changes_no_loss(pool: Pool, tmp_path: Path) -> None:
     exact = [*TINY, "--model.layers=4", "--forward=raw", "--backward=raw"]
     options = [*exact, "--data.path", text_in(tmp_path)]

@@ -142,6 +142,7 @@ def test_a_run_leaves_its_settings_metrics_and_summary(plain: Run) -> None:
     assert result.stdout.startswith(f"forward {TILE}, since 0.25 epochs are planned\n")
 
 
+@pytest.mark.long
 def test_a_written_config_repeats_the_run_exactly(in_memory: Run, tmp_path: Path) -> None:
     run(str(in_memory[0] / "config.toml"), "--out", "again", cwd=tmp_path)
     one, two = summary_of(in_memory[0]), summary_of(tmp_path / "again")
@@ -149,6 +150,7 @@ def test_a_written_config_repeats_the_run_exactly(in_memory: Run, tmp_path: Path
     assert one["links"] == two["links"]
 
 
+@pytest.mark.long
 def test_memory_and_gloo_give_the_same_losses_and_bytes(in_memory: Run, plain: Run) -> None:
     memory, gloo = summary_of(in_memory[0]), summary_of(plain[0])
     for name in ("train_loss", "val_loss", "val_loss_codec"):
@@ -159,6 +161,7 @@ def test_memory_and_gloo_give_the_same_losses_and_bytes(in_memory: Run, plain: R
         assert one["sent_bytes"] < two["sent_bytes"]
 
 
+@pytest.mark.long
 def test_torchs_own_operations_give_the_loss_of_raw_with_short_batches_too(
     pool: Pool, tmp_path: Path
 ) -> None:
@@ -177,6 +180,7 @@ def test_json_is_the_only_thing_on_stdout(in_memory: Run) -> None:
     assert "validation loss" in result.stderr
 
 
+@pytest.mark.long
 def test_a_run_goes_on_where_nobody_reads_its_stdout_any_more(tmp_path: Path) -> None:
     words = ("--link.transport", "memory", "--json", "--out", "run")
     with thinwire("train", *TINY, *words, cwd=tmp_path, unread=True) as process:
@@ -186,6 +190,7 @@ def test_a_run_goes_on_where_nobody_reads_its_stdout_any_more(tmp_path: Path) ->
     assert summary_of(tmp_path / "run")["steps"] == 4
 
 
+@pytest.mark.long
 def test_compare_makes_three_runs_and_one_comparison(tmp_path: Path) -> None:
     result = run(*TINY, "--link.transport", "memory", "--compare", "--out", "run", cwd=tmp_path)
     for name in ("compressed", "fp32", "bf16"):
@@ -197,6 +202,7 @@ def test_compare_makes_three_runs_and_one_comparison(tmp_path: Path) -> None:
     assert max(map(len, result.stdout.splitlines()[-8:-2])) <= 80
 
 
+@pytest.mark.long
 def test_four_stages_of_a_v_schedule_train_with_a_tied_head(pool: Pool, tmp_path: Path) -> None:
     exact = ("--model.tied", "true", "--forward", "raw", "--backward", "raw")
     zbv, _ = trained(pool, tmp_path / "zbv", *exact, "--pipeline.schedule", "ZBV", ranks=2)
@@ -204,6 +210,7 @@ def test_four_stages_of_a_v_schedule_train_with_a_tied_head(pool: Pool, tmp_path
     assert zbv["val_loss"] == pytest.approx(plain["val_loss"], abs=1e-4)
 
 
+@pytest.mark.long
 def test_frozen_blocks_are_neither_computed_nor_sent_again(pool: Pool, tmp_path: Path) -> None:
     # 256 samples in batches of 64: the fifth step begins the second epoch
     options = ["--steps=12", "--train.batch=64", "--train.frozen=2"]
@@ -222,6 +229,7 @@ def test_frozen_blocks_are_neither_computed_nor_sent_again(pool: Pool, tmp_path:
     assert "Of 96 messages forward 64 were neither computed nor sent" in "".join(sentences(on))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--model.tied", "true"), ("--pipeline.schedule", "ZBV")])
 def test_the_head_alone_can_be_trained(
     pool: Pool, tmp_path: Path, options: tuple[str, ...]
@@ -231,6 +239,7 @@ def test_the_head_alone_can_be_trained(
     assert min(r["grad_norm"] for r in records if "grad_norm" in r) > 0
 
 
+@pytest.mark.long
 def test_dropout_in_frozen_blocks_keeps_them_running_and_is_said(tmp_path: Path) -> None:
     options = (*TINY, "--steps", "6", "--train.batch", "64", "--train.frozen", "2")
     options += ("--forward", "delta(int4)", "--link.transport", "memory", "--link.rate", "none")
@@ -239,6 +248,7 @@ def test_dropout_in_frozen_blocks_keeps_them_running_and_is_said(tmp_path: Path)
     assert "stage 0 is frozen, but its forward draws random numbers" in result.stderr
 
 
+@pytest.mark.long
 def test_a_network_on_images_trains_in_processes_and_tells_its_accuracy(tmp_path: Path) -> None:
     words = ["--model.kind=resnet8", "--data.path", idx_in(tmp_path), "--train.batch=16"]
     words += ["--pipeline.cuts=layer2", "--threads=1", "--steps=3", "--json"]
@@ -269,6 +279,7 @@ def test_torchrun_launches_the_same_run(plain: Run, tmp_path: Path) -> None:
     assert summary_of(tmp_path / "run")["val_loss"] == summary_of(plain[0])["val_loss"]
 
 
+@pytest.mark.long
 def test_a_loss_that_is_not_finite_ends_the_run_with_one_line(tmp_path: Path) -> None:
     result = run(*TINY, "--train.lr", "1e30", "--train.clip", "0", cwd=tmp_path, code=1)
     last = result.stderr.strip().splitlines()[-1]
@@ -309,6 +320,7 @@ def wait_until_gone(pids: list[int], seconds: float) -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.long_except("plan0")
 @pytest.mark.parametrize("plan", [(), ("--forward=off", "--backward=off")])
 def test_a_killed_worker_ends_the_run_and_is_named(plan, tmp_path: Path) -> None:
     with long_run(tmp_path, *LONG, *plan) as process:
@@ -320,6 +332,7 @@ def test_a_killed_worker_ends_the_run_and_is_named(plan, tmp_path: Path) -> None
         wait_until_gone(workers, 1)
 
 
+@pytest.mark.long_except("1- by SIGHUP")
 @pytest.mark.parametrize(("number", "by"), [(signal.SIGINT, ""), (signal.SIGHUP, " by SIGHUP")])
 def test_what_a_terminal_sends_stops_a_run_that_can_be_resumed_and_ends_all_workers(
     number: int, by: str, tmp_path: Path
@@ -337,6 +350,7 @@ def test_what_a_terminal_sends_stops_a_run_that_can_be_resumed_and_ends_all_work
         wait_until_gone(workers, 1)
 
 
+@pytest.mark.long
 def test_a_run_that_goes_on_is_not_resumed_a_second_time(tmp_path: Path) -> None:
     with long_run(tmp_path) as process:
         result = run("--resume", "run", cwd=tmp_path, code=2)
@@ -354,6 +368,7 @@ def test_a_run_that_goes_on_is_not_resumed_a_second_time(tmp_path: Path) -> None
         pass
 
 
+@pytest.mark.long
 def test_workers_do_not_outlive_a_killed_starter(tmp_path: Path) -> None:
     with long_run(tmp_path) as process:
         workers = workers_of(process.pid)

@@ -57,6 +57,7 @@ def places(values: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]
             yield from places(value, (*path, key))
 
 
+@pytest.mark.long
 def test_no_value_of_another_type_passes(folder: Path) -> None:
     manifest = checkpoint_part.read(folder / "rank-0" / "step-00000004").manifest
     assert fault(manifest) is None
@@ -73,6 +74,7 @@ def test_no_value_of_another_type_passes(folder: Path) -> None:
             assert fault(changed) is not None, (*path, last, wrong)
 
 
+@pytest.mark.long_except("step-1000000000000000000000000000000", "step--1")
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -109,6 +111,7 @@ FORGED: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["model", "optimizer", "progress"])
 @pytest.mark.parametrize("how", FORGED)
 def test_forged_tensors_are_one_error_that_names_the_part(

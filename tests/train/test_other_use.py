@@ -22,6 +22,7 @@ def folder(tmp_path_factory):
     return folder
 
 
+@pytest.mark.long
 def test_eval_and_export_take_a_compensated_run(folder):
     result = told(folder, "compensate", "run", "--steps=40")
     loss = {name: score["loss"] for name, score in result["scores"].items()}
@@ -35,6 +36,7 @@ def test_eval_and_export_take_a_compensated_run(folder):
     assert "nothing to compensate" in done("compensate", result["run"], cwd=folder, code=2).stderr
 
 
+@pytest.mark.long
 def test_replicas_of_a_shrunk_model_send_as_much_less_as_it_has_parameters(folder):
     shrunk = told(folder, "shrink", "run", "--budget=0.5")
     assert shrunk["after"]["flops"] / shrunk["before"]["flops"] == pytest.approx(0.5, rel=0.01)

@@ -116,3 +116,10 @@ def test_other_data_are_evaluated_by_the_classes_that_the_run_has_learned(tmp_pa
     assert (own.data.classes, own.train.samples) == ((), 100)
     other = resumed_settings.evaluated(tmp_path, {"data.path": "other.csv"})
     assert (other.data.classes, other.train.samples) == (("b", "a"), None)
+
+
+def test_the_optimizer_may_be_spelled_otherwise_but_not_changed(tmp_path: Path) -> None:
+    before = {"train.optimizer": "sgd(momentum=0.5)"}
+    assert resumed(tmp_path, before, "--train.optimizer=sgd(momentum = 0.50)")
+    with pytest.raises(ConfigError, match=r"--train\.optimizer can't change"):
+        resumed(tmp_path, before, "--train.optimizer=sgd(momentum=0.6)")

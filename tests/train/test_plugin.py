@@ -27,6 +27,7 @@ from thinwire.tasks.gpt import text as data
 from thinwire.train import data_ranks
 
 
+@pytest.mark.long
 def test_a_run_with_a_codec_of_ones_own_goes_on_from_where_its_file_is_by_then(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -30,6 +30,7 @@ def run(tmp_path: Path, code: str) -> str:
     ).stdout
 
 
+@pytest.mark.long
 def test_a_copy_begins_as_a_process_does(tmp_path: Path) -> None:
     code = """
 def work():
@@ -41,6 +42,7 @@ print(type(one := start(work)).__name__, one.wait(20), one.stdin.closed)
     assert run(tmp_path, code) == "True 0\nForked 3 False\n"
 
 
+@pytest.mark.long
 def test_a_quiet_copy_keeps_its_errors_in_a_file(tmp_path: Path) -> None:
     code = """
 def work():
@@ -52,6 +54,7 @@ print(start(work, Path("errors")).wait(20))
     assert (tmp_path / "errors").read_text().endswith("KeyError: 'lost'\n")
 
 
+@pytest.mark.long
 def test_copies_end_by_signals_and_with_their_stdin(tmp_path: Path) -> None:
     code = """
 def read():
@@ -71,6 +74,7 @@ print(third.wait(20))
     assert run(tmp_path, code) == "4 None\n-15\n-9\n"
 
 
+@pytest.mark.long
 def test_a_copy_stands_by_until_it_is_told_or_left(tmp_path: Path) -> None:
     code = """
 def work():

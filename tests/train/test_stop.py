@@ -19,6 +19,7 @@ from thinwire.checkpoint.stop import Stop, heeded
 from thinwire.launch.messages import Phase, aborted_line, torchrun_command
 
 
+@pytest.mark.long
 def test_a_run_that_sigterm_stopped_goes_on_as_if_nothing_had_happened(
     pool: Pool, tmp_path: Path
 ) -> None:

@@ -86,6 +86,7 @@ class Run:
         self.check(transformers.AutoModelForCausalLM.from_pretrained(self.export("hf")))
 
 
+@pytest.mark.long_except("DebertaV2*")
 @pytest.mark.parametrize(
     ("name", "settings", "kind", "reader"),
     [
@@ -122,6 +123,7 @@ def test_a_classifiers_adapter_is_read_without_arguments(tmp_path, name, setting
         assert model.config.id2label == dict(enumerate(CLASSES))
 
 
+@pytest.mark.long_except("3-query")
 @pytest.mark.parametrize(("rules", "targets"), [(3, "query"), (2, "query"), (2, "all-linear")])
 def test_a_new_pooler_goes_with_the_adapter_and_is_trained_from_rules_3(tmp_path, rules, targets):
     base(tmp_path, "BertForMaskedLM")
@@ -152,6 +154,7 @@ def trained(model: Any) -> set[str]:
 LINEAR = [f"{name}_proj" for name in ("q", "k", "v", "o", "gate", "up", "down")]
 
 
+@pytest.mark.long_except("all-linear*")
 @pytest.mark.parametrize(
     ("targets", "same"),
     [
@@ -186,12 +189,14 @@ def test_modules_to_save_are_trained_whole_and_exported(tmp_path, tied, names):
     run.check_both_forms()
 
 
+@pytest.mark.long_except("Qwen3MoeForCausalLM")
 @pytest.mark.parametrize("name", EXPERTS)
 def test_all_linear_adapts_mixtures_of_experts(tmp_path, name):
     base(tmp_path, name, **EXPERTS[name])
     Run(tmp_path, "--lora.targets=all-linear,lm_head").check_both_forms()
 
 
+@pytest.mark.long
 def test_the_experts_of_frozen_blocks_are_not_trained(tmp_path):
     base(tmp_path, "MixtralForCausalLM", **EXPERTS["MixtralForCausalLM"])
     run = Run(tmp_path, "--lora.targets=w1,w2,w3", "--train.frozen=1")

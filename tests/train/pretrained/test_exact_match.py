@@ -69,6 +69,7 @@ def trained(tmp_path_factory):
     return folder, answers, summary
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_exact_matches_are_those_of_transformers_answers(trained, processes):
     folder, answers, _ = trained
@@ -81,6 +82,7 @@ def test_exact_matches_are_those_of_transformers_answers(trained, processes):
     assert "50.0 % ± 15.8 (5 of 10 prompts)" in shown.stderr
 
 
+@pytest.mark.long
 def test_plain_texts_have_no_answers_to_match(trained):
     folder = trained[0]
     (folder / "texts.jsonl").write_text("".join(f'{{"text": "{k} a b"}}\n' for k in range(40)))
@@ -88,6 +90,7 @@ def test_plain_texts_have_no_answers_to_match(trained):
     assert "--generate: the val split has no prompt with an answer" in shown.stderr
 
 
+@pytest.mark.long
 def test_lora_in_two_stages_takes_the_measured_budgets_by_default(trained):
     plan = trained[2]["config"]["plan"]
     assert (plan["forward"], plan["backward"]) == (
@@ -96,6 +99,7 @@ def test_lora_in_two_stages_takes_the_measured_budgets_by_default(trained):
     )
 
 
+@pytest.mark.long
 def test_a_greeting_is_no_answer_and_empty_answers_are_left_out(trained):
     folder = trained[0]
     words = saved.tokenizer().convert_ids_to_tokens(range(8, 12))

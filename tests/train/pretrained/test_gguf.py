@@ -54,6 +54,7 @@ def test_a_value_that_overflows_f16_is_refused(tmp_path):
     run.export("gguf", "bf16")
 
 
+@pytest.mark.long_except("*pre-tokenizer*", "*hidden_act*")
 @pytest.mark.parametrize(
     ("model_type", "changes", "message"),
     [

@@ -61,6 +61,7 @@ def test_pictures_are_prepared_as_the_model_knows_them(model: Path, pictures: Pa
     assert data.names == ("cat", "dog")
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("adapters", [False, True])
 def test_it_learns_other_classes_in_stages(adapters: bool, model: Path, pictures: Path) -> None:
     words = ["--lora.rank=2"] if adapters else []

@@ -61,6 +61,7 @@ def test_all_samples_are_full_and_hardly_a_token_is_left_out(
     assert sum(inside) > 0.7 * len(inside)  # others have a text between them that is held out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["classifier", "conversation"])
 def test_texts_that_are_not_joined_are_the_samples_that_they_are_in_memory(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -92,6 +93,7 @@ def test_texts_that_are_not_joined_are_the_samples_that_they_are_in_memory(
     assert torch.equal(small.filled(one, 6).inputs, stored.filled(other, 6).inputs)
 
 
+@pytest.mark.long
 def test_ranks_that_read_nothing_arrive_at_as_many_samples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ def test_plain_sgd_needs_no_state(tmp_path):
     assert memory.need_of(config, Pretrained(config, 8, ()), 0, CPU, 8).optimizer == 0
 
 
+@pytest.mark.long
 def test_a_model_that_cannot_fit_is_refused_without_weights_or_data(eight_billion, monkeypatch):
     monkeypatch.setattr(memory, "physical_memory", lambda: 16 * 10**9)
     with pytest.raises(ConfigError, match=r"weights 32.8 GB, gradients 32.8 GB.*has 16 GB.*--lora"):
@@ -75,6 +76,7 @@ def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, mon
     assert re.search(r"does not fit.*--train\.recompute", refusal)
 
 
+@pytest.mark.long
 def test_frozen_blocks_keep_no_activations(eight_billion):
     needs = [
         memory.need_of(

@@ -19,6 +19,7 @@ VIT = {"model_type": "vit", "architectures": ["ViTForImageClassification"]}
 OWN = {"AutoConfig": "own.Config", "AutoModelForCausalLM": "own.Model"}
 
 
+@pytest.mark.long_except("*custom code", "*without its model*", "*it is a vit*")
 @pytest.mark.parametrize(
     ("files", "words", "says"),
     [

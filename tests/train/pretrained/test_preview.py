@@ -120,6 +120,7 @@ def test_reasoning_is_learned_under_any_name_or_counted(written, count, tmp_path
     assert ("red" in shown["samples"][0]["tokens"]) == (count is None)
 
 
+@pytest.mark.long
 def test_stored_chats_are_packed_and_split_without_losing_their_answers(tmp_path, monkeypatch):
     texts = saved.texts(400)
     rows = [

@@ -71,6 +71,7 @@ def given(source: str, data: str, *words: str) -> tuple[Any, Any, Any]:
     return config, task, task.load(config)
 
 
+@pytest.mark.long_except("BartForConditionalGeneration")
 @pytest.mark.parametrize("name", _LAYERS)
 def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_path: Path) -> None:
     import transformers
@@ -115,6 +116,7 @@ def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_
         )
 
 
+@pytest.mark.long_except("row1-*", "row3-*")
 @pytest.mark.parametrize(
     ("row", "words", "expected"),
     [
@@ -163,6 +165,7 @@ def test_a_bad_file_for_validation_is_told_of_as_one(tmp_path: Path) -> None:
         given(source, questions(tmp_path / "a.jsonl"), *words)
 
 
+@pytest.mark.long
 def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
     import transformers
 

@@ -92,6 +92,7 @@ def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Pat
     assert [(one["entity_group"], one["word"]) for one in told] == [("COLOUR", "red")]
 
 
+@pytest.mark.long
 def test_a_trained_head_keeps_its_tags_where_it_knows_those_of_the_data(tmp_path: Path) -> None:
     import transformers
 

@@ -18,6 +18,7 @@ from thinwire.tasks.pretrained import exporting
 MIXTURE = "Qwen3MoeForCausalLM"
 
 
+@pytest.mark.long_except("Llama*")
 @pytest.mark.parametrize(
     ("name", "settings", "option", "dtype"),
     [

@@ -1,0 +1,200 @@
+"""Runs the suites of tests, each to its end, and says which have passed: ``make test-all``.
+
+A suite whose tests were all skipped has checked nothing, so it does not count as passed.
+"""
+
+import argparse
+import collections
+import dataclasses
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from xml.etree import ElementTree
+
+ROOT = Path(__file__).parents[1]
+#: With ``--turn``, a sampled suite runs one of so many parts of its tests.
+PARTS = 4
+TORCH = os.environ.get("TORCH") or (
+    (ROOT / "requirements/newest-torch.txt").read_text().strip().removeprefix("torch==")
+)
+BOTH_CORES = "-n 2 --dist worksteal"
+_NO_TESTS = 5  # an exit code of pytest
+
+
+@dataclasses.dataclass(frozen=True)
+class Suite:
+    """One run of pytest.
+
+    Attributes:
+        about: What it checks.
+        arguments: The arguments of pytest.
+        needs: A target of the Makefile that installs or builds what the tests need.
+        environment: Further environment variables.
+        is_sampled: Whether ``--turn`` selects a part of its tests.
+        is_light: Whether it needs only one core, so that another such suite can run beside it.
+        python: The interpreter that runs pytest.
+    """
+
+    about: str
+    arguments: str
+    needs: str = ""
+    environment: dict[str, str] = dataclasses.field(default_factory=dict)
+    is_sampled: bool = False
+    is_light: bool = False
+    python: str = sys.executable
+
+
+def _path(*folders: str) -> dict[str, str]:
+    return {"PYTHONPATH": os.pathsep.join(str(ROOT / folder) for folder in folders)}
+
+
+SUITES = {
+    "short": Suite("the tests of make test", f"{BOTH_CORES} -m 'not long and not gpu'"),
+    "long": Suite(
+        "the tests that it leaves", f"{BOTH_CORES} -m 'long and not gpu'", is_sampled=True
+    ),
+    "simulated-cuda": Suite(
+        "kernels and whole runs on two simulated CUDA devices",
+        f"{BOTH_CORES} -m gpu",
+        environment=_path("tests/fake_gpu") | {"FAKE_GPU": "cuda", "FAKE_GPU_COUNT": "2"},
+    ),
+    "simulated-mps": Suite(
+        "whole runs on a simulated Apple GPU",
+        f"{BOTH_CORES} -m gpu tests/devices",
+        environment=_path("tests/fake_gpu") | {"FAKE_GPU": "mps"},
+    ),
+    "oldest": Suite(
+        "finetune with the oldest transformers, PEFT and Accelerate that are allowed",
+        "tests/machines/test_finetune.py",
+        needs="build/oldest/installed",
+        environment=_path("src"),
+        python=str(ROOT / "build/oldest/bin/python"),
+    ),
+    "torch": Suite(
+        "what a release of torch can break, on the newest one or on TORCH=2.14.1",
+        "tests/releases.py",
+        needs=f"build/torch-{TORCH}/installed",
+        environment=_path("src"),
+        python=str(ROOT / f"build/torch-{TORCH}/bin/python"),
+    ),
+    "zoo": Suite("the most used architectures", f"{BOTH_CORES} tests/zoo.py", is_sampled=True),
+    "parity": Suite(
+        "fine-tuning beside transformers, PEFT and TRL",
+        f"{BOTH_CORES} tests/parity.py",
+        is_sampled=True,
+    ),
+    "bitsandbytes": Suite(
+        "quantized weights beside bitsandbytes",
+        "tests/models/test_dequantizing.py",
+        needs="build/bitsandbytes/installed",
+        environment=_path("src", "build/bitsandbytes") | {"HF_HUB_OFFLINE": "1"},
+        is_light=True,
+    ),
+    "gguf": Suite(
+        "GGUF exports in llama.cpp, whose programs must be on PATH",
+        f"{BOTH_CORES} tests/llama_cpp.py",
+        is_sampled=True,
+    ),
+    "combinations": Suite(
+        "each allowed pair of distributed features",
+        f"{BOTH_CORES} tests/combinations.py",
+        is_sampled=True,
+    ),
+    "networks": Suite(
+        "start and join behind routers; it needs root and nftables",
+        "tests/machines/networks.py",
+        is_sampled=True,
+    ),
+    "chaos": Suite(
+        "runs that are killed, stopped and cut off", "tests/machines/faults.py", is_sampled=True
+    ),
+    "triton": Suite(
+        "the GPU kernels, compiled and in Triton's interpreter",
+        "-k triton -m 'not gpu' tests/native/test_triton.py tests/native/test_dispatch.py "
+        "tests/test_selftest.py",
+        needs="build/triton/installed",
+        environment=_path("src", "build/triton"),
+        is_light=True,
+    ),
+    "aarch64": Suite(
+        "the kernels in an emulator; it needs CMake, g++-aarch64-linux-gnu and qemu-user-static",
+        "tests/native/aarch64.py",
+        is_light=True,
+    ),
+    "wheel": Suite(
+        "the sdist, and wheels with and without a compiler", "tests/native/wheel.py", is_light=True
+    ),
+    "docs": Suite(
+        "the site, built strictly and opened in Chromium",
+        "tests/manual_site.py",
+        needs="docs",
+        is_light=True,
+    ),
+}
+
+
+def run(suite: Suite, turn: int | None, more: list[str]) -> tuple[str, str]:
+    """Run a suite, and return ``passed``, ``FAILED`` or ``SKIPPED``, and the details."""
+    if suite.needs and subprocess.call(["make", suite.needs], cwd=ROOT):
+        return "FAILED", f"make {suite.needs} has failed"
+    words = [*shlex.split(suite.arguments), *more]
+    part = ""
+    if suite.is_sampled and turn is not None:
+        words.append(f"--part={turn % PARTS}/{PARTS}")
+        part = f", in part {turn % PARTS + 1} of {PARTS}"
+    with tempfile.TemporaryDirectory() as folder:
+        report = Path(folder, "report.xml")
+        command = [suite.python, "-m", "pytest", *words, f"--junitxml={report}"]
+        print(shlex.join(command[2:-1]), flush=True)
+        code = subprocess.call(command, cwd=ROOT, env=os.environ | suite.environment)
+        if code not in (0, _NO_TESTS):
+            return "FAILED", f"pytest has ended with exit code {code}{part}"
+        counts = ElementTree.parse(report).find("testsuite").attrib
+    skipped = int(counts["skipped"])
+    passed = int(counts["tests"]) - skipped
+    return "passed" if passed else "SKIPPED", f"{passed} passed, {skipped} skipped{part}"
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(
+        description="Run suites of tests. Options that are not listed here go to pytest.",
+        epilog="\n".join(f"{name:16}{suite.about}" for name, suite in SUITES.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("suites", nargs="*", metavar="SUITE", help="default: all of those below")
+    parser.add_argument("--without", choices=SUITES, metavar="SUITE", help="leave this one out")
+    parser.add_argument(
+        "--turn",
+        type=int,
+        help=f"run a part of the large suites; any {PARTS} consecutive turns run every test",
+    )
+    options, more = parser.parse_known_args(arguments)
+    for name in options.suites:
+        if name not in SUITES:
+            parser.error(f"there is no suite '{name}'; choose from {', '.join(SUITES)}")
+    names = [name for name in options.suites or SUITES if name != options.without]
+
+    def checked(name: str) -> tuple[str, str]:
+        began = time.monotonic()
+        result, details = run(SUITES[name], options.turn, more)
+        return result, f"{time.monotonic() - began:5.0f} s  {result:8}{name}: {details}"
+
+    outcomes = [checked(name) for name in names if not SUITES[name].is_light]
+    with ThreadPoolExecutor(2) as threads:
+        outcomes += threads.map(checked, [name for name in names if SUITES[name].is_light])
+    print("", *(line for _, line in outcomes), sep="\n")
+    results = collections.Counter(result for result, _ in outcomes)
+    print(
+        f"suites: {results['passed']} passed, {results['FAILED']} failed, "
+        f"{results['SKIPPED']} skipped every test"
+    )
+    return 0 if results["passed"] and not results["FAILED"] else 1
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(sys.argv[1:]))
