@@ -1,0 +1,51 @@
+"""A run gets the widest dtype that fits, or learns what would fit."""
+
+from __future__ import annotations
+
+import pytest
+import transformers
+
+from tests.models import saved
+from tests.test_plan import TIMES
+from thinwire.commands.arguments import read_arguments
+from thinwire.plan.candidates import Fixed
+from thinwire.plan.fitting import fitted, for_precision
+from thinwire.plan.sites import Site, Sites
+from thinwire.resolving.consistency import resolved
+from thinwire.settings import by_name
+from thinwire.settings.config import ConfigError
+from thinwire.tasks.registry import task_of
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory):
+    """LoRA on 14 matrices of 4096 × 4096: 940 MB in float32, 470 in bfloat16, and 240 in int8."""
+    folder = tmp_path_factory.mktemp("model")
+    saved.save(folder)  # for its tokenizer; the plan reads no weights
+    sizes = {"hidden_size": 4096, "intermediate_size": 4096, "num_hidden_layers": 2}
+    config = transformers.LlamaConfig(**sizes, vocab_size=128, architectures=["LlamaForCausalLM"])
+    config.save_pretrained(folder)
+    options = [f"--model.path={folder}", f"--data.path={saved.chats(folder / 'a.jsonl')}"]
+    options += ["--lora.rank=2", "--model.context=32", "--train.batch=2", "--nproc=1"]
+    settings = resolved(read_arguments(options))
+    return settings, task_of(settings).load(settings)
+
+
+def machine(memory: float) -> Sites:
+    return Sites([Site("desk", memory=memory, times=TIMES[:2])], [[0.0]])
+
+
+def test_an_open_dtype_becomes_the_widest_that_fits(run) -> None:
+    assert fitted(*run, machine(700e6), Fixed(), is_open=True).config.model.dtype == "bfloat16"
+
+
+def test_a_given_dtype_that_does_not_fit_is_refused_with_one_that_would(run) -> None:
+    advice = r"float32 weights.* 700 MB on desk\. It would fit with --model.dtype bfloat16, or with"
+    with pytest.raises(ConfigError, match=advice + r" 2\d\d MB more memory"):
+        fitted(*run, machine(700e6), Fixed(), is_open=False)
+
+
+@pytest.mark.parametrize(("precision", "is_mixed"), [("bf16", True), ("fp32", False)])
+def test_a_given_precision_decides_on_autocast(precision: str, is_mixed: bool) -> None:
+    config = by_name.build({"train.precision": precision})
+    assert for_precision(machine(1e9), config).sites[0].is_mixed is is_mixed

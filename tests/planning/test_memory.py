@@ -1,0 +1,73 @@
+"""The estimate of a process's memory, beside arithmetic and what autograd keeps."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from tests.models import saved
+from tests.train.pretrained.test_memory import CPU, settings
+from thinwire.plan.work import example_inputs
+from thinwire.planning import memory
+from thinwire.tasks.base import Activations, Load
+from thinwire.tasks.pretrained.model import Pretrained
+
+#: One stage holds three micro-batches at once, and the other two.
+STAGES = [(Activations(1000, 10, 400), 3), (Activations(2000, 20, 700), 2)]
+ROWS, TOKENS = 3, 32
+
+
+def test_all_held_micro_batches_and_the_largest_pass_are_counted() -> None:
+    need = memory.combined(500, 25, 8, STAGES, "cuda", offloads=False)
+    assert need == memory.Need(500, 100, 200, 3 * 1010 + 2 * 2020 + 700)
+
+
+@pytest.mark.parametrize(("device_type", "held"), [("cuda", 0), ("cpu", 7000), ("mps", 7000)])
+def test_offloading_frees_only_a_device_with_its_own_memory(device_type: str, held: int) -> None:
+    need = memory.combined(500, 25, 8, STAGES, device_type, offloads=True)
+    assert need.activations == held + 3 * 10 + 2 * 20 + 700
+
+
+def test_the_update_on_a_gpu_needs_a_copy_of_the_parameters() -> None:
+    assert memory.combined(0, 10**6, 8, STAGES, "cuda", False).activations == 4 * 10**6
+
+
+@pytest.mark.parametrize(("schedule", "held"), [("GPipe", [8] * 4), ("1F1B", [4, 3, 2, 1])])
+def test_a_stage_holds_the_micro_batches_of_its_schedule(schedule: str, held: list[int]) -> None:
+    assert [memory.held_at_once(schedule, None, stage, 4, 4, 8) for stage in range(4)] == held
+
+
+def kept_by_autograd(model: Pretrained) -> int:
+    """Return the bytes, apart from weights, that the first stage saves for its backward pass."""
+    (stage,) = model.stages([0])
+    storages = {}
+
+    def note(tensor: torch.Tensor) -> torch.Tensor:
+        storages[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
+        return tensor.detach()
+
+    with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor):
+        stage.train()(*example_inputs(model, 0, 2, ROWS, CPU))
+    for weight in stage.parameters():
+        storages.pop(weight.untyped_storage().data_ptr(), None)
+    return sum(storage.nbytes() for storage in storages.values())
+
+
+@pytest.fixture(scope="module")
+def llama(tmp_path_factory: pytest.TempPathFactory) -> Pretrained:
+    folder = saved.save(tmp_path_factory.mktemp("llama"), hidden_size=64)
+    return Pretrained(settings(folder), TOKENS, ())
+
+
+def test_the_activations_of_a_dense_model_are_those_that_autograd_keeps(llama) -> None:
+    estimate = llama.activations(0, Load(ROWS, TOKENS))
+    assert estimate.held == pytest.approx(kept_by_autograd(llama), rel=0.05)
+
+
+def test_activation_checkpointing_holds_only_the_input_of_each_block(llama) -> None:
+    (stage,) = llama.stages([0])
+    blocks = sum(name.endswith("q_proj.weight") for name, _ in stage.named_parameters())
+    estimate = llama.activations(0, Load(ROWS, TOKENS, recomputes=True))
+    assert estimate.boundary == 4 * ROWS * TOKENS * 64
+    assert estimate.held == blocks * estimate.boundary
+    assert estimate.passing > llama.activations(0, Load(ROWS, TOKENS)).held / blocks

@@ -1,0 +1,114 @@
+"""The defaults of ``thinwire finetune`` are those of docs/reference/fine-tuning.md."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.models import saved
+from thinwire.planning.preset import _of_steps, preset
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return saved.save(tmp_path_factory.mktemp("model"), max_position_embeddings=8192)
+
+
+def defaults(model: str, data: str | Path, given: dict[str, Any] | None = None) -> dict[str, Any]:
+    paths = {"model.path": model, "data.path": str(data), "out": "run", "device": "cpu"}
+    return preset(paths | (given or {}), is_arranged=True)[0]
+
+
+def of_steps(samples: int, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the defaults that follow from the number of samples, without writing so many."""
+    values: dict[str, Any] = {}
+    _of_steps(samples, given, values)
+    return values
+
+
+@pytest.fixture(scope="module")
+def of_chats(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return defaults(model, saved.chats(tmp_path_factory.mktemp("data") / "a.jsonl", 24))
+
+
+def test_an_adapter_of_rank_16_on_all_linear_layers_is_exported(of_chats) -> None:
+    lora = of_chats["lora.rank"], of_chats["lora.alpha"], of_chats["lora.targets"]
+    assert lora == (16, 32, "all-linear")
+    assert Path(of_chats["export_to"]) == Path("run/adapter")
+
+
+def test_each_chat_is_a_sample_whose_answers_count(of_chats) -> None:
+    assert (of_chats["data.loss"], of_chats["data.pack"]) == ("assistant", False)
+
+
+def test_at_least_three_samples_are_held_out(of_chats) -> None:
+    assert of_chats["data.validation"] == 3 / 24
+
+
+def test_full_fine_tuning_exports_all_weights(model: str, tmp_path: Path) -> None:
+    values = defaults(model, saved.chats(tmp_path / "a.jsonl", 8), {"lora.rank": None})
+    assert "lora.alpha" not in values
+    assert Path(values["export_to"]) == Path("run/export")
+
+
+@pytest.mark.parametrize(("words", "least", "most"), [(300, 300, 400), (5000, 4096, 4096)])
+def test_the_context_holds_the_longest_chat_up_to_4096_tokens(
+    model: str, tmp_path: Path, words: int, least: int, most: int
+) -> None:
+    path = saved.chats(tmp_path / "a.jsonl", 110)
+    chat = [{"role": "user", "content": "one"}, {"role": "assistant", "content": "red " * words}]
+    with Path(path).open("a") as file:
+        print(json.dumps({"messages": chat}), file=file)
+    assert least <= defaults(model, path)["model.context"] <= most
+
+
+def test_plain_texts_are_packed_and_their_amount_decides_the_steps(model, tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_text((json.dumps({"text": "red " * 425}) + "\n") * 50)
+    values = defaults(model, tmp_path / "a.jsonl")
+    assert (values["data.loss"], values["data.pack"], values["model.context"]) == ("all", True, 128)
+    # Of 166 samples 9 are held out, which leaves too few for 60 steps of 8 in three epochs.
+    assert (values["data.validation"], values["train.batch"]) == (0.05, 4)
+
+
+@pytest.mark.parametrize(
+    ("samples", "epochs"),
+    [(10_000, 1), (9_999, 2), (3_000, 2), (2_999, 3), (80, 3), (40, 6), (28, 9), (8, 10)],
+)
+def test_fewer_samples_get_more_epochs(samples: int, epochs: int) -> None:
+    assert of_steps(samples, {})["train.epochs"] == epochs
+
+
+@pytest.mark.parametrize(("samples", "batch"), [(320, 16), (319, 8), (160, 8), (159, 4), (3, 3)])
+def test_the_batch_is_the_largest_that_gives_60_steps(samples: int, batch: int) -> None:
+    assert of_steps(samples, {})["train.batch"] == batch
+
+
+@pytest.mark.parametrize(
+    ("given", "batch"),
+    [
+        ({"train.epochs": 1}, 4),
+        ({"train.samples": 200}, 8),
+        ({"train.quick": True}, 8),
+        ({"pipeline.microbatches": 32}, 32),
+        ({"parallel.data": 20}, 20),
+    ],
+)
+def test_the_batch_suits_the_given_options(given: dict[str, Any], batch: int) -> None:
+    assert of_steps(400, given)["train.batch"] == batch
+
+
+def test_gradient_accumulation_needs_more_epochs_for_60_steps() -> None:
+    assert of_steps(400, {"train.batch": 10, "train.accumulate": 4})["train.epochs"] == 6
+
+
+def test_the_best_checkpoint_is_kept_unless_nothing_is_held_out() -> None:
+    assert of_steps(400, {})["train.load_best_model_at_end"]
+    assert "train.load_best_model_at_end" not in of_steps(400, {"data.validation": 0})
+
+
+def test_only_a_run_of_few_long_epochs_is_validated_four_times_in_each() -> None:
+    assert of_steps(16_000, {})["train.eval_steps"] == 250
+    assert "train.eval_steps" not in of_steps(2_000, {})
