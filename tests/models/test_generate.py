@@ -1,0 +1,143 @@
+"""``TextGenerator`` samples as documented, and reports bad input and broken links."""
+
+import pytest
+import torch
+from torch.nn import functional
+
+import thinwire as tw
+from thinwire.check.ranks import DEADLINE, together
+from thinwire.errors import FrameError
+
+VOCABULARY = 8
+
+
+class Stage:
+    """A stage that computes ``forward`` of each position, and needs no cache."""
+
+    def __init__(self, forward, stage_index=0, num_stages=1):
+        self.forward, self.stage_index, self.num_stages = forward, stage_index, num_stages
+
+    def new_cache(self):
+        return None
+
+    def __call__(self, x, *, cache):
+        return self.forward(x)
+
+
+def counting(index, count):
+    """Return a stage of a model in which each stage adds 1 to the token, modulo the vocabulary."""
+
+    def forward(x):
+        x = functional.one_hot(x, VOCABULARY).float() if index == 0 else x
+        return x.roll(1, -1)
+
+    return Stage(forward, index, count)
+
+
+def on_three_stages(use, **options):
+    """Return the result of ``use``, which gets the generator of the first stage."""
+
+    def work(rank, transport):
+        generator = tw.TextGenerator(
+            counting(rank, 3), transport, "raw", deadline=DEADLINE, **options
+        )
+        try:
+            return use(generator) if rank == 0 else generator.serve()
+        finally:
+            generator.close()
+
+    return together(work, 3)[0]
+
+
+def ids(generator, prompt, most, end=None):
+    return [token.id for token in generator.tokens(torch.tensor(prompt), most, end)]
+
+
+def sampled(rows, **options):
+    """Return one token for each row, from a model with the probabilities 0.1, 0.6 and 0.3."""
+    logits = torch.tensor([0.1, 0.6, 0.3]).log()
+    generator = tw.TextGenerator(Stage(lambda x: logits.expand(*x.shape, 3)), **options)
+    return torch.tensor(generator.answers(torch.zeros(rows, 1, dtype=torch.int64), 1, ()))[:, 0]
+
+
+@pytest.mark.parametrize(
+    ("temperature", "top_p", "weights"),
+    [(1, 1, [1, 6, 3]), (0.5, 1, [1, 36, 9]), (1, 0.7, [0, 6, 3]), (1, 0.5, [0, 1, 0])],
+)
+def test_tokens_are_as_frequent_as_temperature_and_top_p_say(temperature, top_p, weights):
+    shares = sampled(1000, temperature=temperature, top_p=top_p).bincount(minlength=3) / 1000
+    expected = torch.tensor(weights) / sum(weights)
+    torch.testing.assert_close(shares, expected, rtol=0, atol=0.05)  # three standard deviations
+
+
+def test_the_seed_decides_the_sample():
+    first, again, other = (sampled(50, temperature=1, seed=seed) for seed in (1, 1, 2))
+    assert torch.equal(first, again)
+    assert not torch.equal(first, other)
+
+
+@pytest.mark.parametrize(("end", "expected"), [(None, [4, 7, 2]), (7, [4, 7]), ([0, 4], [4])])
+def test_a_text_ends_with_its_end_token_or_at_its_length(end, expected):
+    assert on_three_stages(lambda generator: ids(generator, [5, 1], 3, end)) == expected
+
+
+def test_each_row_of_a_batch_ends_by_itself():
+    prompts = torch.tensor([[0, 1], [0, 4], [0, 0]])
+    answers = on_three_stages(lambda generator: generator.answers(prompts, 3, [7]))
+    assert answers == [[4, 7], [7], [3, 6, 1]]
+
+
+def test_the_logits_processor_sees_the_prompt_and_the_text_so_far():
+    seen = []
+
+    def processor_for(prompt, most):
+        seen.append((prompt.tolist(), most))
+
+        def add_one(text, logits):
+            seen.append(text.tolist())
+            return logits.roll(1, -1)
+
+        return add_one
+
+    found = on_three_stages(lambda first: ids(first, [6, 1], 2), processor_for=processor_for)
+    assert found == [5, 1]
+    assert seen == [([[6, 1]], 2), [[6, 1]], [[6, 1, 5]]]
+
+
+@pytest.mark.parametrize("options", [{"temperature": -0.1}, {"top_p": 0}, {"top_p": 1.1}])
+def test_sampling_settings_out_of_range_are_refused(options):
+    with pytest.raises(ValueError, match="temperature must be at least 0"):
+        tw.TextGenerator(counting(0, 1), **options)
+
+
+@pytest.mark.parametrize("prompt", [[], [[1, 2]]])
+def test_a_prompt_of_another_shape_is_refused(prompt):
+    with pytest.raises(ValueError, match=r"the shape \[positions\]"):
+        ids(tw.TextGenerator(counting(0, 1)), prompt, 1)
+
+
+def test_a_logits_processor_is_refused_for_several_prompts():
+    generator = tw.TextGenerator(counting(0, 1), processor_for=lambda prompt, most: None)
+    with pytest.raises(ValueError, match="up to 1, positions"):
+        generator.answers(torch.tensor([[1], [2]]), 1, ())
+
+
+def test_a_stage_that_does_not_answer_is_named():
+    generator = tw.TextGenerator(counting(0, 2), tw.MemoryTransport(2), "raw", deadline=0.001)
+    with pytest.raises(tw.LinkError, match="stage 0: no token from stage 1"):
+        ids(generator, [1], 1)
+
+
+@pytest.mark.parametrize(
+    ("reply", "message"),
+    [
+        (bytes(15), "15 bytes, less than a header"),
+        (bytes([2]) + bytes(15), "another version: 2"),
+        (bytes([1, 2]) + bytes(14), "is damaged"),
+    ],
+)
+def test_a_corrupt_reply_is_refused(reply, message):
+    transport = tw.MemoryTransport(2)
+    transport.endpoint(1).send(0, 0, [reply])
+    with pytest.raises(FrameError, match=message):
+        ids(tw.TextGenerator(counting(0, 2), transport, "raw", deadline=DEADLINE), [1], 1)
