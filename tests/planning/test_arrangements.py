@@ -1,0 +1,100 @@
+"""The time and the memory of an arrangement, and the choice among arrangements, by arithmetic."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from thinwire.plan import report
+from thinwire.plan.balancing import Balancer
+from thinwire.plan.candidates import OFF, Candidate, Fixed, Layout
+from thinwire.plan.search import EXACT, Search
+from thinwire.plan.sites import Site, Sites
+from thinwire.plan.work import BlockWork, Timing, Work
+from thinwire.tasks.base import Activations
+
+#: Each of four blocks has 100 parameters, and keeps 1,000 bytes of a sample.
+BLOCK = BlockWork(100, 400, (8,), lambda load: Activations(1000 * load.rows, 10, 50))
+WORK = Work([BLOCK] * 4, batch=8, steps=10, first_steps=10)
+TIMES = [Timing(fixed=(1, 2), sample=(10, 20), update=5)] * 4
+FAST = Site("fast", speed=2, times=TIMES, device="mps")
+SLOW = Site("slow", times=TIMES, device="mps")
+PIPELINE = Candidate(Layout((0, 1)), "1F1B", microbatches=4, shares=(8,), stops=(3, 4))
+ALONE = Candidate(Layout((0,)), "Interleaved1F1B", microbatches=4, shares=(8,), stops=(4,))
+REPLICAS = replace(ALONE, layout=Layout((0, 1), replicas=2), shares=(6, 2), microbatches=3)
+
+
+def network(*machines: Site) -> Sites:
+    return Sites(machines, [[0.0] * len(machines)] * len(machines))
+
+
+def balancer(work: Work = WORK) -> Balancer:
+    return Balancer(work, network(FAST, SLOW), Fixed())
+
+
+def test_a_rank_computes_its_blocks_for_each_micro_batch_at_its_speed() -> None:
+    # A block takes 3 + 2 * 30 seconds for a micro-batch of two samples.
+    assert balancer().busy(PIPELINE) == [4 * 3 * 63 / 2, 4 * 63]
+
+
+def test_activation_checkpointing_adds_a_forward_pass() -> None:
+    assert balancer().busy(replace(PIPELINE, recompute=True))[1] == 4 * (63 + 21)
+
+
+def test_a_step_takes_the_slowest_stage_and_one_micro_batch_of_the_others() -> None:
+    assert balancer().estimate(PIPELINE) == 378 + 63
+
+
+def test_a_step_of_replicas_takes_as_long_as_the_slowest() -> None:
+    assert balancer().estimate(REPLICAS) == max(3 * 4 * 63 / 2, 4 * 63)
+
+
+def test_the_optimizer_updates_each_block_at_the_speed_of_its_machine() -> None:
+    assert balancer().update(0, range(1, 4)) == 3 * 5 / 2
+
+
+def test_each_rank_needs_the_memory_of_its_blocks_and_its_micro_batches() -> None:
+    first, last = balancer().needs(PIPELINE)
+    assert (first.weights, first.gradients, first.optimizer) == (1200, 1200, 2400)
+    assert (first.activations, last.activations) == (2 * (3 * 2000 + 10) + 50, 2000 + 10 + 50)
+
+
+def test_a_tied_matrix_counts_once_only_where_both_ends_are() -> None:
+    tied = balancer(replace(WORK, ties=[(5, 6)], shared=120))
+    (whole,) = tied.needs(ALONE)
+    assert (whole.weights, whole.gradients) == (1600 - 120, 1600 - 120)
+    assert [need.weights for need in tied.needs(PIPELINE)] == [1200, 400]
+
+
+def test_spare_memory_of_one_machine_does_not_make_up_for_another() -> None:
+    machines = network(replace(FAST, memory=1e6), replace(SLOW, memory=3000))
+    assert Balancer(WORK, machines, Fixed()).missing(PIPELINE) == 1600 + 2060 - 3000
+
+
+@pytest.mark.parametrize(("seconds", "kind"), [(101, "one machine"), (103, "pipeline")])
+def test_fewer_machines_win_within_two_percent(seconds: float, kind: str) -> None:
+    ranked = [replace(PIPELINE, seconds=100), replace(ALONE, seconds=seconds)]
+    assert Search(WORK, network(FAST, SLOW), EXACT).chosen(ranked).kind == kind
+
+
+def test_of_equally_fast_codecs_the_finer_one_wins() -> None:
+    coarse = replace(PIPELINE, plan=("bf16", "bf16"), seconds=100)
+    ranked = [coarse, replace(PIPELINE, seconds=101)]
+    assert Search(WORK, network(FAST, SLOW), EXACT).chosen(ranked).plan == OFF
+
+
+@pytest.mark.parametrize(("every", "kind"), [(None, "one machine"), (20, "local steps")])
+def test_local_steps_are_chosen_only_on_request(every: int | None, kind: str) -> None:
+    local = replace(REPLICAS, every=20, gradients="raw", seconds=50)
+    search = Search(WORK, network(FAST, SLOW), EXACT, fixed=Fixed(every=every))
+    assert search.chosen([local, replace(ALONE, seconds=100)]).kind == kind
+
+
+def test_a_run_says_where_its_blocks_are_and_what_the_alternatives_would_take() -> None:
+    sites = replace(network(FAST, SLOW).having(memory=1e9), rates={(0, 1): 2e7, (1, 0): 5e6})
+    ranked = [replace(PIPELINE, step=30), replace(ALONE, step=45), replace(ALONE, step=90)]
+    said = "\n".join(report.choices(Search(WORK, sites, EXACT), ranked, ranked[0], "float32"))
+    assert "a pipeline over fast and slow, with 3 and 1 blocks" in said
+    assert "about 30 s a step (one machine: 45 s; replicas: no fit)" in said
+    assert "the slowest link has 5.0 Mbit/s" in said
