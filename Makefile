@@ -3,7 +3,7 @@
 
 PYTHON ?= python3
 ARGS ?=
-SUITES ?=
+SUITES ?= $(SUITE)
 VENV := .venv
 RUN := $(VENV)/bin/python -m
 INSTALL = $(RUN) pip install --no-input --prefer-binary --constraint constraints.txt

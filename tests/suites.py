@@ -56,7 +56,7 @@ def _path(*folders: str) -> dict[str, str]:
 SUITES = {
     "short": Suite("the tests of make test", f"{BOTH_CORES} -m 'not long and not gpu'"),
     "long": Suite(
-        "the tests that it leaves", f"{BOTH_CORES} -m 'long and not gpu'", is_sampled=True
+        "the tests that it leaves out", f"{BOTH_CORES} -m 'long and not gpu'", is_sampled=True
     ),
     "simulated-cuda": Suite(
         "kernels and whole runs on two simulated CUDA devices",
@@ -157,11 +157,15 @@ def run(suite: Suite, turn: int | None, more: list[str]) -> tuple[str, str]:
         counts = ElementTree.parse(report).find("testsuite").attrib
     skipped = int(counts["skipped"])
     passed = int(counts["tests"]) - skipped
-    return "passed" if passed else "SKIPPED", f"{passed} passed, {skipped} skipped{part}"
+    if not passed:
+        why = f"all {skipped} tests were skipped" if skipped else "no test was selected"
+        return "SKIPPED", f"{why}{part}"
+    return "passed", f"{passed} passed, {skipped} skipped{part}"
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
+        prog="python -m tests.suites",
         description="Run suites of tests. Options that are not listed here go to pytest.",
         epilog="\n".join(f"{name:16}{suite.about}" for name, suite in SUITES.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -176,7 +180,7 @@ def main(arguments: list[str]) -> int:
     options, more = parser.parse_known_args(arguments)
     for name in options.suites:
         if name not in SUITES:
-            parser.error(f"there is no suite '{name}'; choose from {', '.join(SUITES)}")
+            parser.error(f"there is no suite '{name}'; name some of: {' '.join(SUITES)}")
     names = [name for name in options.suites or SUITES if name != options.without]
 
     def checked(name: str) -> tuple[str, str]:
@@ -191,7 +195,7 @@ def main(arguments: list[str]) -> int:
     results = collections.Counter(result for result, _ in outcomes)
     print(
         f"suites: {results['passed']} passed, {results['FAILED']} failed, "
-        f"{results['SKIPPED']} skipped every test"
+        f"{results['SKIPPED']} skipped"
     )
     return 0 if results["passed"] and not results["FAILED"] else 1
 
