@@ -1,7 +1,7 @@
 """Processes that begin with torch, transformers and thinwire imported, which saves each some 7 s.
 
-They are forks of a server that has done the imports. A simulated GPU has to be installed before
-torch is imported, so each kind of machine has a server of its own.
+They are forks of a server that has done the imports. The imports decide which simulated GPU
+there is, and which hub is asked, so each such environment has a server of its own.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import cache, partial
 from multiprocessing import forkserver, get_context
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Self
 from unittest import mock
@@ -25,8 +26,9 @@ from unittest import mock
 from thinwire.cli import main
 
 CONTEXT = get_context("forkserver")
-CONTEXT.set_forkserver_preload(["tests.preloaded"])
 _SIMULATOR = Path(__file__).with_name("fake_gpu")
+#: The beginnings of the environment variables that are read on import, such as the hub's address.
+_READ_BY_IMPORTS = ("FAKE_GPU", "HF_")
 
 
 def with_device(kind: str, memory: float = 16e9) -> dict[str, str]:
@@ -39,16 +41,27 @@ def with_device(kind: str, memory: float = 16e9) -> dict[str, str]:
     }
 
 
-def _devices_of(environment: Mapping[str, str]) -> tuple[str, str]:
-    return environment.get("FAKE_GPU", ""), environment.get("FAKE_GPU_COUNT", "1")
+def start(process: BaseProcess, environment: Mapping[str, str]) -> None:
+    """Start a process of ``CONTEXT`` from the server whose imports have seen this environment."""
+    variables = {
+        name: value for name, value in environment.items() if name.startswith(_READ_BY_IMPORTS)
+    }
+    variables.pop("FAKE_GPU_BYTES", None)  # which each fork sets for itself
+    server = _server(frozenset(variables.items()))
+    with mock.patch.object(forkserver, "connect_to_new_process", server.connect_to_new_process):
+        process.start()
 
 
 @cache
-def _server(kind: str, count: str) -> forkserver.ForkServer:
-    """Return the running server for machines with other devices than this process has."""
+def _server(variables: frozenset[tuple[str, str]]) -> forkserver.ForkServer:
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(_READ_BY_IMPORTS)
+    }
+    environment |= dict(variables)
+    environment["PYTHONPATH"] = os.pathsep.join([str(_SIMULATOR), *sys.path])
     server = forkserver.ForkServer()
     server.set_forkserver_preload(["tests.preloaded"])
-    with mock.patch.dict(os.environ, with_device(kind or "cpu"), FAKE_GPU_COUNT=count):
+    with mock.patch.dict(os.environ, environment, clear=True):
         server.ensure_running()
     return server
 
@@ -77,11 +90,7 @@ class Fork:
         self._process = CONTEXT.Process(
             target=_be, args=(run, folder, environment, *streams), daemon=True
         )
-        connect = forkserver.connect_to_new_process
-        if _devices_of(environment) != _devices_of(os.environ):
-            connect = _server(*_devices_of(environment)).connect_to_new_process
-        with mock.patch.object(forkserver, "connect_to_new_process", connect):
-            self._process.start()
+        start(self._process, environment)
         assert self._process.pid is not None
         self.pid = self._process.pid
 

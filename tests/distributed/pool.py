@@ -181,7 +181,10 @@ class _Worker:
         context = get_context("spawn") if env else forks.CONTEXT
         self.process = context.Process(target=serve, args=(theirs, stacks), daemon=True)
         with theirs, mock.patch.dict(os.environ, env):
-            self.process.start()
+            if env:
+                self.process.start()
+            else:
+                forks.start(self.process, os.environ)
 
     @property
     def pid(self) -> int:

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from tests import forks
 from tests.distributed.pool import Pool, WorkerError
 
 
@@ -157,3 +158,15 @@ def test_nothing_runs_after_close() -> None:
         started = pool.run(start_a_process, world_size=1) + pool.pids
         assert all(map(is_running, started))
     assert not any(map(is_running, started))
+
+
+def hub_address():
+    from huggingface_hub import constants
+
+    print(constants.ENDPOINT)
+
+
+@pytest.mark.long
+def test_a_fork_asks_the_hub_that_its_environment_names(tmp_path):
+    with forks.Fork(hub_address, tmp_path, {"HF_ENDPOINT": "http://127.0.0.1:9"}) as fork:
+        assert fork.communicate(100)[0] == "http://127.0.0.1:9\n"
