@@ -1,0 +1,132 @@
+"""The seconds and the bytes that the planner predicts for a run, by arithmetic."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from thinwire.plan.candidates import OFF, Candidate, Fixed
+from thinwire.plan.search import Search
+from thinwire.plan.sites import Site, Sites
+from thinwire.plan.work import BlockWork, MachineCosts, Timing, Work
+from thinwire.planning import doctor
+from thinwire.planning.simulation import Edge, Host, Message, Network, Route
+from thinwire.tasks.base import Activations
+from thinwire.tasks.batches import Extent
+
+#: Four blocks have a million parameters together, and each puts out 2,048 values for a sample.
+BLOCK = BlockWork(250_000, 1_000_000, (64, 32), lambda load: Activations(10, 10, 10))
+WORK = Work([BLOCK] * 4, batch=9, steps=10, first_steps=3)
+TIMES = [Timing(fixed=(1, 2), sample=(10, 20), update=5)] * 4
+DELTA = ("delta(int4)", "int4")
+FIRST, CHANGE = 2144, 1120  # bytes of 2,048 values in int8 and int4
+
+#: Each of three replicas computes three samples in four blocks, and updates those.
+REPLICA_S = 4 * (3 + 3 * 30) + 4 * 5
+#: Each sends two thirds of its float32 gradient to be summed, and as much of the sums.
+REPLICA_BYTES = 2 * (2 / 3) * 4e6
+#: The only micro-batch passes all blocks, and then both stages update two blocks.
+PIPELINE_S = 4 * (3 + 9 * 30) + 2 * 5
+
+
+@pytest.fixture(autouse=True)
+def known_coding_costs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace the measurement of codecs, whose times differ from run to run."""
+    cost = doctor.CodingCost(Edge(Message(CHANGE, 0.5, 0.25), Message(CHANGE, 2, 1)), overhead=7)
+    monkeypatch.setattr(doctor, "coding", lambda *_: cost)
+
+
+def replicas(every: int | None = None) -> Candidate:
+    """Three replicas, of which one receives 1 Mbit/s. The farthest two are 3 seconds apart."""
+    machines = [Site("a", 4e6, 8e6), Site("b", 2e6, 1e6), Site("c", 5e6, 5e6)]
+    sites = Sites(machines, [[0, 1, 3], [1, 0, 2], [3, 2, 0]]).having(times=TIMES)
+    fixed = Fixed(microbatches=1, replicas=3, every=every)
+    ways = Search(WORK, sites, [OFF], "raw", fixed).ways()
+    (found,) = (way for way in ways if way.every == (every or 1))
+    return found
+
+
+def pipeline(plan: tuple[str, str], work: Work = WORK) -> Candidate:
+    """Two stages. Activations travel at 8,000 bit/s, and gradients at 2,000 bit/s."""
+    machines = [Site("first", up=8000), Site("last", up=2000)]
+    sites = Sites(machines, [[0, 0], [0, 0]]).having(times=TIMES)
+    fixed = Fixed(microbatches=1, schedule="GPipe", replicas=1, starter=True)
+    ways = Search(work, sites, [plan], fixed=fixed).ways()
+    (found,) = (way for way in ways if way.cuts)
+    return found
+
+
+def test_replicas_wait_for_the_slowest_link_and_twice_for_the_longest_latency() -> None:
+    waiting = replicas().step - REPLICA_S
+    assert waiting == pytest.approx(8 * REPLICA_BYTES / 1e6 + 2 * 3, rel=1e-3)
+
+
+def test_local_steps_share_the_time_of_one_exchange() -> None:
+    waiting = replicas(every=7).step - REPLICA_S
+    assert waiting == pytest.approx((8 * REPLICA_BYTES / 1e6 + 2 * 3) / 7, rel=1e-3)
+
+
+@pytest.mark.parametrize(("every", "exchanges"), [(None, 10), (5, 2)])
+def test_the_traffic_of_a_run_counts_each_replica_in_each_exchange(
+    every: int | None, exchanges: int
+) -> None:
+    assert replicas(every).nbytes == pytest.approx(exchanges * 3 * REPLICA_BYTES, rel=1e-3)
+
+
+def test_the_waiting_of_a_step_is_divided_into_bandwidth_and_latency() -> None:
+    sending = 8 * REPLICA_BYTES / 1e6
+    step = REPLICA_S + sending + 6
+    found = replicas()
+    shares = found.bytes_share, found.latency_share
+    assert shares == pytest.approx((sending / step, 6 / step), rel=1e-3)
+
+
+def test_an_uncompressed_pipeline_sends_float32_at_the_bandwidth_of_each_direction() -> None:
+    bits = 9 * 2048 * 32
+    assert pipeline(OFF).step == pytest.approx(PIPELINE_S + bits / 8000 + bits / 2000)
+
+
+@pytest.mark.parametrize(("steps", "first", "later"), [(10, 3, 7), (2, 2, 0)])
+def test_only_the_steps_of_the_first_epoch_send_whole_activations(
+    steps: int, first: int, later: int
+) -> None:
+    of_a_row = first * (FIRST + CHANGE) + later * (CHANGE + CHANGE)
+    assert pipeline(DELTA, replace(WORK, steps=steps)).nbytes == pytest.approx(9 * of_a_row)
+
+
+def test_a_run_takes_longer_by_the_larger_messages_of_its_first_epoch() -> None:
+    found = pipeline(DELTA)
+    longer = 8 * 9 * (FIRST - CHANGE) / 8000
+    assert found.seconds == pytest.approx(10 * found.step + 3 * longer)
+
+
+def test_coding_costs_grow_with_the_rows_and_leave_out_the_padding() -> None:
+    costs = MachineCosts(replace(WORK, extent=Extent(valid=0.75)))
+    edge = costs.edge(DELTA, cut=2, rows=4, first=False)
+    assert edge == Edge(Message(3 * CHANGE, 1.5, 0.75), Message(3 * CHANGE, 6, 3))
+
+
+def test_a_cut_sends_the_output_of_the_block_before_it() -> None:
+    work = replace(WORK, blocks=[BLOCK, BLOCK._replace(shape=(5, 7)), BLOCK])
+    edge = MachineCosts(work).edge(OFF, cut=2, rows=3, first=False)
+    assert edge.forward.nbytes == 3 * 5 * 7 * 4
+
+
+def test_no_compressed_gradient_is_sent_to_frozen_blocks() -> None:
+    work = replace(WORK, blocks=[BLOCK._replace(has_gradients=False), BLOCK])
+    assert MachineCosts(work).edge(DELTA, cut=1, rows=3, first=False).backward == Message(0)
+
+
+def test_a_tied_matrix_counts_once_among_the_parameters() -> None:
+    assert replace(WORK, ties=[(30, 7)]).parameters == 1_000_000 - 210
+
+
+def test_a_host_has_the_bandwidth_of_its_fastest_connection_in_each_direction() -> None:
+    network = Network.of_links(3, [(0, 1, Route(0.1, 10, 70)), (1, 2, Route(0.2, 30, 50))])
+    assert network.hosts == [Host(up=10, down=70), Host(up=70, down=50), Host(up=50, down=30)]
+
+
+def test_a_direction_counts_as_slowed_by_the_other_only_below_70_percent() -> None:
+    route = Route(0.1, there=100, back=200, there_busy=71, back_busy=139)
+    assert Network.of_links(2, [(0, 1, route)]).busy == {(1, 0): 139}

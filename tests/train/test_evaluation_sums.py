@@ -1,0 +1,63 @@
+"""How an evaluation shares samples and adds up batches, with a pipeline whose results are known."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from thinwire.tasks.pretrained.samples import Samples
+from thinwire.tasks.pretrained.tokens import joined
+from thinwire.train.evaluation import evaluate
+
+#: Eleven samples, whose labels are their numbers.
+SAMPLES = Samples(joined([[5]] * 11), context=1, pad=0, labels=torch.arange(11))
+
+
+def scored(*inputs, target, **options):
+    """The loss of a sample is its label, and the multiples of 5 are classified correctly."""
+    labels = [label for label in target.tolist() if label >= 0]
+    correct = [label for label in labels if label % 5 == 0]
+    return SimpleNamespace(
+        loss_sum=sum(labels), tokens=len(labels), correct=len(correct), counts=()
+    )
+
+
+def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
+    """Return the run of one replica. ``others`` are the sums that the other replicas report."""
+    run = Mock(slices=None, sized=lambda batch, samples: batch)
+    run.config.configure_mock(shares=shares, microbatches_of=lambda shard: 2)
+    run.config.data.own = own
+    run.config.parallel.is_tolerant = is_tolerant
+    run.place.shard = shard
+    run.pipeline.eval = scored
+    run.replicas.gather = lambda sums: [sums, *others]
+    return run
+
+
+def test_a_short_last_batch_counts_by_its_samples():
+    found = evaluate(replica(shares=[5]), SAMPLES, codec=False)
+    assert (found.loss, found.accuracy) == pytest.approx((55 / 11, 3 / 11))
+
+
+@pytest.mark.parametrize(
+    ("shard", "taken"), [(0, [0, 1, 7, 8]), (1, [2, 3, 4, 9, 10]), (2, [5, 6])]
+)
+def test_replicas_take_the_samples_in_turn_by_their_shares(shard, taken):
+    found = evaluate(replica([2, 3, 2], shard), SAMPLES, codec=False)
+    assert found.loss == pytest.approx(sum(taken) / len(taken))
+
+
+def test_replicas_with_their_own_data_count_by_their_samples():
+    found = evaluate(replica([2, 3], others=[[45, 2, 1]], own=True), SAMPLES, codec=False)
+    assert (found.loss, found.accuracy) == pytest.approx(((55 + 45) / 13, (3 + 1) / 13))
+
+
+def test_a_replica_that_got_no_samples_changes_no_accuracy():
+    found = evaluate(replica([11, 3], others=[[0.0, 0]]), SAMPLES, codec=False)
+    assert found.accuracy == pytest.approx(3 / 11)
+
+
+def test_a_replica_evaluates_all_samples_alone_if_others_may_be_lost():
+    run = replica([2, 3], others=[[45, 2, 1]], is_tolerant=True)
+    assert evaluate(run, SAMPLES, codec=False).loss == pytest.approx(55 / 11)

@@ -1,0 +1,20 @@
+"""The settings of local steps reach the exchange between replicas."""
+
+import pytest
+
+from thinwire.commands.arguments import read_arguments
+from thinwire.train.replicas import exchange_of
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ((), (0.7, 0.9)),  # the values of DiLoCo
+        (("--parallel.outer-lr=0.3",), (0.3, 0.9)),
+        (("--parallel.outer-momentum=0",), (0.7, 0)),
+    ],
+)
+def test_a_given_setting_of_the_outer_optimizer_replaces_only_its_own_default(options, expected):
+    local = ["--parallel.data=2", "--parallel.sync-every=7", "--gradients=raw"]
+    exchange = exchange_of(read_arguments([*local, *options]))
+    assert (exchange.lr, exchange.momentum) == expected
