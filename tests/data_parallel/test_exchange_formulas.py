@@ -319,9 +319,9 @@ def test_three_replicas_of_sparseloco_select_again_from_the_mean():
 
 def test_sidco_resumes_with_the_thresholds_that_it_has_adapted():
     spec = "sidco:0.05,fit=e,stages=1"
-    inputs = normal((41, 101), steps=12, ranks=2)
+    inputs = normal((129, 131), steps=8, ranks=2)  # Smaller tensors have no threshold.
     whole = run(spec, inputs, resume_at=None)
-    assert torch.equal(run(spec, inputs, resume_at=7).results, whole.results)
+    assert torch.equal(run(spec, inputs, resume_at=6).results, whole.results)
 
 
 @pytest.mark.parametrize(("margin", "chosen"), [(-0.002, "ef(topk:0.1)"), (0.002, "ef(topk:0.2)")])
