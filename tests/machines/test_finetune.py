@@ -108,10 +108,12 @@ def layout(run):
 
 def test_a_model_that_fits_each_machine_trains_as_replicas(tmp_path):
     with Cluster(tmp_path) as cluster:
-        # Long chats make a step cost far more than the exchange, however busy the cores are.
-        prepare(cluster, longest=800, num_hidden_layers=2, hidden_size=64, intermediate_size=256)
-        cluster.completes(*typed(cluster, [*FINETUNE, "--train.batch=16"], 1e9, 1e9))
-        assert layout(cluster.run) == (2, 2, 1), cluster.shown()
+        # The choice must not depend on how busy the cores are. A single block allows no pipeline,
+        # which would be nearly as fast, and long chats make a step cost far more than the exchange.
+        prepare(cluster, longest=800, num_hidden_layers=1, hidden_size=64, intermediate_size=512)
+        first, second = typed(cluster, [*FINETUNE, "--train.batch=16"], 1e9, 1e9)
+        cluster.completes(first, second)
+        assert layout(cluster.run) == (2, 2, 1), first.out.read_text()
     assert_peft_reads_the_trained_model(cluster.run)
 
 
