@@ -275,6 +275,14 @@ def test_powergossip_moves_neighbours_by_a_projection_of_their_difference():
         assert_close(found, expected)
 
 
+def test_powergossip_goes_on_mixing_after_a_step_with_equal_models():
+    inputs = normal(MATRIX)
+    inputs[0] = inputs[0, 0].clone()
+    results, _, _ = run("powergossip:ring", inputs)
+    for models, found in zip(inputs[1:], results[1:], strict=True):
+        assert found.var(0).sum() < 0.99 * models.var(0).sum()
+
+
 def test_powergossip_mixes_vectors_as_plain_gossip_does():
     for models, found in steps_of("powergossip:0-1/1-2,gamma=0.7", normal(VECTOR)):
         assert_close(found, models + 0.7 * (PATH @ models - models))

@@ -26,7 +26,12 @@ from thinwire.data_parallel.exchanges.coding import (
 )
 from thinwire.data_parallel.exchanges.graph import check_gossip, fitting, neighbours, unreached
 from thinwire.data_parallel.exchanges.peers import Peers
-from thinwire.data_parallel.exchanges.power_iteration import orthonormal, product, random_factor
+from thinwire.data_parallel.exchanges.power_iteration import (
+    orthonormal,
+    product,
+    random_factor,
+    revived,
+)
 from thinwire.data_parallel.exchanges.requantized import EXACT
 from thinwire.errors import SpecError
 from thinwire.spec import register
@@ -114,7 +119,11 @@ class PowerGossipAveraging(Averaging):
             else t.to(self.dtype, copy=True).view(m.shape)
             for t, m in zip(tensors, self.members, strict=True)
         ]  # fmt: skip
-        bases = {key: orthonormal(pair[side]) for key, pair in self._factors.items()}
+        # Equal models leave a factor of zeros, from which no later difference could be found.
+        bases = {
+            (partner, index): orthonormal(revived(pair[side], self.members[index].number))
+            for (partner, index), pair in self._factors.items()
+        }
         mine = {partner: self._seen(x, bases, partner, side) for partner in self._weights}
         most = {
             partner: _RAW.max_nbytes(values.shape, self.dtype) for partner, values in mine.items()
