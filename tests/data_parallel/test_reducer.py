@@ -58,6 +58,13 @@ def after_steps(kind, steps, rank, transport):
     return replicas.values(model)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("kind", KINDS)
+def test_replicas_stay_the_same_well_past_every_warm_up(kind):
+    steps = 60 if kind == KINDS[0] else 16
+    assert replicas.same(together(partial(after_steps, kind, steps), ranks=3))
+
+
 @pytest.mark.parametrize(
     ("kind", "world"),
     [
