@@ -90,7 +90,7 @@ SUITES = {
     ),
     "bitsandbytes": Suite(
         "quantized weights beside bitsandbytes",
-        "tests/models/test_dequantizing.py",
+        "tests/models/test_dequantizing.py tests/models/test_bitsandbytes_kernel.py",
         needs="build/bitsandbytes/installed",
         environment=_path("src", "build/bitsandbytes") | {"HF_HUB_OFFLINE": "1"},
         is_light=True,

@@ -30,6 +30,19 @@ def test_a_layer_is_small_and_computes_with_its_rounded_weight(form, error, shar
     )
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_a_gradient_in_half_precision_errs_as_one_product_does(dtype, monkeypatch):
+    monkeypatch.setattr(quantized, "_WIDENED", 1024)  # so that there are 32 parts
+    torch.manual_seed(0)
+    layer, x = nn.Linear(64, 256), torch.randn(8, 64).to(dtype).requires_grad_()
+    quantized.quantize(layer, torch.randn(256, 64), "nf4")
+    outer, weight = torch.randn(8, 256).to(dtype), layer.weight.to(dtype)
+    with torch.autocast("cpu", dtype):
+        (found,) = torch.autograd.grad(layer(x), x, outer)
+    exact = outer.double() @ weight.double()
+    assert (found - exact).norm() <= 1.01 * (exact.to(dtype) - exact).norm()
+
+
 @pytest.mark.parametrize("name", ["LlamaForCausalLM", "GPT2LMHeadModel"])
 def test_quantized_stages_answer_nearly_as_the_model(name, tmp_path):
     folder, ids = saved.save(tmp_path, name), families.tokens(2)

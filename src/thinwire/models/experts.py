@@ -2,6 +2,7 @@
 
 transformers holds a projection of all experts in one parameter of three dimensions. Here each
 expert's matrix becomes a ``QuantizedLinear``, which is dequantized only while it is multiplied.
+A CPU multiplies expert by expert, and an accelerator many at once.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ import copy
 import functools
 import itertools
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.quantized import quantize
+from thinwire.models._batched_experts import Batches
+from thinwire.models.quantized import empty_parts, quantize
 from thinwire.models.stored_weights import plain_name, tied_names
 
 _IMPLEMENTATION = "thinwire_quantized"  # the name in transformers' ExpertsInterface
@@ -45,15 +47,32 @@ class QuantizedExperts(nn.ModuleList):
         parts: Mapping[str, Tensor] | None = None,
     ) -> None:
         super().__init__(nn.Linear(1, 1, bias=False, device="meta") for _ in weight)
-        for expert, (layer, matrix) in enumerate(zip(self, weight, strict=True)):
+        matrices = weight.mT if is_transposed else weight
+        # The layers' buffers are views of these, from which one kernel gathers many experts.
+        self._stacks = empty_parts(matrices.shape, form, str(device))
+        for expert, (layer, matrix) in enumerate(zip(self, matrices, strict=True)):
             own = parts and {name: stack[expert] for name, stack in parts.items()}
-            quantize(layer, matrix.T if is_transposed else matrix, form, device, own)
+            quantize(layer, matrix, form, "cpu", own)
+            for name, stack in self._stacks.items():
+                setattr(layer, name, stack[expert].copy_(getattr(layer, name)))
         self.shape, self.is_transposed = weight.shape, is_transposed
         #: The active adapters, each as [experts, inputs, rank] and [experts, rank, outputs].
         self.adapters: list[tuple[Tensor, Tensor]] = []
 
+    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
+        """Move or convert the stacks, as ``to`` asks, so that the buffers remain their views."""
+        self._stacks = {name: fn(stack) for name, stack in self._stacks.items()}
+        for name, stack in self._stacks.items():
+            for expert, layer in enumerate(self):
+                setattr(layer, name, stack[expert])
+        return self
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, inputs: Sequence[Tensor]) -> Tensor:
         """Project each expert's ``inputs`` [tokens, features], and concatenate the results."""
+        if not inputs[0].is_cpu:
+            batches = Batches([len(x) for x in inputs], inputs[0].device)
+            return batches.project(torch.cat([*inputs]), self._stacks, self.adapters)
         dtype, outputs = inputs[0].dtype, []
         adapters = [(a.to(dtype).unbind(), b.to(dtype).unbind()) for a, b in self.adapters]
         for expert, (layer, x) in enumerate(zip(self, inputs, strict=True)):
@@ -87,9 +106,15 @@ def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tenso
     others = torch.arange(1, len(experts.down_proj), device=chosen.device)
     starts = torch.searchsorted(chosen, others).tolist()  # the layer's only wait for the device
     counts = [end - start for start, end in itertools.pairwise([0, *starts, len(chosen)])]
+    batches = None if chosen.is_cpu else Batches(counts, chosen.device)
 
     def projected(name: str, x: Tensor) -> Tensor:
-        y: Tensor = getattr(experts, name)(x.split(counts))
+        projection = getattr(experts, name)
+        y: Tensor
+        if batches is None:
+            y = projection(x.split(counts))
+        else:
+            y = batches.project(x, projection._stacks, projection.adapters)
         if experts.has_bias:
             y = y + getattr(experts, f"{name}_bias").to(y.dtype).index_select(0, chosen)
         return y

@@ -1,7 +1,7 @@
 """The frozen embedding and head of a quantized model, stored in bfloat16.
 
-Under bfloat16 autocast they compute in that type. Otherwise they compute in float32, for which the
-head is widened some rows at a time.
+Under bfloat16 autocast they compute in that type. Otherwise they compute in float32, or the head in
+float16 under that autocast, for which it is converted a slice at a time.
 """
 
 from __future__ import annotations
@@ -13,7 +13,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.models._widening import autocast_input
 from thinwire.models.quantized import by_rows, scratch
+
+_VALUES_A_SLICE = 1 << 25  # on an accelerator; a whole head would take gigabytes in float32
+_ALIGNED_ROWS = 64  # the tiles of cuBLAS
 
 
 def vocabulary_matrices(model: Any) -> set[str]:
@@ -74,4 +78,26 @@ class NarrowLinear(nn.Linear):
             return functional.linear(x, self.weight, self.bias)
         if not x.numel():  # A chunked head gets no positions in the stage's forward pass.
             return x.new_empty(*x.shape[:-1], self.out_features, dtype=torch.float32)
-        return by_rows(x.float(), self)
+        if x.is_cpu or x.is_meta:
+            return by_rows(x.float(), self)
+        x = autocast_input(x.float())
+        y: Tensor = _SlicedProduct.apply(x, self.weight)  # type: ignore[no-untyped-call]
+        return y if self.bias is None else y + self.bias.to(y.dtype)
+
+
+class _SlicedProduct(torch.autograd.Function):
+    """Each pass slices its own outputs, so that no rounded parts are summed."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
+        ctx.weight = weight
+        return _by_slices(x, weight)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return _by_slices(gradient, ctx.weight.T), None
+
+
+def _by_slices(x: Tensor, weight: Tensor) -> Tensor:
+    count = _ALIGNED_ROWS * max(1, _VALUES_A_SLICE // weight.shape[1] // _ALIGNED_ROWS)
+    return torch.cat([functional.linear(x, rows.to(x.dtype)) for rows in weight.split(count)], -1)

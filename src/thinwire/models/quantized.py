@@ -1,6 +1,7 @@
 """Frozen linear layers in eight bits, or in QLoRA's NormalFloat of four (arXiv 2305.14314).
 
-A weight is wide only while it is multiplied, some rows at a time, in the backward pass too.
+A weight is wide only while it is multiplied, in the backward pass too. A CPU widens as many rows at
+a time as its cache holds, and an accelerator widens the whole matrix.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ import functools
 import re
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from statistics import NormalDist
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from thinwire.models._widening import autocast_input, nf4_levels, widen
 from thinwire.models.shrinking.layers import is_transposed
 from thinwire.native import nibbles
 
@@ -26,15 +27,6 @@ _CODED, _WIDENED = 1 << 16, 1 << 22  # values at a time
 # Columns with the largest weights meet activations thousands of times the usual ones. Rounding them
 # too triples what SmolLM2-360M diverges by in int8.
 _COLUMNS_AN_OUTLIER = 320
-_OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
-
-
-@functools.cache
-def nf4_levels() -> Tensor:
-    """Return the 16 levels from -1 to 1: quantiles of a normal distribution, 0 among them."""
-    steps = [k / 7 for k in range(-7, 0)] + [k / 8 for k in range(9)]
-    levels = [NormalDist().inv_cdf(0.5 + (_OUTERMOST - 0.5) * step) for step in steps]
-    return torch.tensor([level / levels[-1] for level in levels], dtype=torch.float32)
 
 
 @functools.cache
@@ -92,7 +84,25 @@ class QuantizedLinear(nn.Module):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
-        return by_rows(x, self)
+        if x.is_cpu or x.is_meta:
+            return by_rows(x, self)
+        y: Tensor = _WholeProduct.apply(autocast_input(x), self)  # type: ignore[no-untyped-call]
+        return y if self.bias is None else y + self.bias.to(y.dtype)
+
+    def _widened(self, dtype: torch.dtype) -> Tensor:
+        wide = widen(self.codes, self.scales, self.columns, self.outliers, dtype)
+        return wide[:, : self.in_features]
+
+
+class _WholeProduct(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, layer: QuantizedLinear) -> Tensor:
+        ctx.layer = layer
+        return functional.linear(x, layer._widened(x.dtype))
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        return gradient @ ctx.layer._widened(gradient.dtype), None
 
 
 def by_rows(x: Tensor, layer: Any) -> Tensor:
@@ -109,12 +119,21 @@ class _Product(torch.autograd.Function):
         return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, None]:
-        total, first = None, 0
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        # Parts in half precision would each be rounded. One product rounds only their sum.
+        summed = torch.promote_types(gradient.dtype, torch.float32)
+        total = None
+        first = 0
         for rows in ctx.layer.rows():
-            part = gradient[..., first : first + len(rows)] @ rows.to(gradient.dtype)
-            total, first = part if total is None else total.add_(part), first + len(rows)
-        return total, None
+            weight = rows.to(gradient.dtype)
+            if len(rows) == gradient.shape[-1]:
+                return gradient @ weight, None
+            with torch.autocast("cpu", enabled=False):
+                part = gradient[..., first : first + len(rows)].to(summed) @ weight.to(summed)
+            total = part if total is None else total.add_(part)
+            first += len(rows)
+        assert total is not None
+        return total.to(gradient.dtype), None
 
 
 def quantize(

@@ -1,0 +1,198 @@
+"""Multiplies the tokens of many quantized experts at once on an accelerator.
+
+The experts that have tokens are sorted by their counts. As many as ``experts_at_once`` allows are
+widened together. Among these, experts with similar counts form a batch, whose tokens are padded to
+one length for ``torch.bmm``. Neither widened weights nor padded tokens are kept for the backward
+pass.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from thinwire import devices
+from thinwire.models._widening import autocast_input, widen
+
+_VALUES_AT_ONCE = 1 << 26  # 134 MB in bfloat16, or 21 of Qwen3-30B-A3B's gate and up projections
+# A padded batch has at most so many rows for each token, and so many more for each expert. A few
+# rows cost little beside the widening of a matrix.
+_ROWS_A_TOKEN = 1.25
+_SPARE_ROWS = 16
+_ALIGNED_ROWS = 8  # cuBLAS is fastest for multiples of 16 bytes.
+
+
+def experts_at_once(shape: Sequence[int]) -> int:
+    """Return how many matrices of a projection of ``shape``, [experts, …], are widened together."""
+    return min(shape[0], max(1, _VALUES_AT_ONCE // math.prod(shape[1:])))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Batch:
+    """Experts whose tokens are padded to one length.
+
+    Attributes:
+        start: The place of the first one among the sorted experts.
+        stop: The place after the last one.
+        sources: The token of each padded row, [experts, length]. Padding repeats a token.
+        targets: The same, but padding has the index after the last token.
+    """
+
+    start: int
+    stop: int
+    sources: Tensor
+    targets: Tensor
+
+    def within(self, start: int, stop: int) -> _Batch:
+        """Return the part of this batch between two places."""
+        start = max(start, self.start)
+        stop = min(stop, self.stop)
+        own = slice(start - self.start, stop - self.start)
+        return _Batch(start, stop, self.sources[own], self.targets[own])
+
+    def padded(self, x: Tensor) -> Tensor:
+        """Return this batch's rows of ``x`` [tokens, features] as [experts, length, features]."""
+        return x.index_select(0, self.sources.flatten()).view(*self.sources.shape, -1)
+
+
+def _padded_length(count: int) -> int:
+    return count + -count % _ALIGNED_ROWS
+
+
+def _borders(counts: Sequence[int]) -> list[int]:
+    """Return where the batches of these descending counts start, and where the last one stops."""
+    borders = [0]
+    room = 0.0  # the rows of padding that the current batch may still have
+    for place, count in enumerate(counts):
+        allowed = _ROWS_A_TOKEN * count + _SPARE_ROWS
+        room += allowed - _padded_length(counts[borders[-1]])
+        if room < 0:
+            borders.append(place)
+            room = allowed - _padded_length(count)
+    return [*borders, len(counts)]
+
+
+class Batches:
+    """The batches of tokens that are sorted by expert, of which each expert has ``counts``."""
+
+    def __init__(self, counts: Sequence[int], device: torch.device) -> None:
+        sizes = np.array(counts, dtype=np.int64)
+        ends = sizes.cumsum()
+        experts = np.argsort(-sizes, kind="stable")[: np.count_nonzero(sizes)]
+        spans = list(itertools.pairwise(_borders(sizes[experts].tolist())))
+        arrays = [experts]
+        for start, stop in spans:
+            own = experts[start:stop, None]
+            rows = ends[own] - sizes[own] + np.arange(_padded_length(counts[experts[start]]))
+            sources = np.minimum(rows, ends[own] - 1)
+            targets = np.where(rows < ends[own], rows, ends[-1])
+            arrays.append(np.stack([sources, targets]))
+        joined = devices.upload(torch.from_numpy(np.concatenate(arrays, axis=None)), device)
+        self._experts, *parts = joined.split([array.size for array in arrays])
+        self._batches = [
+            _Batch(start, stop, *part.view(2, stop - start, -1))
+            for (start, stop), part in zip(spans, parts, strict=True)
+        ]
+
+    def project(
+        self, x: Tensor, stacks: Mapping[str, Tensor], adapters: Sequence[tuple[Tensor, Tensor]]
+    ) -> Tensor:
+        """Project ``x`` [tokens, inputs] to [tokens, outputs].
+
+        Args:
+            x: The tokens, sorted by expert.
+            stacks: The stacked buffers of the experts' ``QuantizedLinear`` layers.
+            adapters: Each as [experts, inputs, rank] and [experts, rank, outputs].
+        """
+        x = autocast_input(x)
+        factors = []
+        if adapters:
+            # Several adapters add up to one whose rank is the sum of theirs.
+            a = torch.cat([a for a, _ in adapters], 2)
+            b = torch.cat([b for _, b in adapters], 1)
+            factors = [factor.to(x.dtype).index_select(0, self._experts) for factor in (a, b)]
+        y: Tensor = _Projection.apply(self, stacks, x, *factors)  # type: ignore[no-untyped-call]
+        return y
+
+    def multiply(
+        self,
+        x: Tensor,
+        stacks: Mapping[str, Tensor],
+        width: int,
+        product: Callable[[_Batch, Tensor, Tensor], Tensor],
+    ) -> Tensor:
+        """Return [tokens, width], from ``product(batch, padded x, weights)`` of each batch."""
+        result = x.new_empty(len(x) + 1, width)  # The last row takes the results of the padding.
+        step = experts_at_once((len(stacks["codes"]), _values_of_one(stacks)))
+        for start in range(0, len(self._experts), step):
+            stop = start + step
+            chosen = self._experts[start:stop]
+            wide = widen(**{n: s.index_select(0, chosen) for n, s in stacks.items()}, dtype=x.dtype)
+            for whole in self._batches:
+                if whole.start < stop and start < whole.stop:
+                    batch = whole.within(start, stop)
+                    own = slice(batch.start - start, batch.stop - start)
+                    y = product(batch, batch.padded(x), wide[own])
+                    result.index_copy_(0, batch.targets.flatten(), y.flatten(0, 1))
+                    del y
+            del wide  # Otherwise it would still exist while the next experts are widened.
+        return result[:-1]
+
+
+def _values_of_one(stacks: Mapping[str, Tensor]) -> int:
+    """Return the size of one expert's widened matrix."""
+    codes = stacks["codes"]
+    return math.prod(codes.shape[1:]) * (2 if codes.dtype == torch.uint8 else 1)
+
+
+class _Projection(torch.autograd.Function):
+    """Computes ``x @ weight.T + x @ a @ b`` for each expert; the two factors may be absent."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, batches: Batches, stacks: Mapping[str, Tensor], x: Tensor, *factors: Tensor
+    ) -> Tensor:
+        ctx.batches = batches
+        ctx.stacks = stacks
+        ctx.inputs = x.shape[1]
+        if factors:
+            ctx.save_for_backward(x, *factors)
+
+        def product(batch: _Batch, padded: Tensor, weights: Tensor) -> Tensor:
+            y = torch.bmm(padded, weights[..., : ctx.inputs].mT)
+            if factors:
+                a, b = (factor[batch.start : batch.stop] for factor in factors)
+                y.baddbmm_(torch.bmm(padded, a), b)
+            return y
+
+        return batches.multiply(x, stacks, stacks["codes"].shape[1], product)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        saved = ctx.saved_tensors
+        of_a, of_b = [], []
+
+        def product(batch: _Batch, padded: Tensor, weights: Tensor) -> Tensor:
+            of_x = torch.bmm(padded, weights[..., : ctx.inputs])
+            if saved:
+                x = batch.padded(saved[0])
+                a, b = (factor[batch.start : batch.stop] for factor in saved[1:])
+                # A token that is repeated as padding must count only once.
+                padded.masked_fill_(batch.targets[..., None] == len(gradient), 0)
+                of_inner = torch.bmm(padded, b.mT)
+                of_a.append(torch.bmm(x.mT, of_inner))
+                of_b.append(torch.bmm(torch.bmm(x, a).mT, padded))
+                of_x.baddbmm_(of_inner, a.mT)
+            return of_x
+
+        of_tokens = ctx.batches.multiply(gradient, ctx.stacks, ctx.inputs, product)
+        of_factors = [torch.cat(of_a), torch.cat(of_b)] if saved else []
+        return None, None, of_tokens, *of_factors

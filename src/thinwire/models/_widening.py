@@ -1,0 +1,140 @@
+"""Widens whole quantized matrices on an accelerator, straight to the dtype of the product.
+
+The values are those of the CPU's float32, rounded once. There are two exceptions for NF4. In
+float16, plain torch rounds the subnormal values twice. The levels of bitsandbytes differ from ours
+in the seventh digit, which does not show in bfloat16.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import logging
+from statistics import NormalDist
+
+import torch
+from torch import Tensor
+
+from thinwire import devices
+
+_LOG = logging.getLogger(__name__)
+_OUTERMOST = 1 - (1 / 30 + 1 / 32) / 2  # the quantile of the largest level
+_MANTISSA = 0x7F  # these bits of a bfloat16
+_LEVEL_ERROR = 1e-6  # relative; bitsandbytes has computed its levels in float32
+
+
+@functools.cache
+def nf4_levels() -> Tensor:
+    """Return the 16 levels from -1 to 1: quantiles of a normal distribution, 0 among them."""
+    steps = [k / 7 for k in range(-7, 0)] + [k / 8 for k in range(9)]
+    levels = [NormalDist().inv_cdf(0.5 + (_OUTERMOST - 0.5) * step) for step in steps]
+    return torch.tensor([level / levels[-1] for level in levels], dtype=torch.float32)
+
+
+def autocast_input(x: Tensor) -> Tensor:
+    """Return ``x`` in the dtype in which a linear layer would multiply it."""
+    kind = x.device.type
+    if torch.is_autocast_enabled(kind) and x.dtype != torch.float64:
+        return x.to(torch.get_autocast_dtype(kind))
+    return x
+
+
+def widen(
+    codes: Tensor, scales: Tensor, columns: Tensor, outliers: Tensor, dtype: torch.dtype
+) -> Tensor:
+    """Return the matrix of a ``QuantizedLinear``'s buffers, or the matrices of a stack of them.
+
+    The result is [..., outputs, inputs], where the inputs are padded to whole groups.
+    """
+    if dtype == torch.float64:
+        return widen(codes, scales, columns, outliers, torch.float32).double()
+    if codes.dtype == torch.int8:
+        # The kernel multiplies in float32, and rounds as it writes.
+        wide = torch.mul(codes, scales.float(), out=torch.empty_like(codes, dtype=dtype))
+    elif _has_bitsandbytes(codes.device, dtype):
+        wide = _by_bitsandbytes(codes, scales, dtype)
+    else:
+        wide = _by_table(codes, scales, dtype)
+    wide = wide.view(*codes.shape[:-2], -1)
+    if not columns.numel():
+        return wide
+    if wide.dim() == 2:
+        return wide.index_copy_(1, columns, outliers.to(dtype))
+    # Each matrix of a stack has its own columns.
+    row_starts = torch.arange(0, wide.numel(), wide.shape[-1], device=wide.device)
+    places = row_starts.view(len(wide), -1, 1) + columns[:, None]
+    wide.view(-1).index_copy_(0, places.flatten(), outliers.flatten().to(dtype))
+    return wide
+
+
+def _mantissas() -> Tensor:
+    """Return all values of bfloat16 from 1 to below 2, as float32 [128, 1, 1]."""
+    return 1 + torch.arange(_MANTISSA + 1, dtype=torch.float32).view(-1, 1, 1) / (_MANTISSA + 1)
+
+
+def _products() -> Tensor:
+    """Return the two levels of each byte times each mantissa, float32 [128, 256, 2]."""
+    return _mantissas() * torch.cartesian_prod(nf4_levels(), nf4_levels())
+
+
+@functools.cache
+def _table(device: torch.device, dtype: torch.dtype) -> Tensor:
+    """Return ``_products`` with each pair as one integer, which one lookup fetches."""
+    pair = torch.int64 if dtype == torch.float32 else torch.int32
+    return devices.upload(_products().to(dtype).view(pair).flatten(), device)
+
+
+def _by_table(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+    # Rounded levels times scales would be rounded twice, and float32 levels take a third more
+    # traffic. So the table holds the products with a scale's mantissa, and its exponent is exact.
+    bits = scales.bfloat16().view(torch.int16)
+    places = torch.empty_like(codes, dtype=torch.int32)
+    torch.add(codes, bits & _MANTISSA, alpha=256, out=places)
+    pairs = _table(codes.device, dtype).index_select(0, places.flatten())
+    powers = (bits & ~_MANTISSA).view(torch.bfloat16)
+    return pairs.view(dtype).view(*codes.shape[:-1], -1).mul_(powers)
+
+
+def _by_bitsandbytes(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+    functional = importlib.import_module("bitsandbytes.functional")
+    group = 2 * codes.shape[-1]
+    state = functional.QuantState(
+        absmax=scales.flatten().float(),
+        shape=torch.Size([scales.numel(), group]),
+        dtype=dtype,
+        blocksize=group,
+        quant_type="nf4",
+    )
+    wide: Tensor = functional.dequantize_4bit(codes.view(-1, 1), state)
+    return wide
+
+
+@functools.cache
+def _has_bitsandbytes(device: torch.device, dtype: torch.dtype) -> bool:
+    """Return whether bitsandbytes has a kernel for this device that gives our values."""
+    if device.type != "cuda":
+        return False  # For groups of 32 on MPS, it runs torch operators that are slower than ours.
+    try:
+        _check_bitsandbytes(device, dtype)
+    except Exception as error:  # noqa: BLE001  A broken installation can raise anything.
+        _LOG.warning(
+            "note: NF4 is dequantized to %s on %s by torch operators; a working bitsandbytes would "
+            "be faster (pip install 'bitsandbytes>=0.50'). %s: %s",
+            dtype,
+            device,
+            type(error).__name__,
+            str(error).strip().partition("\n")[0],
+        )
+        return False
+    return True
+
+
+def _check_bitsandbytes(device: torch.device, dtype: torch.dtype) -> None:
+    """Raise ValueError unless bitsandbytes gives our values for each byte and each mantissa."""
+    codes = torch.arange(256).to(torch.uint8).view(16, 16).repeat(_MANTISSA + 1, 1, 1)
+    scales = _mantissas().expand(-1, 16, 1).bfloat16()
+    found = _by_bitsandbytes(codes.to(device), scales.to(device), dtype).cpu().view(-1)
+    ends = [(_products().view(-1) * (1 + e)).to(dtype) for e in (-_LEVEL_ERROR, _LEVEL_ERROR)]
+    is_within = (torch.minimum(*ends) <= found) & (found <= torch.maximum(*ends))
+    if found.dtype != dtype or not is_within.all():
+        raise ValueError("its dequantize_4bit gives other values than thinwire")

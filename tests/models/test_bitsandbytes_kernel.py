@@ -1,0 +1,50 @@
+"""The NF4 kernel of bitsandbytes on our codes, and the fallback where it does not work."""
+
+import sys
+import types
+
+import pytest
+import torch
+from torch import nn
+
+from thinwire.models import _widening, quantized
+
+CPU = torch.device("cpu")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
+def test_bitsandbytes_passes_the_check_and_gives_the_weight(dtype, monkeypatch):
+    pytest.importorskip("bitsandbytes")
+    _widening._check_bitsandbytes(CPU, dtype)
+    monkeypatch.setattr(_widening, "_has_bitsandbytes", lambda *_: True)
+    torch.manual_seed(0)
+    layer = nn.Linear(650, 70)
+    quantized.quantize(layer, torch.randn(70, 650), "nf4")
+    errors = {torch.bfloat16: 0, torch.float16: 2**-10, torch.float32: 1e-6}
+    expected = layer.weight.to(dtype)
+    torch.testing.assert_close(layer._widened(dtype), expected, atol=0, rtol=errors[dtype])
+
+
+def fake_bitsandbytes(levels):
+    """Return a module like ``bitsandbytes.functional``, which counts its calls."""
+
+    def dequantize_4bit(codes, state):
+        module.calls += 1
+        nibbles = torch.cat([codes >> 4, codes & 15], 1).long()
+        values = levels.to(codes.device)[nibbles].view(state.shape)
+        return (values * state.absmax[:, None]).to(state.dtype)
+
+    module = types.SimpleNamespace(
+        QuantState=types.SimpleNamespace, dequantize_4bit=dequantize_4bit, calls=0
+    )
+    return module
+
+
+def test_a_cpu_does_not_ask_bitsandbytes(monkeypatch, caplog):
+    module = fake_bitsandbytes(quantized.nf4_levels())
+    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", module)
+    layer = nn.Linear(64, 8)
+    quantized.quantize(layer, torch.randn(8, 64), "nf4")
+    layer(torch.randn(2, 64, requires_grad=True)).sum().backward()
+    assert (module.calls, caplog.text) == (0, "")
