@@ -115,10 +115,12 @@ def train(base, run, stages, *options):
     words = [
         *(f"--model.path={base}", f"--data.validation={base.parent / 'held.jsonl'}"),
         *("--link.transport=memory", f"--pipeline.stages={stages}", "--link.rate=none"),
-        *("--forward=raw", "--backward=raw", "--pipeline.microbatches=1", "--steps=1"),
+        *("--forward=raw", "--backward=raw", "--steps=1"),
         *("--train.optimizer=sgd(momentum=0)", "--train.lr=1", "--train.weight_decay=0"),
         *("--train.clip=0", f"--train.batch={ROWS}", *options),
     ]
+    if not any("microbatch-tokens" in option for option in options):
+        words.append("--pipeline.microbatches=1")
     with process_group():
         assert runs.run(0, 1, words, str(run)).how == "complete"
     lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
@@ -188,6 +190,17 @@ def test_a_step_on_all_weights_is_that_of_trl(name, stages, checkpoints, tmp_pat
     merged = exported(tmp_path / "run", "hf")
     assert json.loads((merged / "config.json").read_text())["architectures"] == [name]
     assert_same_step(read(merged, name), expected, read(base, name))
+
+
+@pytest.mark.parametrize("name", LANGUAGE)
+def test_micro_batches_by_tokens_take_the_step_of_trl(name, checkpoints, tmp_path):
+    base = checkpoints(name)
+    expected, loss, _ = fully_tuned(base, name)
+    options = "--pipeline.microbatch-tokens=200", "--train.recompute-above=20"
+    step = train_on_chats(base, tmp_path / "run", 2, "--data.pack=false", *options)
+    assert step["loss"] == pytest.approx(loss, abs=1e-4)
+    if "aux_loss" not in step:  # That depends on the micro-batches, in TRL too.
+        assert_same_step(read(exported(tmp_path / "run", "hf"), name), expected, read(base, name))
 
 
 @stage_counts

@@ -22,7 +22,7 @@ from tests.distributed import runs
 from tests.distributed.setup import Stage, batch, boundary
 from tests.distributed.test_pretrained import options as llama_on_chats
 from thinwire import devices, golden
-from thinwire.pipeline.link import LinkSender
+from thinwire.pipeline.link import LinkReceiver, LinkSender
 from thinwire.train.build import build
 from thinwire.train.place import RankPlace
 from thinwire.train.step import take_step
@@ -254,3 +254,24 @@ def test_unequal_rows_are_coded_on_the_device_without_index_tensors(spec):
     with sys.modules["fake_gpu"].counted() as counts:
         codec.decode(codec.encode(x, lengths=lengths), x.shape, x.dtype, lengths=lengths)
     assert counts.bytes["to_device"] < 0.05 * x.nbytes, counts.sites
+
+
+def decoding_threads(rank, size, device):
+    """Return the names of the threads in which a step's messages are decoded."""
+    _, pipeline = pipeline_on(rank, size, device, ("int8", "int8"))
+    names = []
+    decoded = LinkReceiver._decoded
+
+    def noted(link, *arguments):
+        names.append(threading.current_thread().name)
+        return decoded(link, *arguments)
+
+    with mock.patch.object(LinkReceiver, "_decoded", noted):
+        step(pipeline, 0)
+    pipeline.close()
+    return names
+
+
+def test_messages_after_the_first_are_decoded_beside_the_computing_thread(pool):
+    for names in pool.run(decoding_threads, KIND, world_size=2):
+        assert names[1:] == ["thinwire-receiver"] * (MICROBATCHES - 1)

@@ -15,3 +15,12 @@ def test_a_tied_model_trains_as_in_a_single_process(pool, tmp_path, batch, stage
     pool.run(run, words, str(tmp_path / "run"), world_size=2)
     assert losses(tmp_path / "run") == pytest.approx(as_a_whole(words, 3)[0], abs=1e-5)
     assert pool.run(scored, ["--nproc=2"], str(tmp_path / "run"), world_size=2)[0][0]["step"] == 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("batch", "is_idle"), [(1, True), (8, False)])
+def test_a_run_says_if_its_batch_leaves_the_pipeline_idle(pool, tmp_path, batch, is_idle):
+    words = options(tmp_path, f"--train.batch={batch}", f"--pipeline.microbatches={batch}")
+    words += ["--steps=1", "--pipeline.stages=2"]
+    shown = pool.run(run, words, str(tmp_path / "run"), world_size=2)[0].shown
+    assert ("idle for about 50 % of the time" in " ".join(shown.split())) == is_idle

@@ -119,7 +119,6 @@ def test_adapters_alone_are_trained_saved_and_exported(pool: Pool, tmp_path: Pat
     assert stopped[0].how == "stopped"
     pool.run(run, [], str(cut), resumed=True, world_size=2)
     assert_equal_runs(whole, cut)
-    assert losses(whole)[-1] < losses(whole)[0]
     kept = load_file(next(whole.glob("rank-0/step-*")) / "model.safetensors")
     assert kept
     assert all("lora_" in name for name in kept)
@@ -138,6 +137,15 @@ def test_adapters_alone_are_trained_saved_and_exported(pool: Pool, tmp_path: Pat
     x = torch.arange(5, 17)[None]
     assert torch.allclose(adapted(x).logits, merged(x).logits, atol=1e-5)
     assert not torch.allclose(plain(x).logits, merged(x).logits, atol=1e-5)
+    # The steps have different samples, so only a loss on all of them shows that the model learns.
+    task = task_of(config)
+    samples = task.split(config, task.load(config)).training
+    batch = samples.batch(torch.arange(len(samples)))
+    before, after = (
+        torch.nn.functional.cross_entropy(model(batch.inputs).logits.mT, batch.target)
+        for model in (plain, adapted)
+    )
+    assert after < before
 
 
 def continued(rank: int, world_size: int, words: list[str]) -> dict[str, Any] | str:

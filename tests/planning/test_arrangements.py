@@ -12,7 +12,8 @@ from thinwire.plan.candidates import OFF, Candidate, Fixed, Layout
 from thinwire.plan.search import EXACT, Search
 from thinwire.plan.sites import Site, Sites
 from thinwire.plan.work import BlockWork, Timing, Work
-from thinwire.tasks.base import Activations
+from thinwire.tasks.base import Activations, Load
+from thinwire.tasks.batches import Extent
 
 #: Each of four blocks has 100 parameters, and keeps 1,000 bytes of a sample.
 BLOCK = BlockWork(100, 400, (8,), lambda load: Activations(1000 * load.rows, 10, 50))
@@ -98,3 +99,50 @@ def test_a_run_says_where_its_blocks_are_and_what_the_alternatives_would_take() 
     assert "a pipeline over fast and slow, with 3 and 1 blocks" in said
     assert "about 30 s a step (one machine: 45 s; replicas: no fit)" in said
     assert "the slowest link has 5.0 Mbit/s" in said
+
+
+def text_work(**changes: object) -> Work:
+    """Return eight blocks for texts of 1,000 tokens, of which each keeps a byte or a tenth."""
+
+    def activations(load: Load) -> Activations:
+        return Activations(load.rows * load.positions * (0.1 if load.recomputes else 1))
+
+    extent = Extent(1000, 1000, lengths=(1000,))
+    work = Work([BlockWork(0, 0, (1000, 8), activations)] * 8, 8, 10, 10, extent=extent, state=0)
+    flags = dict.fromkeys(("can_recompute", "by_tokens", "packs", "recomputes_by_size"), True)
+    return replace(work, **flags | changes)
+
+
+def pipeline_on(*machines: Site, work: Work, fixed: Fixed = Fixed()) -> Candidate:  # noqa: B008
+    sites = [replace(machine, times=[Timing((0, 0), (1, 1))] * 8) for machine in machines]
+    search = Search(work, network(*sites), [("raw", "raw")], fixed=fixed._replace(replicas=1))
+    return next(way for way in search.ways() if len(way.layout.order) == len(machines))
+
+
+def test_each_device_checkpoints_no_more_than_its_memory_forces() -> None:
+    machines = replace(SLOW, memory=6000), replace(SLOW, name="other", memory=4000)
+    best = pipeline_on(*machines, work=text_work(), fixed=Fixed(ahead=1))
+    assert best.cuts == (4,)
+    # The first stage holds two micro-batches in four blocks: 8 * (k + 0.1 * (1000 - k)) <= 6000.
+    assert best.kept == (pytest.approx(722, abs=32), 1000)
+    assert best.settings["train.recompute_above"] == f"{best.kept[0]},1000"
+    assert "train.recompute" not in best.settings
+
+
+def test_checkpointing_that_was_asked_for_applies_to_all_blocks() -> None:
+    best = pipeline_on(SLOW, SLOW, work=text_work(), fixed=Fixed(recompute=True))
+    assert best.settings["train.recompute"] is True
+
+
+def test_the_first_stage_gets_more_blocks_if_it_can_work_while_the_last_one_drains() -> None:
+    work = text_work(batch=2)
+    # With a and b seconds a pass, the step takes 4 * a, or 2 * a + 4 * b if that is more.
+    best = pipeline_on(SLOW, SLOW, work=work)
+    assert best.cuts == (5,)
+    assert best.step == pytest.approx(2 * 5 + 4 * 3, rel=0.01)
+
+
+def test_three_machines_take_a_micro_batch_for_each_of_sixteen_samples() -> None:
+    work = text_work(batch=16, by_tokens=False, extent=Extent(1000, 1000))
+    best = pipeline_on(SLOW, SLOW, SLOW, work=work)
+    assert (best.schedule, best.microbatches) == ("Ahead1F1B", 16)

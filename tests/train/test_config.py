@@ -247,7 +247,10 @@ BAD_COMBINATIONS = [
     ),
     (["--pipeline.schedule=ZBV", "--pipeline.microbatches", "2"], "2 micro-batches for 4 stages"),
     (["--pipeline.schedule=1F1B", "--train.batch=1"], "raise --train.batch to 2 or use"),
-    (["--pipeline.schedule=Ahead1F1B", "--pipeline.microbatches=7"], "7 micro-batches in equal"),
+    (
+        ["--pipeline.schedule=Interleaved1F1B", "--pipeline.microbatches=7"],
+        "7 micro-batches in equal",
+    ),
     (["--pipeline.schedule", "1F1B", "--pipeline.stages", "4"], "1F1B runs one stage a process"),
     (["--pipeline.schedule", "ZBV", "--pipeline.stages", "2"], "ZBV needs two stages a process"),
     (["--pipeline.stages", "3"], "pipeline.stages 3 on 2 processes"),

@@ -25,8 +25,8 @@ def scored(*inputs, target, **options):
 
 def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     """Return the run of one replica. ``others`` are the sums that the other replicas report."""
-    run = Mock(slices=None, sized=lambda batch, samples: batch)
-    run.config.configure_mock(shares=shares, microbatches_of=lambda shard: 2)
+    run = Mock(slices=None, _arranged=lambda batch, samples: (batch, None))
+    run.config.configure_mock(shares=shares, microbatches_of=lambda shard: 2, _has_own_widths=False)
     run.config.data.own = own
     run.config.parallel.is_tolerant = is_tolerant
     run.place.shard = shard

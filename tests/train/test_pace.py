@@ -66,7 +66,7 @@ def test_frozen_blocks_are_timed_without_a_backward(monkeypatch):
     stages = Gpt(made).stages(range(2))
     for stage in stages:
         stage.requires_grad_(True)
-    monkeypatch.setattr(step_time, "_timed", lambda *_: 0.01)
+    monkeypatch.setattr(step_time, "_pass_seconds", lambda *_: (0.01, 0.0))
 
     def backwards():
         costs = step_time.stage_costs(made, Gpt(made), stages, torch.device("cpu"))

@@ -341,6 +341,11 @@ def read_settings(
         else spelling.from_text(setting_of[name], value)
         for name, value in given.items()
     }
+    if "pipeline.microbatches" in values and values.get("pipeline.microbatch_tokens"):
+        raise ConfigError(
+            "--pipeline.microbatches sets the number of micro-batches, and "
+            "--pipeline.microbatch-tokens their size; give one of them"
+        )
     if "link.rate" in values:
         values["link.rate"] = Typed(values["link.rate"])
     return path, spelled_out(values), own
@@ -379,6 +384,8 @@ def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
         read = spelling.read_toml(Path(path)) if path else {}
     if "train.epochs" in values:  # else the file's steps would go on replacing them
         read.pop("train.steps", None)
+    if "pipeline.microbatch_tokens" in values:
+        read.pop("pipeline.microbatches", None)
     if "train.warmup" in values:
         read.pop("train.warmup_steps", None)
         read.pop("train.warmup_limit", None)

@@ -15,7 +15,7 @@ from thinwire.launch import packing, preparing
 from thinwire.launch.requests import ARRANGED, ArrangeRequest
 from thinwire.pipeline.single_process import own_group
 from thinwire.plan import fitting, report, survey
-from thinwire.plan.candidates import Candidate, Fixed
+from thinwire.plan.candidates import OFF, Candidate, Fixed
 from thinwire.plan.search import Search
 from thinwire.plan.sites import Sites
 from thinwire.plan.work import MachineCosts
@@ -58,7 +58,8 @@ def arrange(
             return
         is_fixed = bool({"plan.forward", "plan.backward"} & given.keys())
         plans = fitting.plans_of(config, data, found.work, ram, is_fixed)
-        plans = plans if is_fixed else plans[1:]  # torch's own operations pad every batch.
+        if not is_fixed:  # torch's own operations pad every batch.
+            plans = [plan for plan in plans if plan != OFF]
         gradients = None if asked.plan.gradients == BY_REPLICAS else asked.plan.gradients
         costs = MachineCosts(found.work, group)
         search = Search(found.work, sites, plans, gradients, fixed, costs)
@@ -73,7 +74,9 @@ def arrange(
     chosen = {by_name.ALIASES.get(name, name): value for name, value in best.settings.items()}
     chosen.pop("parallel.sync_every", None)  # The user has given it, in one of two ways.
     values = chosen | given | fitting.changes_of(config, found, given)
-    values |= {"pipeline.microbatches": best.microbatches, "pipeline.ahead": best.ahead}
+    values["pipeline.ahead"] = best.ahead
+    if best.tokens is None:
+        values["pipeline.microbatches"] = best.microbatches
     values |= {} if best.cuts else {"pipeline.schedule": BY_MODEL}
     write_json(folder / ARRANGED, _result(values, request, sites, best))
 

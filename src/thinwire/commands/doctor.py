@@ -24,6 +24,7 @@ from thinwire.pipeline.single_process import own_group
 from thinwire.planning import doctor
 from thinwire.settings.config import Config
 from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks._microbatches import extent_of, typical
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
@@ -50,9 +51,10 @@ def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> di
     links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
     task = task_of(config)
-    tokens = task.split(config, data).training.extent(config.replica_batch).usual
-    model = task.model(config, data).shortened(tokens)
-    facts |= {"speed": doctor.speed(place.device), "stages": _measure_stages(config, model, place)}
+    extent = extent_of(config, task.split(config, data).training)
+    config, model = typical(config, task.model(config, data), extent)
+    stages = _measure_stages(config, model, place, extent.trained)
+    facts |= {"speed": doctor.speed(place.device), "stages": stages}
     facts_of_ranks = ranks.gather_json(facts)
     first = facts_of_ranks[0]["time"]
     for rank_facts in facts_of_ranks:
@@ -108,7 +110,9 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
     return [link for links in ranks.gather_json(links_from_here) for link in links]
 
 
-def _measure_stages(config: Config, model: Model, place: RankPlace) -> list[dict[str, Any]]:
+def _measure_stages(
+    config: Config, model: Model, place: RankPlace, trained: float
+) -> list[dict[str, Any]]:
     """Time this rank's stages for one micro-batch."""
     return [
         {
@@ -118,7 +122,7 @@ def _measure_stages(config: Config, model: Model, place: RankPlace) -> list[dict
             "parameters": parameters_of(stage),
             "rows": config.microbatch_rows,
         }
-        for stage, (forward, backward) in stage_times(config, model, place)
+        for stage, (forward, backward) in stage_times(config, model, place, trained)
     ]
 
 

@@ -79,6 +79,7 @@ def describe(folder: Path) -> dict[str, Any]:
         "stages": config.pipeline.stages,
         "processes": config.processes,
         "microbatches": config.pipeline.microbatches,
+        "microbatch_tokens": config.pipeline.microbatch_tokens,
         "transport": config.link.transport,
         "resumable_step": newest[0].manifest["step"] if newest else None,
         "checkpoints": states,
@@ -253,11 +254,14 @@ def _show(document: Mapping[str, Any], screen: Console) -> None:
     line(
         f"progress: step {document['step']:,} of {'?' if steps is None else f'{steps:,}'}, {state}"
     )
+    microbatches = overview._microbatches_text(
+        document["microbatches"], document["microbatch_tokens"]
+    )
     line(
         f"plan: {specs_text(document)}"
         f"{counted(document['replicas'], 'replica')} of {counted(document['stages'], 'stage')} on "
         f"{counted(document['processes'], 'process')}, "
-        f"{document['schedule']}, {counted(document['microbatches'], 'micro-batch')}, "
+        f"{document['schedule']}, {microbatches}, "
         f"{document['transport']}"
     )
     if document["versions"]:

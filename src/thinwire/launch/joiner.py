@@ -108,7 +108,8 @@ class Joiner(Member):
 
     async def _prepare(self) -> None:
         offer = await self._greet()
-        if others := offer["settings"].keys() ^ {entry.name for entry in by_name.settings()}:
+        offered = {*offer["settings"], "pipeline.microbatches"}  # Their size may replace it.
+        if others := offered ^ {entry.name for entry in by_name.settings()}:
             raise ConfigError(
                 f"thinwire here and on {offer['host']} differ in {min(others)}; install the same"
             )

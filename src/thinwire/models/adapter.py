@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from thinwire.models._attention import texts_mask
 from thinwire.models.packing import as_tuple, masks_by_positions, position_ids
 from thinwire.models.shells import HandOn, edited, kept
 
@@ -257,13 +258,16 @@ class Transformer(Adapter):
         ) -> Any:
             (x,) = inputs
             arguments: dict[str, Any] = {name: x}
+            mask = None
             if lengths is not None and lengths.dim() == 2:
+                if stage._tokens_a_pass is not None:
+                    mask = texts_mask(stage.config, x, lengths)
                 arguments["position_ids"], lengths = position_ids(x, lengths), None
             # No valid position attends to the padding behind it. Without a mask a GPU takes its
             # fastest attention kernel, and transformers does not wait for the mask's values.
             if is_causal and not (x.is_cpu or x.is_meta or self.masked):
                 lengths = None
-            arguments["attention_mask"] = self._mask(x, lengths)
+            arguments["attention_mask"] = self._mask(x, lengths) if mask is None else mask
             if cache is not None:
                 # Newer releases of transformers have renamed this argument.
                 takes = inspect.signature(stage.whole_class.forward).parameters

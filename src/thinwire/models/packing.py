@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -23,6 +22,9 @@ _MASKED_BY_POSITIONS = frozenset(
         *("qwen3_moe", "olmoe", "granitemoe", "deepseek_v3", "gemma3", "gemma4", "mistral3"),
     )
 )
+
+#: Rows are padded to one width as long as that makes at most so many positions for each token.
+_MOST_POSITIONS = 1.08
 
 
 def masks_by_positions(model: Any) -> bool:
@@ -46,16 +48,49 @@ def text_by_text(
 
     This works for any model. The outputs are zero at the padding.
     """
-    width, rows = inputs[0].shape[1], []
-    for sizes, *row in zip(lengths.tolist(), *(x.split(1) for x in inputs), strict=True):
+    return _without_padding(lambda texts, _: run(texts), inputs, lengths, 0)
+
+
+def _without_padding(
+    run: Callable[[tuple[Tensor, ...], Tensor | None], Any],
+    inputs: Sequence[Tensor],
+    lengths: Tensor,
+    tokens: int,
+) -> Any:
+    """Run a causal model on the valid positions alone, and lay its outputs out like ``inputs``.
+
+    Args:
+        run: Is called with single rows, and with their ``lengths`` if they have several texts.
+        inputs: Tensors of the shape [rows, positions, …].
+        lengths: The valid positions, [rows] or [rows, texts].
+        tokens: Consecutive texts share a row up to this many tokens.
+    """
+    rows, width = inputs[0].shape[:2]
+    by_row = lengths.reshape(rows, -1).tolist()
+    passes: list[list[int]] = []
+    places: list[Tensor] = []
+    for row, sizes in enumerate(by_row):
         sizes = [size for size in sizes if size] or [1]
-        padding = width - sum(sizes)
-        texts = zip(*(x.split([*sizes, padding], dim=1) for x in row), strict=True)
-        outputs = [as_tuple(run(text)) for text in itertools.islice(texts, len(sizes))]
-        outputs.append(tuple(x.new_zeros(1, padding, *x.shape[2:]) for x in outputs[0]))
-        rows.append([torch.cat(parts, dim=1) for parts in zip(*outputs, strict=True)])
-    packed = rows[0] if len(rows) == 1 else [torch.cat(parts) for parts in zip(*rows, strict=True)]
-    return packed[0] if len(packed) == 1 else tuple(packed)
+        places.append(torch.arange(sum(sizes)) + row * width)
+        for size in sizes:
+            if not passes or sum(passes[-1]) + size > tokens:
+                passes.append([])
+            passes[-1].append(size)
+    valid = devices.upload(torch.cat(places), inputs[0].device)
+    totals = [sum(sizes) for sizes in passes]
+    parts = [x.flatten(0, 1).index_select(0, valid)[None].split(totals, dim=1) for x in inputs]
+    outputs = []
+    for sizes, *part in zip(passes, *parts, strict=True):
+        outputs.append(
+            as_tuple(run(tuple(part), torch.tensor([sizes]) if len(sizes) > 1 else None))
+        )
+    padded = []
+    for pieces in zip(*outputs, strict=True):
+        joined = torch.cat(pieces, dim=1)[0]
+        whole = joined.new_zeros(rows * width, *joined.shape[1:]).index_copy_(0, valid, joined)
+        # Schedules detach what a stage returns, and torch detaches no view.
+        padded.append(whole.unflatten(0, (rows, width)).clone())
+    return padded[0] if len(padded) == 1 else tuple(padded)
 
 
 def as_tuple(output: Any) -> tuple[Tensor, ...]:

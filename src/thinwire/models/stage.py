@@ -15,11 +15,13 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from thinwire import devices
+from thinwire.models._checkpointing import Checkpointing
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.heads import head_of
 from thinwire.models.merging import merge_tokens, prefix_tokens
-from thinwire.models.packing import as_tuple, text_by_text
+from thinwire.models.packing import _MOST_POSITIONS, _without_padding, as_tuple
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
 from thinwire.models.routers import routers_of
@@ -60,6 +62,10 @@ class ModelStage(nn.Module):
     #: Set by ``chunk_head``, for a ``Pipeline``.
     chunked_head: ChunkedHead | None = None
     _merged_tokens = 0
+    #: If it is set, a causal model computes no padding, and packs texts up to so many tokens.
+    _tokens_a_pass: int | None = None
+    #: Chooses the blocks with activation checkpointing, if not all of them have it.
+    _checkpointing: Checkpointing | None = None
     _part: Part
     _names: Mapping[str, str]  # the first name of each parameter that has several
     _shared: frozenset[str]  # the parameters that other stages have too
@@ -89,12 +95,28 @@ class ModelStage(nn.Module):
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._until_head if hidden else functools.partial(self._part.run, self)
-        if lengths is not None and lengths.dim() == 2 and not self._part.packs:
-            return text_by_text(lambda x: run(x, None, None), inputs, lengths)
+        if self._checkpointing is not None:
+            self._checkpointing.choose(inputs[0].shape[:2].numel())
+        if lengths is not None and (tokens := self._shared_tokens(inputs[0], lengths)) is not None:
+            return _without_padding(lambda x, sizes: run(x, sizes, None), inputs, lengths, tokens)
+        if lengths is not None and lengths.dim() == 1 and self._tokens_a_pass is not None:
+            # The models that pack are strictly causal, so no valid position sees the padding.
+            lengths = None if self._part.packs else devices.upload(lengths, inputs[0].device)
         output = run(inputs, lengths, cache)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
         return output
+
+    def _shared_tokens(self, x: Tensor, lengths: Tensor) -> int | None:
+        """Return up to how many tokens the texts of ``x`` share a pass; None runs it as it is."""
+        is_packed = lengths.dim() == 2
+        if is_packed and not self._part.packs:
+            return 0
+        if self._tokens_a_pass is None:
+            return None
+        if x.shape[:2].numel() <= _MOST_POSITIONS * int(lengths.sum()):
+            return None
+        return max(self._tokens_a_pass, x.shape[1]) if self._part.packs else 0
 
     def _until_head(self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any) -> Tensor:
         assert self.chunked_head is not None

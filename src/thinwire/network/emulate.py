@@ -17,6 +17,7 @@ from __future__ import annotations
 import bisect
 import math
 import struct
+import threading
 import time
 
 from thinwire.network.transport import Handle, Message, Transport, TransportError
@@ -65,6 +66,7 @@ class EmulatedTransport(Transport):
         self.rate, self.latency = rate, latency
         self.address, self.size = inner.address, inner.size
         self.in_process = inner.in_process
+        self._waits_in_threads = inner._waits_in_threads
         self.overhead_bytes = inner.overhead_bytes + _STAMP.size
         self.notice_bytes = inner.notice_bytes
         self.headroom = inner.headroom + _STAMP.size
@@ -95,7 +97,8 @@ class EmulatedTransport(Transport):
         (start,) = _STAMP.unpack_from(message)
         latency = int(self.latency * 1e9)
         start = max(start, self._posted.pop(handle) + latency) + latency
-        arrival = self._host.downstream.add(start, self._duration(len(message) - _STAMP.size))
+        with self._host.receiving:
+            arrival = self._host.downstream.add(start, self._duration(len(message) - _STAMP.size))
         if arrival > limit:
             time.sleep(max(limit - time.monotonic_ns(), 0) * 1e-9)
             raise TransportError(
@@ -146,6 +149,7 @@ class _Host:
     def __init__(self) -> None:
         self.upstream_busy = 0
         self.downstream = _Intervals()
+        self.receiving = threading.Lock()
         self._upstream_free = 0
 
     def send(self, duration: int) -> int:

@@ -128,11 +128,12 @@ class Agreement:
     def _step_plan(self, header: dict[str, Any], context: Mapping[str, Tensor] | None) -> StepPlan:
         """Return the plan that follows from a header."""
         ids, lengths, known = header["ids"], header["lengths"], header["known"]
-        count, texts = self._limits.microbatches, header.get("texts", ())
+        shapes = header.get("shapes") or _even_shapes(header["rows"], self._limits.microbatches)
+        batch_widths = header["positions_of"] or [header["seq_len"]]
         return StepPlan(
             self.step,
             header["train"],
-            split_rows(header["rows"], ids, lengths, count, known, context, texts),
+            _split(shapes, batch_widths, ids, lengths, known, context, header.get("texts", ())),
             header["seq_len"],
             header["codec"],
             self._limits.seed,
@@ -256,6 +257,7 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "next": None if following is None else keys_of(following),
         "lengths": None if lengths is None else row_lengths(lengths).tolist(),
         **({"texts": texts} if (texts := _texts(request)) else {}),
+        **({"shapes": [list(shape) for shape in request.shapes]} if request.shapes else {}),
         "known": known,
         "loss_scale": request.loss_scale,
         "dense": bool(request.dense),
@@ -289,20 +291,50 @@ def split_rows(
     texts: Sequence[Sequence[int]] = (),
 ) -> tuple[MicroBatch, ...]:
     """Return the micro-batches into which torch splits a batch (like ``torch.tensor_split``)."""
-    base, extra = divmod(rows, n_microbatches)
-    microbatches, start = [], 0
-    for k in range(n_microbatches):
-        size = base + (k < extra)
-        cut = slice(start, start + size)
+    return _split(_even_shapes(rows, n_microbatches), (), ids, lengths, known, context, texts)
+
+
+def _even_shapes(rows: int, n_microbatches: int) -> list[list[int]]:
+    """Return the rows of each micro-batch, as shapes without widths of their own."""
+    least, extra = divmod(rows, n_microbatches)
+    return [[least + 1 if k < extra else least] for k in range(n_microbatches)]
+
+
+def _split(
+    shapes: Sequence[Sequence[int]],
+    batch_widths: Sequence[int | None],
+    ids: list[int] | None,
+    lengths: list[int] | None,
+    known: str | None,
+    context: Mapping[str, Tensor] | None,
+    texts: Sequence[Sequence[int]],
+) -> tuple[MicroBatch, ...]:
+    """Return the micro-batches of these ``shapes``, which take the batch's rows in order."""
+    microbatches = []
+    start = 0
+    for rows, *widths in shapes:
+        cut = slice(start, start + rows)
+        own_context = {
+            name: _narrowed(tensor[cut], batch_widths, widths)
+            for name, tensor in (context or {}).items()
+        }
         microbatches.append(
             MicroBatch(
-                size,
+                rows,
                 None if ids is None else tuple(ids[cut]),
                 None if lengths is None else tuple(lengths[cut]),
                 known is not None and "0" not in known[cut],
-                {name: tensor[cut] for name, tensor in (context or {}).items()},
+                own_context,
                 tuple(map(tuple, texts[cut])),
+                tuple(widths),
             )
         )
-        start += size
+        start += rows
     return tuple(microbatches)
+
+
+def _narrowed(x: Tensor, batch_widths: Sequence[int | None], widths: Sequence[int]) -> Tensor:
+    """Narrow a target or a context like the model's last input, if it has the same positions."""
+    if not widths or x.dim() < 2 or x.shape[1] != batch_widths[-1]:
+        return x
+    return x[:, : widths[-1]].contiguous()

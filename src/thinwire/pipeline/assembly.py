@@ -280,6 +280,8 @@ class Connector:
         back = Direction.BACKWARD if downstream else Direction.FORWARD
         end = EdgeEnd(link(LinkSender, out), link(LinkReceiver, back))
         end.incoming.window = self.window
+        codes_apart = device.type == "cpu" and stage.device.type != "cpu"
+        end.incoming._decodes_ahead = codes_apart and transport._waits_in_threads
         return end
 
     def _name(self, stage: int) -> str:

@@ -158,7 +158,8 @@ def check_microbatches(schedule: str, num_stages: int, ranks: int, n_microbatche
             f"1F1B needs at least as many micro-batches as stages: {n_microbatches} < "
             f"{num_stages}; use more micro-batches, or GPipe"
         )
-    if schedule in ("Interleaved1F1B", "InterleavedZeroBubble", AHEAD):
+    is_interleaved = schedule == AHEAD and num_stages > ranks
+    if is_interleaved or schedule in ("Interleaved1F1B", "InterleavedZeroBubble"):
         rounds = max(1, n_microbatches // ranks)
         if n_microbatches % rounds:
             raise ValueError(

@@ -31,7 +31,7 @@ from thinwire.errors import LinkError, NonFiniteError
 from thinwire.frame import Direction
 from thinwire.network import Transport
 from thinwire.network.sealed.group import transport_of
-from thinwire.pipeline import engine, reports, state
+from thinwire.pipeline import _uneven, engine, reports, state
 from thinwire.pipeline.agreement import Agreement, Limits, check_deadline, check_numbers
 from thinwire.pipeline.assembly import Connector, Setup, compare, group_ranks, rank_names
 from thinwire.pipeline.control import Control
@@ -516,6 +516,7 @@ class Pipeline:
         measure: bool = False,
         context: Mapping[str, Tensor] | None = None,
         count: int | None = None,
+        microbatch_shapes: Sequence[Sequence[int]] | None = None,
     ) -> StepResult:
         """Run the forward and backward passes of one batch (collective).
 
@@ -546,6 +547,12 @@ class Pipeline:
                 ``token`` and ``target``. Each is int64 [rows] or [rows, positions].
             count: The number of valid targets in the batches of all replicas, by which a
                 ``TokenLoss`` is divided. By default, each replica divides by its own number.
+            microbatch_shapes: For each micro-batch, its number of rows and then the number of
+                positions that it takes of each input, such as ``[(3, 40), (1, 700)]``. The
+                micro-batches take the batch's rows in order, and there may be fewer of them than
+                the schedule has. ``target`` and ``context`` are narrowed like the last input. Only
+                the rank of the first stage needs them, and no edge may be ``off``. By default, the
+                rows are split evenly and keep the width of the batch.
 
         Returns:
             A ``StepResult`` with the loss and the global gradient norm.
@@ -558,7 +565,15 @@ class Pipeline:
         """
         ids = sample_ids, lengths, next_sample_ids
         request = Request(
-            True, inputs, target, *ids, loss_scale, dense=dense, measure=measure, context=context
+            True,
+            inputs,
+            target,
+            *ids,
+            loss_scale,
+            dense=dense,
+            measure=measure,
+            context=context,
+            shapes=microbatch_shapes,
         )
         return self._train(self._planned(request), inputs, target, count)
 
@@ -570,11 +585,11 @@ class Pipeline:
         with self._failures.shared():
             if self._schemes.remembers:
                 self._references.acquire(plan, self._control.gather_result)
-            divisor = self.n_microbatches if self._setup.mean_loss else 1
+            divisor = len(plan.microbatches) if self._setup.mean_loss else 1
             earlier = self._gradients.set_apart(plan.loss_scale is not None or divisor > 1)
             scale = (plan.loss_scale or 1.0) * divisor
             if routers := self._router_loss:
-                routers.begin_step(plan, scale / self.n_microbatches)
+                routers.begin_step(plan, scale / len(plan.microbatches))
             loss = self._total(self._run(plan, inputs, target, count), plan)
             aux_loss = routers.end_step() if routers else None
             sums = loss, self._tokens(target), self._asked_to_stop
@@ -602,6 +617,7 @@ class Pipeline:
         lengths: Tensor | None = None,
         codec: bool = True,
         context: Mapping[str, Tensor] | None = None,
+        microbatch_shapes: Sequence[Sequence[int]] | None = None,
     ) -> EvalResult:
         """Run the forward pass of one batch without gradients (collective).
 
@@ -614,11 +630,21 @@ class Pipeline:
             codec: Whether to compress the activations. If False, exact values are sent.
             context: The tensors to predict from, as in ``step``. Predictions use the tables that
                 were learned in training, and do not update them.
+            microbatch_shapes: The rows and positions of each micro-batch, as in ``step``.
 
         Returns:
             An ``EvalResult``, which is the same on all ranks.
         """
-        request = Request(False, inputs, target, None, lengths, codec=codec, context=context)
+        request = Request(
+            False,
+            inputs,
+            target,
+            None,
+            lengths,
+            codec=codec,
+            context=context,
+            shapes=microbatch_shapes,
+        )
         plan = self._agreement.plan(request)
         modes = [(m, m.training) for s in self.stages for m in s.submod.modules()]
         with self._failures.shared():
@@ -647,7 +673,7 @@ class Pipeline:
         if not self._setup.mean_loss:
             return math.fsum(losses)
         weighted = (loss * plan.weight(number) for number, loss in enumerate(losses))
-        return math.fsum(weighted) / self.n_microbatches
+        return math.fsum(weighted) / len(plan.microbatches)
 
     def _count(self, target: Tensor, count: int | None) -> float:
         """Return the number by which a training step's loss is divided."""
@@ -674,15 +700,23 @@ class Pipeline:
         self._begin(plan)
         losses: list[Tensor] = []
         arguments: dict[str, Any] = {"return_outputs": False}
-        if self._last is not None:
-            arguments |= {"target": _uploaded(target, self._last), "losses": losses}
-        given = [] if self._first is None else [_uploaded(x, self._first) for x in inputs]
+        given = []
+        is_uneven = bool(plan.microbatches[0].widths)
         run = self.schedule.step if plan.train else self.schedule.eval
-        with engine.undivided(self.schedule), self._head_in_loss():
+        with engine.undivided(self.schedule), self._head_in_loss(), contextlib.ExitStack() as stack:
+            if self._first is not None and is_uneven:
+                stack.enter_context(_uneven.inputs_given(self._first, plan, inputs))
+            elif self._first is not None:
+                given = [_uploaded(x, self._first) for x in inputs]
+            if self._last is not None:
+                target = _uploaded(target, self._last)
+                if is_uneven and target is not None and self._loss is not None:
+                    target = stack.enter_context(_uneven.target_given(self.schedule, plan, target))
+                arguments |= {"target": target, "losses": losses}
             run(*given, **arguments)
         for end in self._ends:
             end.outgoing.finish()
-        return devices.numbers(losses)
+        return devices.numbers(losses[: len(plan.microbatches)])
 
     @contextlib.contextmanager
     def _head_in_loss(self) -> Iterator[None]:

@@ -219,7 +219,8 @@ class LinkReferences:
         with self._timed():
             for link, store in self._link_stores:
                 store.acquire(link.own_keys(keys), link.own_keys(plan.next_keys or ()))
-        if self._agrees and self._agreed != keys:
+        # The caller may have put the announced samples into another order.
+        if self._agrees and (self._agreed is None or sorted(self._agreed) != sorted(keys)):
             self._agree(keys, gather([self.keys_digest(keys), None]), gather)
         self._agreed = None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import operator
 import struct
 import sys
 from collections.abc import Mapping, Sequence
@@ -30,6 +31,7 @@ class Request:
     dense: bool = False
     measure: bool = False
     context: Any = None
+    shapes: Any = None
 
 
 def input_error(
@@ -51,7 +53,12 @@ def input_error(
             return f"input {boundary.index} is {_kind_of(x)}; a tensor with values is needed"
     sizes = list(inputs[0].shape)
     rows = sizes[0] if sizes else 0
-    if rows < n_microbatches:
+    if request.shapes is not None:
+        if fixed:
+            return "microbatch_shapes need links of thinwire; use raw for an edge that is off"
+        if error := _shapes_error(request, n_microbatches):
+            return error
+    elif rows < n_microbatches:
         return (
             f"a batch of {rows} rows cannot fill {n_microbatches} micro-batches; "
             "use fewer micro-batches, or leave the rest of the epoch out"
@@ -75,7 +82,40 @@ def input_error(
     if error is None and next_ids is not None and len(next_ids) > max_rows * n_microbatches:
         error = f"{len(next_ids)} next_sample_ids; a step has at most {max_rows * n_microbatches}"
     error = error or _lengths_error(request.lengths, sizes) or _scale_error(request.loss_scale)
+    error = error or _truncation_error(request)
     return error or context_error(request.context, rows)
+
+
+def _shapes_error(request: Request, n_microbatches: int) -> str | None:
+    """Return an error message for ``microbatch_shapes``, or None if they divide the inputs."""
+    shapes = [tuple(shape) for shape in request.shapes]
+    if not 1 <= len(shapes) <= n_microbatches:
+        return f"{len(shapes)} microbatch_shapes; the schedule runs 1 to {n_microbatches}"
+    if any(x.dim() < 2 for x in request.inputs):
+        return "microbatch_shapes need inputs of the shape [rows, positions, ...]"
+    whole = (len(request.inputs[0]), *(x.shape[1] for x in request.inputs))
+    for shape in shapes:
+        are_numbers = len(shape) == len(whole) and all(type(size) is int for size in shape)
+        if not are_numbers or min(shape) < 1 or any(map(operator.gt, shape, whole)):
+            return (
+                f"microbatch_shapes has {shape}; give the rows and the positions of each input, "
+                f"from 1 up to {whole}"
+            )
+    rows = sum(shape[0] for shape in shapes)
+    if rows != whole[0]:
+        return f"microbatch_shapes have {rows} rows in all, but the batch has {whole[0]}"
+    return None
+
+
+def _truncation_error(request: Request) -> str | None:
+    """Return an error message if a micro-batch is narrower than one of its rows."""
+    if request.shapes is None or request.lengths is None:
+        return None
+    parts = row_lengths(request.lengths).split([shape[0] for shape in request.shapes])
+    for lengths, shape in zip(parts, request.shapes, strict=True):
+        if lengths.max() > shape[1]:
+            return f"microbatch_shapes has {tuple(shape)} for a row of {lengths.max()} positions"
+    return None
 
 
 def context_error(context: Any, rows: int | None) -> str | None:

@@ -120,7 +120,10 @@ class PipelineStage(pipelining.PipelineStage):
         #: Set by the pipeline if the module has ``routers``.
         self.router_loss: RouterLoss | None = None
         self._plan = StepPlan(0, False, ())
+        #: The first stage's inputs by micro-batch, if the schedule does not split the batch.
+        self._given: Sequence[tuple[Tensor, ...]] = ()
         self._outputs: dict[int, tuple[Tensor, ...]] = {}  # by micro-batch, until its backward
+        self._backward_passes = 0  # of this step
         self._whole: set[int] = set()  # micro-batches whose weight gradients are done already
 
     def begin_step(self, plan: StepPlan, following: PipelineStage | None) -> None:
@@ -134,10 +137,15 @@ class PipelineStage(pipelining.PipelineStage):
         self._plan = plan
         self.stopwatch.begin_step(plan.train)
         self._outputs.clear()
+        self._backward_passes = 0
         if self.next is not None:
             self.resting = self.next.outgoing.resting
         else:
             self.resting = frozenset() if following is None else following.resting
+
+    def _is_unused(self, chunk: int) -> bool:
+        """Return whether the step has fewer micro-batches than the schedule, and not this one."""
+        return chunk >= len(self._plan.microbatches) > 0
 
     def _is_skipped(self, chunk: int) -> bool:
         """Return whether a micro-batch skips this stage; inputs that torch has received must be
@@ -166,12 +174,16 @@ class PipelineStage(pipelining.PipelineStage):
         return []
 
     def get_fwd_send_ops(self, fwd_chunk_id: int) -> list[Any]:
+        if self._is_unused(fwd_chunk_id):
+            return []
         if self.next is None:
             return self._counted(super().get_fwd_send_ops(fwd_chunk_id), self.activations)
         self.next.outgoing.send(fwd_chunk_id, self._outputs[fwd_chunk_id])
         return []
 
     def get_bwd_send_ops(self, bwd_chunk_id: int) -> list[Any]:
+        if self._is_unused(bwd_chunk_id):
+            return []
         if self.previous is None:
             return self._counted(super().get_bwd_send_ops(bwd_chunk_id), self.gradients)
         if self.has_backward:
@@ -205,6 +217,8 @@ class PipelineStage(pipelining.PipelineStage):
     # over directly, and they take the way through the edge all the same.
 
     def set_local_fwd_input(self, prev_stage_outputs: Any, mb_index: int) -> None:
+        if self._is_unused(mb_index):
+            return
         if self.previous is not None and self.previous.peer is not None:
             self.previous.peer.outgoing.send(mb_index, _tuple(prev_stage_outputs))
         elif not self._is_skipped(
@@ -215,12 +229,12 @@ class PipelineStage(pipelining.PipelineStage):
     def get_local_bwd_output(self, mb_index: int) -> Any:
         if not self.has_backward:
             return ()  # the schedule asks a V's stages in evaluation too, where torch's has none
-        if self._is_skipped(mb_index):
+        if self._is_skipped(mb_index) or self._is_unused(mb_index):
             return (None,) * len(self.inputs)
         return super().get_local_bwd_output(mb_index)  # type: ignore[no-untyped-call]
 
     def set_local_bwd_input(self, next_stage_bwd_outputs: Any, mb_index: int) -> None:
-        if not self.has_backward:
+        if not self.has_backward or self._is_unused(mb_index):
             return
         if self.next is not None and self.next.peer is not None:
             self.next.peer.outgoing.send(mb_index, next_stage_bwd_outputs)
@@ -230,6 +244,10 @@ class PipelineStage(pipelining.PipelineStage):
     # The forward and backward passes, on the received tensors.
 
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+        if self._is_unused(fwd_chunk_id):
+            return ()
+        if self._given:
+            args = (self._given[fwd_chunk_id], *args[1:])
         if self.router_loss is None or not self._plan.train:
             return self._forward(fwd_chunk_id, *args, **kwargs)
         with self.router_loss.forward(self.stage_index, fwd_chunk_id):
@@ -267,21 +285,25 @@ class PipelineStage(pipelining.PipelineStage):
         lengths, texts = microbatch.lengths, microbatch.texts
         if (most := max(map(len, texts), default=0)) > 1:
             return torch.tensor([[*row, *[0] * (most - len(row))] for row in texts])
-        if lengths is None or min(lengths) == self._plan.seq_len:
+        if lengths is None or min(lengths) == self._plan._widths_in(chunk)[0]:
             return None
+        if getattr(self.submod, "_tokens_a_pass", None) is not None:
+            return torch.tensor(lengths)  # It reads them, for which it would wait for a device.
         return devices.upload(torch.tensor(lengths), self.device)
 
     def _placeholders(self, chunk: int) -> tuple[Tensor, ...]:
         """Return placeholders for the outputs of a micro-batch, which nobody reads."""
-        rows = self._plan.microbatches[chunk].rows
+        zero = torch.zeros((), device=self.device)
         outputs = tuple(
-            torch.zeros((), dtype=b.dtype, device=self.device).expand(self._plan.shape(b, rows))
-            for b in self.outputs
+            zero.to(boundary.dtype).expand(self._plan._shape_in(boundary, chunk))
+            for boundary in self.outputs
         )
         self._outputs[chunk] = outputs
         return outputs
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> None:
+        if self._is_unused(bwd_chunk_id):
+            return
         if not self.has_backward:  # evaluation: schedules ask all the same
             self._outputs.pop(bwd_chunk_id, None)
             release_forward(self, bwd_chunk_id)
@@ -289,6 +311,9 @@ class PipelineStage(pipelining.PipelineStage):
         outputs = self._outputs.pop(bwd_chunk_id)
         is_skipped = self._is_skipped(bwd_chunk_id)
         whole = kwargs.get("full_backward", True)
+        self._backward_passes += 1
+        if whole and self._backward_passes == len(self._plan.microbatches):
+            kwargs["last_backward"] = True  # DDP and FSDP reduce their gradients in this one.
         if self.next is not None:
             received = self.next.incoming.receive(bwd_chunk_id)
             # None would leave the gradient of an earlier micro-batch in torch's buffer
@@ -330,6 +355,8 @@ class PipelineStage(pipelining.PipelineStage):
         return inputs and not _uses_a_parameter_twice(outputs)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> None:
+        if self._is_unused(bwd_chunk_id):
+            return
         if bwd_chunk_id in self._whole:
             self._whole.remove(bwd_chunk_id)
             return

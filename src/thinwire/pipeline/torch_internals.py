@@ -6,10 +6,11 @@ release needs changes only here. ``missing`` finds attributes that a release lac
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import typing
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -131,6 +132,15 @@ class OrderedSchedule(schedules.ScheduleLoopedBFS):
 class ReorderedSchedule(schedules.ScheduleInterleaved1F1B):
     """torch's Interleaved1F1B, in an order of our own where each rank has one stage."""
 
+    def __init__(self, stages: list[Any], n_microbatches: int, *args: Any, **kwargs: Any) -> None:
+        if len(stages) > 1:
+            super().__init__(stages, n_microbatches, *args, **kwargs)
+            return
+        # torch insists on equal rounds of micro-batches, which only interleaved stages need.
+        super().__init__(stages, 1, *args, **kwargs)
+        self._n_microbatches = n_microbatches
+        self.reorder()
+
     def order(self, rank: int, ranks: int, microbatches: int) -> Sequence[str]:
         """Return a rank's actions, in the form of ``OrderedSchedule.order``."""
         raise NotImplementedError
@@ -156,6 +166,17 @@ def microbatches_of(schedule: Any) -> int:
 def loss_of(schedule: Any) -> Any:
     """Return the loss function of a schedule object."""
     return schedule._loss_fn
+
+
+@contextlib.contextmanager
+def _with_loss(schedule: Any, loss_fn: Any) -> Iterator[None]:
+    """Replace the loss function of a schedule object inside the block."""
+    before = schedule._loss_fn
+    schedule._loss_fn = loss_fn
+    try:
+        yield
+    finally:
+        schedule._loss_fn = before
 
 
 def run_on(schedule: Any, stages: Sequence[Any]) -> None:

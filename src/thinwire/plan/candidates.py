@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from thinwire.plan.sites import Sites
 from thinwire.planning.placement import TILE_ON_A_V, V
+from thinwire.settings.config import counts_of
 
 OFF = ("off", "off")
 
@@ -35,6 +36,8 @@ class Fixed(NamedTuple):
     Attributes:
         every: The number of local steps between two exchanges of replicas.
         starter: Whether the first machine has the first ranks, as under ``thinwire start``.
+        tokens: The value of ``pipeline.microbatch_tokens``.
+        kept: The least value in ``train.recompute_above``.
     """
 
     microbatches: int | None = None
@@ -45,21 +48,30 @@ class Fixed(NamedTuple):
     replicas: int | None = None
     every: int | None = None
     starter: bool = False
+    tokens: int | None = None
+    kept: int | None = None
 
     @classmethod
     def by(cls, given: Mapping[str, Any], starter: bool = False) -> Fixed:
         """Return what the ``given`` settings fix."""
         microbatches, offload = given.get("pipeline.microbatches"), bool(given.get("train.offload"))
         schedule = given.get("pipeline.schedule", "default")
+        recompute = offload or given.get("train.recompute")
+        kept = None
+        if not recompute and given.get("train.recompute_above"):
+            recompute = True
+            kept = min(counts_of(given["train.recompute_above"], "train.recompute-above"))
         return cls(
             microbatches and microbatches * given.get("train.accumulate", 1),
-            offload or given.get("train.recompute"),
+            recompute,
             offload,
             None if schedule == "default" else schedule,
             given.get("pipeline.ahead"),
             given.get("parallel.data"),
             given.get("parallel.sync_every"),
             starter,
+            given.get("pipeline.microbatch_tokens"),
+            kept,
         )
 
 
@@ -77,6 +89,9 @@ class Candidate:
         step: The seconds of a step; ``seconds`` and ``nbytes`` are those of the whole run.
         bytes_share: The fraction of a step that waits for bandwidth.
         latency_share: The fraction that waits for latency.
+        tokens: The size up to which samples share a micro-batch; without it, their number is fixed.
+        sizes: The tokens of each micro-batch in a typical step, if they have their own widths.
+        kept: With ``recompute``, the size above which each rank checkpoints; without it, all do.
     """
 
     layout: Layout
@@ -95,6 +110,24 @@ class Candidate:
     nbytes: float = 0.0
     bytes_share: float = 0.0
     latency_share: float = 0.0
+    tokens: int | None = None
+    sizes: tuple[int, ...] = ()
+    kept: tuple[int, ...] = ()
+
+    def _kept_tokens(self, rank: int) -> int | None:
+        """Return the same as ``Config._kept_tokens``."""
+        if not self.recompute:
+            return None
+        return self.kept[rank] if self.kept else 0
+
+    def _recomputed(self, rank: int) -> float:
+        """Return the share of its forward passes that a rank computes twice."""
+        kept = self._kept_tokens(rank)
+        if kept is None:
+            return 0.0
+        if not kept:
+            return 1.0
+        return sum(max(0, size - kept) for size in self.sizes) / sum(self.sizes)
 
     @property
     def cuts(self) -> tuple[int, ...]:
@@ -126,7 +159,12 @@ class Candidate:
     def settings(self) -> dict[str, Any]:
         """The options with which a run follows this arrangement, apart from its processes."""
         settings: dict[str, Any] = {"pipeline.microbatches": self.microbatches}
-        settings |= {"train.recompute": True} if self.recompute else {}
+        if self.tokens is not None:
+            settings = {"pipeline.microbatch_tokens": self.tokens}
+        if self.kept:
+            settings["train.recompute_above"] = ",".join(str(max(1, kept)) for kept in self.kept)
+        elif self.recompute:
+            settings["train.recompute"] = True
         if self.cuts:
             settings |= {"pipeline.schedule": self.schedule}
             settings |= {"pipeline.ahead": self.ahead} if self.ahead else {}

@@ -21,7 +21,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.train.threads import idle_threads
 
 #: The given settings that the search does not vary.
-_KEPT = ("train.recompute", "train.offload")
+_KEPT = ("train.recompute", "train.offload", "train.recompute_above")
 
 
 def searched(

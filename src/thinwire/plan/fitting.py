@@ -15,6 +15,7 @@ from thinwire.plan.sites import Sites
 from thinwire.plan.work import Work, in_blocks, work_of
 from thinwire.planning import budgets
 from thinwire.planning.choosing import planned
+from thinwire.report.overview import _microbatches_text
 from thinwire.settings.config import BY_EPOCHS, Config, ConfigError
 from thinwire.tasks.base import Data, Model
 from thinwire.units import bytes_text
@@ -80,7 +81,7 @@ def fitted(config: Config, data: Data, sites: Sites, fixed: Fixed, is_open: bool
         for need, site in zip(needs, names, strict=True)
     ]
     how = [f"{found.config.model.dtype} weights", *["activation checkpointing"] * closest.recompute]
-    how.append(counted(closest.microbatches, "micro-batch"))
+    how.append(_microbatches_text(closest.microbatches, closest.tokens))
     raise ConfigError(
         f"the run does not fit: {bytes_text(closest.missing)} of memory is missing. With "
         f"{listed(how)}, it needs {listed(devices)}. It would fit "
@@ -137,9 +138,11 @@ def plans_of(
         is_fixed: Whether only the schemes of ``config`` are allowed.
     """
     plan, chosen = config.plan, planned(config, data).plan
+    # torch's own operations would pad micro-batches that have their own widths.
+    exact = EXACT[1:] if work.extent.lengths else EXACT
     forward = chosen.forward
     if budgets.bits_of(forward) is not None:
-        return [(forward, chosen.backward)] if is_fixed else [*EXACT, *budgets.PAIRS]
+        return [(forward, chosen.backward)] if is_fixed else [*exact, *budgets.PAIRS]
     forward = tw.default_forward(config.train.epochs) if forward == "off" else forward
     values = work.first_steps * work.batch * math.prod(work.blocks[0].shape)
     values = values * (work.extent.longest or 1) // (work.extent.usual or 1)
@@ -147,7 +150,7 @@ def plans_of(
         forward = tw.default_forward(1)
     own = (plan.forward, plan.forward) if plan.forward == "off" else (forward, chosen.backward)
     return (
-        [own] if is_fixed else [*dict.fromkeys([*EXACT, (forward, "int8"), own, (forward, "int4")])]
+        [own] if is_fixed else [*dict.fromkeys([*exact, (forward, "int8"), own, (forward, "int4")])]
     )
 
 

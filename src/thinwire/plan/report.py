@@ -10,11 +10,12 @@ from rich.markup import escape
 from rich.table import Table
 
 from thinwire.console.screen import say
-from thinwire.console.words import counted, listed, typed
+from thinwire.console.words import listed, typed
 from thinwire.plan.candidates import OFF, Candidate
 from thinwire.plan.search import Search
 from thinwire.plan.sites import Sites
 from thinwire.plan.work import Work
+from thinwire.report.overview import _microbatches_text
 from thinwire.tasks.cuts import span
 from thinwire.units import bytes_text
 
@@ -121,7 +122,9 @@ def choices(
         )
     needs = listed([bytes_text(need.total) for need in search.balancer.needs(best)])
     checkpointing = "activation checkpointing" if best.recompute else "no activation checkpointing"
-    means = listed([weights, counted(best.microbatches, "micro-batch"), checkpointing])
+    if best.kept:
+        checkpointing += f" above {listed([f'{tokens:,}' for tokens in best.kept])} tokens"
+    means = listed([weights, _microbatches_text(best.microbatches, best.tokens), checkpointing])
     lines = [
         f"machines: {machines}",
         f"arrangement: {_layout(search, best)}; {_comparison(search, candidates, best)}",

@@ -31,6 +31,7 @@ _LOCAL_STEPS = 20
 _ALL_ORDERS = 3  # up to this many machines, every order of every subset is tried
 _SIMULATED = 8  # candidates for each number of ranks and replicas
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
+_WORTHWHILE = 1.005  # Another depth or cut has to be so much faster.
 _TOLERANCE = 1.02  # arrangements whose times differ by less count as equally fast
 
 
@@ -83,7 +84,8 @@ class Search:
         for candidates in promising.values():
             candidates.sort(key=self._estimate)
             simulated = map(self._simulated, candidates[:_SIMULATED])
-            ways += self._variants(min(simulated, key=lambda candidate: candidate.seconds))
+            best = min(simulated, key=lambda candidate: candidate.seconds)
+            ways += self._variants(self._with_best_cuts(best))
         return sorted(ways, key=lambda candidate: candidate.seconds)
 
     def chosen(self, candidates: Sequence[Candidate]) -> Candidate:
@@ -181,14 +183,37 @@ class Search:
             for spec, every in exchanges:
                 yield self._with_waits(self._simulated(replace(deep, gradients=spec, every=every)))
 
+    def _with_best_cuts(self, candidate: Candidate) -> Candidate:
+        """Move the cuts block by block, as long as that saves time in a simulation.
+
+        Balanced stages are not always best: a longer first stage works while the others drain.
+        """
+        best = self._deepened(candidate)
+        for cut, direction in itertools.product(range(len(candidate.cuts)), (1, -1)):
+            while True:
+                stops = list(best.stops)
+                stops[cut] += direction
+                if any(first >= stop for first, stop in itertools.pairwise([0, *stops])):
+                    break
+                moved = self.balancer._fitted(replace(best, stops=tuple(stops)))
+                if moved.missing:
+                    break
+                moved = self._simulated(moved)
+                if moved.seconds * _WORTHWHILE > best.seconds:
+                    break
+                best = moved
+        if best.stops == candidate.stops:
+            return candidate
+        return self.balancer._fitted(replace(best, ahead=candidate.ahead))
+
     def _deepened(self, candidate: Candidate) -> Candidate:
         """Let stages run further ahead as long as that fits and saves time."""
         best = self._simulated(candidate)
         for depth in _DEPTHS if candidate.ahead and not self.fixed.ahead else ():
-            deeper = replace(candidate, ahead=depth)
-            if depth >= 2 * candidate.microbatches or self.balancer.missing(deeper):
+            deeper = self.balancer._fitted(replace(candidate, ahead=depth))
+            if depth >= 2 * candidate.microbatches or deeper.missing:
                 break
-            if (deeper := self._simulated(deeper)).seconds * 1.005 > best.seconds:
+            if (deeper := self._simulated(deeper)).seconds * _WORTHWHILE > best.seconds:
                 break
             best = deeper
         return best
@@ -221,9 +246,10 @@ class Search:
         for replica, share in enumerate(candidate.shares):
             count = candidate.microbatches_of(replica)
             stages = [*zip(self._sites_of_stages(candidate, replica), spans, strict=True)]
-            compute = [
-                balancer.compute(k, share / count, x, candidate.recompute) for k, x in stages
-            ]
+            compute = []
+            for site, blocks in stages:
+                recomputed = candidate._recomputed(layout.order.index(site))
+                compute.append(balancer.compute(site, share / count, blocks, recomputed))
             seconds = count * (compute[0].forward + compute[0].backward)
             if candidate.cuts:
                 job = Job(
@@ -241,7 +267,7 @@ class Search:
                     tied=self._tied(candidate),
                     ahead=candidate.ahead,
                 )
-                step = simulate(job)
+                step = simulate(job._with_tokens(candidate.sizes) if candidate.sizes else job)
                 seconds, sent = step.seconds, sent + sum(step.sent)
             times.append(seconds + max(itertools.starmap(balancer.update, stages)))
         waits = [0.0]

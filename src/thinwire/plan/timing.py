@@ -16,18 +16,16 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from thinwire import devices
 from thinwire.console.errors import ConfigError
 from thinwire.console.words import one_line
-from thinwire.models.packing import as_tuple
 from thinwire.plan.work import Timing, Work, example_inputs
 from thinwire.planning import memory
+from thinwire.planning.doctor.compute import _pass_seconds
 from thinwire.settings.config import Config
 from thinwire.tasks import cuts
 from thinwire.tasks.base import Load, Model
-from thinwire.tasks.batches import IGNORED
 from thinwire.train import precision
 from thinwire.train.widening import widening
 
@@ -94,11 +92,16 @@ def _block(
     tried: list[tuple[float, Callable[[], tuple[float, float]]]] = []
     is_large = block.weights > _LARGE / 8 and device.type == "cpu"
     for rows, width in _sizes(work, is_large and model.shortened(_SHORT) is not model):
-        load = Load(rows, work.extent.longest, memory.is_mixed(device, config))
+        load = Load(
+            rows,
+            work.extent.longest,
+            memory.is_mixed(device, config),
+            is_on_cpu=device.type == "cpu",
+        )
         if tried and sum(block.activations(load)) > free:
             break
         inputs = example_inputs(model.shortened(width), index, config.num_stages, rows, device)
-        run = functools.partial(_passes, stage, inputs, work.extent.trained)
+        run = functools.partial(_pass_seconds, stage, inputs, work.extent.trained)
         tried.append((rows * width / usual if usual else rows, run))
         if sum(run()) > _LONG_S and len(tried) > 1:
             break
@@ -126,23 +129,6 @@ def _sizes(work: Work, begins_short: bool) -> Iterator[tuple[int, int]]:
         yield rows, work.extent.usual
         rows *= 4
     yield work.batch, work.extent.usual
-
-
-def _passes(stage: Any, inputs: list[Tensor], trained: float) -> tuple[float, float]:
-    """Return the seconds of a forward and of a backward pass."""
-    device, head = inputs[0].device, getattr(stage, "chunked_head", None)
-    start = time.perf_counter()
-    outputs = as_tuple(stage(*inputs, **{"hidden": True} if head else {}))
-    if head:
-        target = torch.full(outputs[0].shape[:2], IGNORED)
-        target[:, : math.ceil(trained * target.shape[1])] = 0
-        outputs = (head.cross_entropy(outputs[0], target.to(device), IGNORED),)
-    devices.synchronize(device)
-    half = time.perf_counter()
-    if learning := [y for y in outputs if y.requires_grad]:
-        torch.autograd.backward(learning, [torch.ones_like(y) for y in learning])
-        devices.synchronize(device)
-    return half - start, time.perf_counter() - half
 
 
 def _update(optimizer: torch.optim.Optimizer, device: torch.device) -> tuple[float]:

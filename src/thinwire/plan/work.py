@@ -17,7 +17,8 @@ from thinwire.models.metering import measure
 from thinwire.planning import doctor, memory
 from thinwire.planning.choosing import sampler_of
 from thinwire.planning.simulation import Edge, Message
-from thinwire.settings.config import Config, ParallelConfig
+from thinwire.settings.config import KINDS, SEQ2SEQ, Config, ParallelConfig
+from thinwire.tasks._microbatches import extent_of
 from thinwire.tasks.base import Activations, Data, Load, Model
 from thinwire.tasks.batches import Extent
 from thinwire.tasks.registry import task_of
@@ -73,6 +74,9 @@ class Work:
         state: The optimizer's bytes for a parameter.
         least_rows: The minimum number of samples in a micro-batch.
         can_recompute: Whether the model has activation checkpointing.
+        by_tokens: Whether micro-batches are made by their tokens, unless their number is fixed.
+        packs: Whether texts can share a row.
+        recomputes_by_size: Whether activation checkpointing can depend on a micro-batch's tokens.
     """
 
     blocks: Sequence[BlockWork]
@@ -85,6 +89,9 @@ class Work:
     state: float = 8.0
     least_rows: int = 1
     can_recompute: bool = False
+    by_tokens: bool = False
+    packs: bool = False
+    recomputes_by_size: bool = False
 
     @property
     def parameters(self) -> int:
@@ -97,7 +104,7 @@ def in_blocks(config: Config) -> Config:
     pipeline = dataclasses.replace(
         config.pipeline, stages=task_of(config).blocks(config), cuts=None, microbatches=1
     )
-    train = dataclasses.replace(config.train, recompute=False, offload=False)
+    train = dataclasses.replace(config.train, recompute=False, offload=False, recompute_above=None)
     return dataclasses.replace(
         config.draft(), train=train, parallel=ParallelConfig(), pipeline=pipeline
     )
@@ -108,7 +115,7 @@ def work_of(config: Config, data: Data) -> tuple[Work, Model]:
     task, train = task_of(config), config.train
     samples, model = task.split(config, data).training, task.model(config, data)
     epoch = max(sampler_of(config, task, samples).steps_per_epoch, 1)
-    extent = samples.extent(train.batch)
+    extent = extent_of(config, samples)
     blocks = [_block(config, model, index, extent) for index in range(config.num_stages)]
     whole = model.weight_bytes(range(config.num_stages))
     ties = [tie.shape for tie in model.ties]
@@ -123,6 +130,9 @@ def work_of(config: Config, data: Data) -> tuple[Work, Model]:
         memory.state_bytes(config),
         task.least_rows,
         can_recompute=whole is not None,
+        by_tokens=config.pipeline.microbatch_tokens is not None,
+        packs=model._packs,
+        recomputes_by_size=bool(extent.lengths) and KINDS[config.model.kind] != SEQ2SEQ,
     )
     return work, model
 
@@ -188,7 +198,8 @@ class MachineCosts:
         block = self._work.blocks[cut - 1]
         values = rows * math.prod(block.shape)
         if plan[0] == "off":
-            return Edge(Message(4 * values), Message(4 * values), own=False)
+            gradient = Message(4 * values) if block.has_gradients else None
+            return Edge(Message(4 * values), gradient, own=False)
         cost, measured = self._cost(plan)
         forward, backward, scheme = cost.edge.forward, cost.edge.backward, tw.scheme(plan[0])
         if first and scheme.has_first:

@@ -17,6 +17,8 @@ from thinwire.settings.config import (
     BY_EPOCHS,
     BY_FORWARD,
     BY_REPLICAS,
+    KINDS,
+    TEXTS,
     Config,
     PlanConfig,
     ResolvedConfig,
@@ -121,10 +123,12 @@ def may_rest(config: Config, model: Model) -> bool:
 def sampler_of(config: Config, task: Task, training: Samples) -> BatchSampler:
     """Return the sampler for the batches of all replicas of a run."""
     train, parallel = config.train, config.parallel
+    least = [task.least_rows * config.microbatches_of(k) for k in range(parallel.data)]
+    keeps_all = config.data.rules > 4 and KINDS[config.model.kind] in TEXTS
     return BatchSampler(
         len(training),
         train.batch,
-        [task.least_rows * config.microbatches_of(k) for k in range(parallel.data)],
+        0 if keeps_all else least,
         train.seed,
         fixed=train.shuffle == "batches",
         replicas=parallel.data,

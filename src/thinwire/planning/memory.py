@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,9 +16,11 @@ import thinwire as tw
 from thinwire import devices, optimizers
 from thinwire.console.words import listed
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
+from thinwire.planning import _activations
 from thinwire.ranks import gather_json
 from thinwire.resolving.device import precision_on
 from thinwire.settings.config import Config, ConfigError
+from thinwire.tasks._microbatches import extent_of, most_samples
 from thinwire.tasks.base import Activations, Load, Model
 from thinwire.tasks.batches import Extent, Samples
 from thinwire.tasks.memory import physical_memory, resident_memory
@@ -70,26 +73,36 @@ def need_of(
     Samples have ``tokens`` positions, of which the share ``trained`` has a target. Returns None for
     a kind of model that has no estimate.
     """
-    stages, pipeline, train = _stages(config, position), config.pipeline, config.train
+    extent = Extent(tokens, most_trained=trained)
+    return _need(config, model, position, device, extent, replica)
+
+
+def _need(
+    config: Config, model: Model, position: int, device: torch.device, extent: Extent, replica: int
+) -> Need | None:
+    stages, pipeline = _stages(config, position), config.pipeline
     if (sizes := model.weight_bytes(stages)) is None:
         return None
     load = Load(
-        config.rows_of(replica),
-        tokens,
+        1,
+        extent.longest,
         is_mixed(device, config),
-        train.recompute or train.offload,
-        trained,
+        trained=extent.most_trained,
+        is_on_cpu=device.type == "cpu",
     )
-    shape = config.ranks, config.num_stages, config.microbatches_of(replica)
-    found = [
-        (
-            model.activations(stage, load),
-            held_at_once(pipeline.schedule, pipeline.ahead, stage, *shape),
+    samples = most_samples(config, replica)
+    count = samples if pipeline.microbatch_tokens else config.microbatches_of(replica)
+    kept = config._kept_tokens(replica * config.ranks + position)
+    found = []
+    for stage in stages if extent.longest else ():
+        shape = config.ranks, config.num_stages, count
+        held = held_at_once(pipeline.schedule, pipeline.ahead, stage, *shape)
+        rows = _activations.largest_rows(
+            extent, pipeline.microbatch_tokens, config.rows_of(replica), samples, held
         )
-        for stage in stages
-        if tokens
-    ]
-    return combined(*sizes, state_bytes(config), found, device.type, train.offload)
+        of_stage = functools.partial(model.activations, stage)
+        found.append(_activations.in_flight(of_stage, load, rows, kept))
+    return combined(*sizes, state_bytes(config), found, device.type, config.train.offload)
 
 
 def is_mixed(device: torch.device, config: Config) -> bool:
@@ -166,8 +179,8 @@ def _checked(config: Config, model: Model, ranks: Sequence[int], extent: Extent)
     sharing: dict[torch.device, list[int]] = collections.defaultdict(list)
     for local_rank, rank in enumerate(ranks):
         device = devices.choose(config.device, local_rank)
-        place = _position(config, rank), device, extent.longest, _replica(config, rank)
-        if need := need_of(config, model, *place, extent.most_trained):
+        position, replica = _position(config, rank), _replica(config, rank)
+        if need := _need(config, model, position, device, extent, replica):
             needs[rank] = need
             sharing[device].append(rank)
     for device, own in sharing.items():
@@ -220,7 +233,10 @@ def _advice(config: Config, need: Need, capacity: int) -> str:
     if need.total - need.runtime - need.activations < capacity:
         is_deep = pipeline.schedule == AHEAD and pipeline.ahead != 1 and pipeline.microbatches > 2
         options += ["set --pipeline.ahead 1"] * is_deep
-        options += ["raise --pipeline.microbatches"] * (config.microbatch_rows > 1)
+        if pipeline.microbatch_tokens is not None:
+            options.append("lower --pipeline.microbatch-tokens")
+        elif config.microbatch_rows > 1:
+            options.append("raise --pipeline.microbatches")
         options.append("lower --model.context")
     return f"{', '.join(options)}{', or ' * bool(options)}spread the model over more machines"
 
@@ -270,7 +286,7 @@ def announced(
     """
     if model.weight_bytes([]) is None:
         return None
-    need = _checked(config, model, ranks, samples.extent(config.replica_batch))[rank]
+    need = _checked(config, model, ranks, extent_of(config, samples))[rank]
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
     line = _line(config, rank, ranks.index(rank), need)

@@ -47,7 +47,7 @@ def placed(config: Config, data: Data, say: Callable[[str], None]) -> Config:
     if not config.pipeline.is_open or config.train.frozen or config.lora.rank is not None:
         return config  # the embedding is not trained
     names = [V]
-    if config.pipeline.microbatches % config.ranks == 0:
+    if config.pipeline.microbatch_tokens or config.pipeline.microbatches % config.ranks == 0:
         names.append(LOOPED)  # an encoder and its decoder begin in the same process
     options = [_in_two_stages(config, name) for name in names]
     task = task_of(config)

@@ -146,7 +146,7 @@ def _of_steps(count: int, given: Mapping[str, Any], values: Values) -> str:
     batch = max(batch, given.get("pipeline.microbatches", 1), given.get("parallel.data", 1))
     values["train.batch"] = batch
     batch = min(count, given.get("train.batch", batch) * given.get("train.accumulate", 1))
-    epoch = max(1, count // batch)
+    epoch = max(1, -(-count // batch))
     if "train.epochs" not in given:
         epochs = values["train.epochs"] = max(epochs, min(_MOST_EPOCHS, -(-_STEPS // epoch)))
     steps = given.get("train.steps") or epochs * epoch

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -12,7 +11,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire import devices
+from thinwire.planning.doctor.compute import _pass_seconds
 from thinwire.planning.simulation import (
     Compute,
     Edge,
@@ -22,16 +21,19 @@ from thinwire.planning.simulation import (
     Network,
     ReplicaExchange,
     simulate,
+    with_depth,
 )
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
 from thinwire.settings.config import Config
 from thinwire.settings.plans import plan_of
 from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks._microbatches import slots
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 
-_TURNS = 2  # of the forward that is timed; the fastest counts
+_TURNS = 3  # of the forward that is timed; the fastest counts
+_TIMED_TOKENS = 128  # of a longer context, which might not fit into memory
 _NOTHING = Message(0.0)
 
 
@@ -80,14 +82,39 @@ def latencies(config: Config) -> float:
     return simulate(job).seconds + sums * min(config.parallel.tensor - 1, 2)
 
 
+def _busy_share(config: Config, tokens: Sequence[int]) -> float:
+    """Return the share of a step in which equal stages compute, if their links take no time.
+
+    The step has micro-batches of so many ``tokens``.
+    """
+    stages = config.num_stages
+    edges = [Edge(_NOTHING, _NOTHING)] * (stages - 1)
+    job = job_of(config, [Compute(0.5, 0.5)] * stages, edges, _network(config, math.inf, 0.0))
+    job = _uneven(config, job, tokens)
+    if job.ahead is None:
+        job = with_depth(job)
+    return job.microbatches * stages / config.ranks / simulate(job).seconds
+
+
+def _uneven(config: Config, job: Job, tokens: Sequence[int]) -> Job:
+    """Return a job with micro-batches of so many ``tokens``; its costs are those of their mean."""
+    if config.pipeline.microbatch_tokens is not None:
+        count = slots(len(tokens), config.ranks, config.num_stages)
+        job = dataclasses.replace(job, microbatches=count)
+    return job._with_tokens(tokens)
+
+
 def job_of(
     config: Config, compute: Sequence[Compute], edges: Sequence[Edge], network: Network
 ) -> Job:
     """Build the simulated step of one replica."""
+    count = config.pipeline.microbatches
+    if config.pipeline.microbatch_tokens is not None:
+        count = slots(count, config.ranks, config.num_stages)
     return Job(
         config.pipeline.schedule,
         config.ranks,
-        config.pipeline.microbatches,
+        count,
         compute,
         edges,
         network,
@@ -120,28 +147,21 @@ def stage_costs(
     """Estimate the compute time of each stage per micro-batch, from a forward timed on zeros."""
     modes = [(module, module.training) for stage in stages for module in stage.modules()]
     costs = []
+    short = model.shortened(min(_TIMED_TOKENS, model.inputs(1).shape[1]))
+    factor = model.inputs(1).numel() / short.inputs(1).numel()
     with torch.no_grad():
         for stage in stages:
             stage.eval()
-            examples, _ = model.tensors(
+            examples, _ = short.tensors(
                 stage.stage_index, config.num_stages, config.microbatch_rows
             )
             given = [torch.zeros_like(x, device=device) for x in examples]
-            stage(*given)  # once to warm up
-            forward = min(_timed(stage, given) for _ in range(_TURNS))
+            forward = factor * min(_pass_seconds(stage, given)[0] for _ in range(_TURNS))
             # a backward takes twice a forward, where there is something to learn
             costs.append(Compute(forward, 2 * _trained(stage) * forward))
     for module, training in modes:  # one by one: those of frozen blocks may differ
         module.training = training
     return costs
-
-
-def _timed(stage: nn.Module, given: Sequence[torch.Tensor]) -> float:
-    devices.synchronize(given[0].device)
-    start = time.perf_counter()
-    stage(*given)
-    devices.synchronize(given[0].device)
-    return time.perf_counter() - start
 
 
 def _trained(stage: nn.Module) -> float:

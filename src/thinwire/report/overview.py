@@ -19,6 +19,7 @@ from thinwire.console.words import counted, listed, printable, shell_line
 from thinwire.data_parallel.exchanges import SparseLoCo, exchange
 from thinwire.network.sealed.group import SealedGroup
 from thinwire.planning.choosing import may_rest, sampler_of
+from thinwire.planning.step_time import _busy_share
 from thinwire.planning.storage import no_room, remembers, slow_disk
 from thinwire.report.details import shares_text
 from thinwire.report.page import report
@@ -27,12 +28,15 @@ from thinwire.resolving.traffic import tensor_codecs
 from thinwire.settings.config import BY_REPLICAS, CAUSAL, KINDS, Config, ConfigError
 from thinwire.settings.plans import forward_text
 from thinwire.settings.quantities import link_rate, min_bytes
+from thinwire.tasks._microbatches import typical_step
 from thinwire.tasks.base import Data, Model
-from thinwire.tasks.batches import Split
+from thinwire.tasks.batches import Samples, Split
 from thinwire.tasks.registry import task_of
 from thinwire.units import bytes_text
 
 _MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
+_IDLE = 0.6  # Stages that are busy for less of the time get a note.
+_FILLING = 4  # So many micro-batches for each stage always keep them busier.
 _FEW_ROUNDS = 30  # of SparseLoCo, which ends up to 0.13 above 4 bits after ten
 _RELIES = 0.03  # nats that a model may lose with its codecs off before a note is shown
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
@@ -109,9 +113,9 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     if left_out:
         shown += (
             f"\nnote: each epoch leaves out {counted(left_out, 'sample')}, too few for "
-            f"{pipeline.microbatches} micro-batches, but not always the same"
+            f"{counted(pipeline.microbatches, 'micro-batch')}, but not always the same"
         )
-    return shown
+    return shown + _idle_note(config, samples.training, model)
 
 
 def few_rounds(config: Config, steps: int) -> str | None:
@@ -150,9 +154,38 @@ def shape_text(config: Config) -> str:
     pipeline, replicas = config.pipeline, config.parallel.data
     processes = counted(config.ranks * config.parallel.tensor, "process")
     each = f"{counted(config.num_stages, 'stage')} on {processes}"
+    microbatches = _microbatches_text(pipeline.microbatches, pipeline.microbatch_tokens)
     return (
         f"{each if replicas == 1 else f'{replicas} replicas, each of {each}'}; "
-        f"{pipeline.schedule}, {counted(pipeline.microbatches, 'micro-batch')}"
+        f"{pipeline.schedule}, {microbatches}"
+    )
+
+
+def _microbatches_text(count: int, tokens: int | None) -> str:
+    if tokens is None:
+        return counted(count, "micro-batch")
+    return f"micro-batches of {tokens:,} tokens"
+
+
+def _idle_note(config: Config, samples: Samples, model: Model) -> str:
+    """Return a line if the stages of a pipeline would mostly wait for each other."""
+    if config.ranks == 1:
+        return ""
+    tokens = typical_step(config, model, samples)
+    if len(tokens) >= _FILLING * config.num_stages:
+        return ""
+    busy = _busy_share(config, tokens)
+    if busy >= _IDLE:
+        return ""
+    if len(tokens) == config.replica_batch:
+        remedy = "raise --train.batch"
+    elif config.pipeline.microbatch_tokens is None:
+        remedy = "raise --pipeline.microbatches"
+    else:
+        remedy = "raise --train.batch, or lower --pipeline.microbatch-tokens"
+    return (
+        f"\nnote: with {counted(len(tokens), 'micro-batch')} in a step, the stages are idle for "
+        f"about {100 * (1 - busy):.0f} % of the time on any link; {remedy}"
     )
 
 

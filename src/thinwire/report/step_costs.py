@@ -208,6 +208,8 @@ def _for_compute(costs: StepCosts, links: list[dict[str, Any]], config: Config) 
         return "--forward 'delta(int4)' --backward int8"
     rate = link_rate(config.link)
     if rate is None or not links:  # more micro-batches: less of the step filling and draining
+        if config.pipeline.microbatch_tokens is not None:
+            return f"--train.batch {2 * config.train.batch}"
         parts = 2 * config.pipeline.microbatches
         least = task.least_rows * parts
         larger = f" --train.batch {2 * config.train.batch}" if least > config.replica_batch else ""

@@ -23,6 +23,7 @@ from thinwire.settings.config import (
     Config,
     ConfigError,
     PipelineConfig,
+    counts_of,
     kinds_of,
     shortened,
 )
@@ -120,8 +121,13 @@ def _with_schedule(config: Config, requested: PipelineConfig, task: Task) -> Con
         requested.stages or requested.cuts or requested.stages_per_rank or requested.ahead
     )
     name = "Ahead1F1B" if 1 < config.ranks == config.num_stages else "Interleaved1F1B"
-    if not _has_equal_rounds(requested.microbatches, config.ranks) and requested.ahead is None:
-        name = "1F1B" if config.ranks == config.num_stages else "LoopedBFS"
+    is_counted = requested.microbatch_tokens is None
+    if (
+        name != "Ahead1F1B"
+        and is_counted
+        and not _has_equal_rounds(requested.microbatches, config.ranks)
+    ):
+        name = "LoopedBFS"
     pipeline = dataclasses.replace(config.pipeline, schedule=name)
     is_open = config.ranks > 1 and (
         not has_explicit_stages or config.num_stages == 2 * config.ranks
@@ -273,6 +279,10 @@ def _check_pipeline(config: Config, task: Task) -> None:
             f"pipeline.schedule {name} runs one stage a process, but {stages} stages are on "
             f"{nproc}; use --pipeline.schedule Interleaved1F1B"
         )
+    if config.train.recompute_above is not None:
+        counts_of(config.train.recompute_above, "train.recompute-above")
+    if pipeline.microbatch_tokens is not None:  # Any number of them suits any schedule.
+        return
     rows = min(config.shares) if stages > 1 else config.replica_batch
     if rows < parts:
         replica_text = (
@@ -294,7 +304,8 @@ def _check_microbatches(name: str, rows: int, parts: int, stages: int, nproc: in
             f"{counts}: {name} needs at least as many; "
             f"raise {setting} to {stages} or use --pipeline.schedule GPipe"
         )
-    if name in ROUNDS and not _has_equal_rounds(parts, nproc):
+    needs_rounds = name in ROUNDS and (name != "Ahead1F1B" or stages > nproc)
+    if needs_rounds and not _has_equal_rounds(parts, nproc):
         suggested = next(n for n in range(parts, 0, -1) if _has_equal_rounds(n, nproc))
         raise ConfigError(
             f"pipeline.schedule {name} on {counted(nproc, 'process')} can't run {parts} "

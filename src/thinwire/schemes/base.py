@@ -71,6 +71,7 @@ class Visit(NamedTuple):
 
 
 RAW = codec("raw")
+_CACHED_SHAPES = 32
 
 
 def check_finite(x: Tensor, coder: object, lengths: Sequence[int] | None) -> None:
@@ -82,6 +83,12 @@ def check_finite(x: Tensor, coder: object, lengths: Sequence[int] | None) -> Non
     valid = [rows] if lengths is None else [r[:n] for r, n in zip(rows, lengths, strict=True)]
     if not all(all_finite(part) for part in valid):
         raise unfit_value(x, coder, lengths, len(rows))
+
+
+def _limit(cache: dict[Any, Any]) -> None:
+    """Empty a cache by shape once it is large; texts of uneven lengths keep bringing new shapes."""
+    if len(cache) > _CACHED_SHAPES:
+        cache.clear()
 
 
 def needs_alone(name: str, *codecs: Codec) -> None:

@@ -26,6 +26,7 @@ from thinwire.schemes.base import (
     Scheme,
     Sender,
     Visit,
+    _limit,
     expect_sections,
 )
 from thinwire.schemes.rows import as_rows
@@ -102,6 +103,7 @@ class _ValueEnd(End):
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         self.dense = dense
         self._transmitted.clear()
+        _limit(self._fast_messages)
 
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
         return self._transmitted.get(microbatch)

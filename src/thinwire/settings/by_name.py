@@ -12,6 +12,7 @@ from typing import Any
 
 from thinwire.console.errors import ConfigError
 from thinwire.settings.config import (
+    _MICROBATCH_TOKENS,
     AUTO,
     BY_TASK,
     KINDS,
@@ -104,12 +105,21 @@ def _settings() -> tuple[Setting, ...]:
 
 def values_of(config: Config) -> dict[str, Any]:
     """All settings by their dotted names, as ``build`` takes them."""
-    return {entry.name: entry.of(config) for entry in settings()}
+    return {entry.name: entry.of(config) for entry in _settings_in_effect(config)}
+
+
+def _settings_in_effect(config: Config) -> list[Setting]:
+    """Return the settings to store. A number of micro-batches would replace their size."""
+    if config.pipeline.microbatch_tokens is None:
+        return list(settings())
+    return [entry for entry in settings() if entry.name != "pipeline.microbatches"]
 
 
 def shared(config: Config) -> list[tuple[Setting, Any]]:
     """Return the settings that all machines of a run must have in common."""
-    return [(entry, entry.of(config)) for entry in settings() if not entry.per_machine]
+    return [
+        (entry, entry.of(config)) for entry in _settings_in_effect(config) if not entry.per_machine
+    ]
 
 
 def build(values: Mapping[str, Any]) -> Config:
@@ -134,6 +144,7 @@ def build(values: Mapping[str, Any]) -> Config:
     config = _with_auto_defaults(Config(**top))
     if "pipeline.microbatches" not in given:
         config = _with_fitting_microbatches(config)
+    config = _with_microbatch_tokens(config, given)
     if config.train.accumulate > 1:
         config = _accumulated(config)
     if config.data.mix and config.data.path is None:
@@ -141,6 +152,17 @@ def build(values: Mapping[str, Any]) -> Config:
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, path=first))
     checkpoint = dataclasses.replace(config.checkpoint, is_given="checkpoint.every" in given)
     return dataclasses.replace(config, checkpoint=checkpoint)
+
+
+def _with_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:
+    """Decide whether micro-batches are made by their tokens, or by their number."""
+    tokens = config.pipeline.microbatch_tokens
+    if "pipeline.microbatches" in given or config._pads:
+        tokens = None
+    elif "pipeline.microbatch_tokens" not in given and config._has_own_widths:
+        tokens = _MICROBATCH_TOKENS
+    pipeline = dataclasses.replace(config.pipeline, microbatch_tokens=tokens)
+    return dataclasses.replace(config, pipeline=pipeline)
 
 
 def _with_fitting_microbatches(config: Config) -> Config:

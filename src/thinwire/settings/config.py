@@ -41,6 +41,7 @@ QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
+_MICROBATCH_TOKENS = 512  # A large model keeps a GPU about 90 % busy with so many.
 PLUGIN_HELP = "A Python file that registers codecs, optimizers or the like; it may be repeated"
 PUSH_HELP = "Upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
@@ -500,7 +501,7 @@ class PipelineConfig:
     schedule: str = setting(
         BY_MODEL,
         "The pipeline schedule. The default is Ahead1F1B; V1F1B if that sends less of a tied "
-        "model; 1F1B or LoopedBFS if the micro-batches make no equal rounds",
+        "model; LoopedBFS if interleaved stages get no equal rounds of micro-batches",
         (BY_MODEL, *SCHEDULES),
     )
     stages: int | None = setting(
@@ -515,7 +516,9 @@ class PipelineConfig:
         None, "The number of stages in each process. Default: 1, or 2 with ZBV and V1F1B"
     )
     microbatches: int = setting(
-        8, "The number of micro-batches in a step. Unless it is given, a small batch gets fewer"
+        8,
+        "The number of micro-batches in a step. Unless it is given, a small batch gets fewer, and "
+        "a pretrained text model gets as many as pipeline.microbatch_tokens makes",
     )
     window: int = setting(8, "The number of receives that are posted ahead on each link")
     deadline: float = setting(
@@ -541,6 +544,12 @@ class PipelineConfig:
     )
     #: Whether the schedule of a resolved configuration may still become V1F1B; no setting.
     is_open: bool = dataclasses.field(default=False, compare=False)
+    microbatch_tokens: int | None = setting(
+        None,
+        "Short samples share a micro-batch up to this many tokens, and a longer sample has its "
+        f"own. Default: {_MICROBATCH_TOKENS}, unless pipeline.microbatches is given",
+        tasks=TEXTS,
+    )
 
 
 @dataclass(frozen=True)
@@ -668,6 +677,20 @@ class Config:
         return self.model.dtype in QUANTIZED and self.data.rules > 3
 
     @property
+    def _pads(self) -> bool:
+        """Whether an edge is left to torch's own operations, which take one shape only."""
+        return self.plan.forward == "off" or "off" in (self.plan.edges or "")
+
+    @property
+    def _has_own_widths(self) -> bool:
+        """Whether each micro-batch is only as wide as its longest text.
+
+        A run that began with earlier rules keeps its arithmetic, unless it asks for the new one.
+        """
+        is_asked = self.data.rules > 4 or self.pipeline.microbatch_tokens is not None
+        return is_asked and KINDS[self.model.kind] in TEXTS and not self._pads
+
+    @property
     def is_on_cpu(self) -> bool:
         """Whether this machine's stages compute on its CPU; for ``auto`` this imports torch."""
         if self.device != "auto":
@@ -695,6 +718,16 @@ class Config:
         if self.num_stages > 1:  # Not every number suits a schedule.
             return count
         return -(-count * self.shares[replica] // self.replica_batch)
+
+    def _kept_tokens(self, rank: int) -> int | None:
+        """Return the tokens of a micro-batch whose activations a process keeps; None for all."""
+        if self.train.recompute or self.train.offload:
+            return 0
+        if self.train.recompute_above is None:
+            return None
+        counts = counts_of(self.train.recompute_above, "train.recompute-above")
+        # A run may be resumed or evaluated on other processes than the numbers were meant for.
+        return counts[rank] if len(counts) == self.processes else min(counts)
 
     def rows_of(self, replica: int) -> int:
         """Return the samples of a replica's largest micro-batch."""

@@ -294,6 +294,8 @@ def _outdated(
         outdated |= {nproc, stages, per_rank}
     if per_rank in given or schedule in given:
         outdated |= {stages, per_rank, "pipeline.ahead"}
+    if "pipeline.microbatch_tokens" in given:
+        outdated |= {"pipeline.microbatches"}
     if "train.epochs" in given:  # else the steps would go on replacing them
         outdated |= {"train.steps"}
     return sorted(outdated - set(given))

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.console.words import one_line, typed
-from thinwire.settings.by_name import Setting, settings
+from thinwire.settings.by_name import Setting, _settings_in_effect, settings
 from thinwire.settings.config import Config, ConfigError
 from thinwire.settings.traffic import TRAFFIC, spelled_out
 from thinwire.spec import nearest
@@ -32,6 +32,7 @@ _QUANTITIES = (
     "link.latency",
     "ref.budget",
     "ref.disk",
+    "train.recompute_above",
     f"{TRAFFIC}.min_bytes",
 )
 _TIMES = ("pipeline.deadline", "pipeline.first_deadline", "parallel.sync_seconds")
@@ -183,7 +184,7 @@ def to_toml(config: Config) -> str:
     full once the run is over.
     """
     lines, section = [], ""
-    for entry in settings():
+    for entry in _settings_in_effect(config):
         if entry.name == "out" or not entry.is_of(config.model.kind):
             continue
         prefix, _, field = entry.name.rpartition(".")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from thinwire.settings.field import FRACTION, NOT_NEGATIVE, POSITIVE, Bounds, setting
-from thinwire.settings.kinds import CAUSAL, PRETRAINED, TEXTS, VISION
+from thinwire.settings.kinds import CAUSAL, CLASSIFIER, PRETRAINED, TEXTS, TOKEN_CLASSIFIER, VISION
 
 
 @dataclass(frozen=True)
@@ -178,6 +178,14 @@ class TrainConfig:
         "The number of held-out prompts whose answers before and after training are shown",
         tasks=(CAUSAL,),
         bounds=Bounds(0, 100),
+    )
+    recompute_above: str | None = setting(
+        None,
+        "Use activation checkpointing only in a micro-batch of more than this many tokens, and in "
+        "so many blocks that it needs no more memory than one of this size. Give one number, or "
+        "one for each process, such as 600,2048",
+        tasks=(CAUSAL, CLASSIFIER, TOKEN_CLASSIFIER),
+        resumable=True,
     )
 
     @property

@@ -97,13 +97,15 @@ class Load(NamedTuple):
         is_mixed: Whether the stage runs under autocast.
         recomputes: Whether it uses activation checkpointing.
         trained: The share of the positions that have a target.
+        is_on_cpu: Whether the stage runs on a CPU.
     """
 
-    rows: int
+    rows: float
     positions: int
     is_mixed: bool = False
     recomputes: bool = False
     trained: float = 1.0
+    is_on_cpu: bool = True
 
 
 class SlicedLayer(NamedTuple):
@@ -151,6 +153,8 @@ class Model(ABC):
 
     #: Whether the forward pass draws random numbers in training.
     draws: bool
+    #: Whether texts can share a row of a forward pass without seeing each other.
+    _packs = False
 
     @property
     @abstractmethod

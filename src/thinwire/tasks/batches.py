@@ -31,6 +31,7 @@ class Batch:
         sample_ids: The argument of ``tw.Pipeline.step``.
         lengths: The argument of ``tw.Pipeline.step``.
         decoder_inputs: The second text of an encoder-decoder model, int64 ``[rows, …]``.
+        decoder_lengths: The valid positions in each row of ``decoder_inputs``.
     """
 
     inputs: Tensor
@@ -38,6 +39,7 @@ class Batch:
     sample_ids: Tensor
     lengths: Tensor | None  # None: all positions of all rows
     decoder_inputs: Tensor | None = None
+    decoder_lengths: Tensor | None = None
 
     def entering(self, device: torch.device | None = None) -> tuple[Tensor, ...]:
         """Return the inputs of the first stage."""
@@ -60,6 +62,9 @@ class Extent(NamedTuple):
         valid: The share of the positions that are no padding.
         trained: The share of the positions that have a target.
         most_trained: The same for the sample that has the most targets.
+        lengths: The tokens of evenly spread samples in ascending order, if each micro-batch has
+            its own width.
+        largest: The tokens of the longest samples in descending order, if they are known.
     """
 
     longest: int = 0
@@ -67,6 +72,8 @@ class Extent(NamedTuple):
     valid: float = 1.0
     trained: float = 1.0
     most_trained: float = 1.0
+    lengths: tuple[int, ...] = ()
+    largest: tuple[int, ...] = ()
 
 
 class Samples(ABC):
@@ -90,6 +97,10 @@ class Samples(ABC):
         """Return the width of the widest batch of texts, or 0 for other samples."""
         inputs = self.batch(evenly_spread(len(self), _LOOKED_AT)).inputs
         return 0 if inputs.is_floating_point() else inputs.shape[1]
+
+    def _largest(self, count: int) -> tuple[int, ...]:
+        """Return the tokens of the ``count`` longest samples, or nothing if they are not known."""
+        return ()
 
     def extent(self, batch: int) -> Extent:
         """Return the size of the samples, from a few batches of ``batch`` of them."""
@@ -151,9 +162,10 @@ class BatchSampler:
     """The batches of a run with ``count`` samples; ``replicas`` share the ``batch`` of each step.
 
     A short last batch is kept, unless a replica would get fewer than ``least`` samples of it, which
-    may be a number for each. With ``fixed``, every epoch has the batches of the first epoch in a
-    new order. With ``shards``, each replica has the same samples in all epochs. ``shares`` are the
-    samples of a step in each replica, if they are not equal. If the replicas have separate data,
+    may be a number for each. With 0 it is always kept, even if a replica gets none of it. With
+    ``fixed``, every epoch has the batches of the first epoch in a new order. With ``shards``, each
+    replica has the same samples in all epochs. ``shares`` are the samples of a step in each
+    replica, if they are not equal. If the replicas have separate data,
     ``own`` has their numbers of samples. An epoch then lasts until all have seen theirs, and a
     replica that is done earlier begins again.
     """
@@ -191,9 +203,9 @@ class BatchSampler:
 
     @functools.cached_property
     def steps_per_epoch(self) -> int:
-        """The number of steps of the replica that has the fewest."""
+        """The number of steps of the replica that has the fewest, unless all samples are kept."""
         counts, shares = self.counts, self._shares
-        if self.own:
+        if self.own or self.least == 0:
             return int((-(-counts // shares)).max())
         return int((counts // shares + (counts % shares >= torch.tensor(self.least))).min())
 

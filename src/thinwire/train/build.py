@@ -19,6 +19,7 @@ import thinwire as tw
 from thinwire import devices, optimizers, ranks
 from thinwire.checkpoint import checkpoint_part, weights
 from thinwire.console.words import counted
+from thinwire.models._checkpointing import Checkpointing
 from thinwire.network.sealed.group import transport_of
 from thinwire.optimizers.registry import OptimizerSpec
 from thinwire.planning import memory, storage
@@ -29,8 +30,9 @@ from thinwire.settings.config import (
     ResolvedConfig,
     TrainConfig,
 )
-from thinwire.settings.plans import OFF, plan_of
+from thinwire.settings.plans import plan_of
 from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks._microbatches import Rule, Shape, arranged, divided, most_samples, slots
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
 from thinwire.tasks.registry import task_of
@@ -102,11 +104,23 @@ class Run:
     def upcoming(self, done: int = 0) -> Iterator[ReplicaBatch]:
         """What this replica trains on after the first ``done`` steps, for ever."""
         for epoch, numbers in self.sampler.steps(done):
+            if self._divides_by_tokens:
+                numbers = (*divided(self.config, self.samples.training, torch.cat(numbers)),)
             if own := self.config.data.own_targets:
                 every = sum(own[k][n] for k, some in enumerate(numbers) for n in some.tolist())
             else:
                 every = self.samples.training.targets(torch.cat(numbers))
             yield ReplicaBatch(epoch, numbers[self.place.shard], every)
+
+    @functools.cached_property
+    def _divides_by_tokens(self) -> bool:
+        """Whether the replicas divide each step anew, so that none waits long for another."""
+        config, parallel = self.config, self.config.parallel
+        if parallel.data == 1 or parallel.sync_every or config.data.own:
+            return False
+        # A link that caches samples needs to see the same ones again.
+        stays = parallel.shards == "fixed" and self.pipeline._schemes.needs_keys
+        return config._has_own_widths and not stays
 
     @property
     def steps_per_epoch(self) -> int:
@@ -144,10 +158,16 @@ class Run:
 
         Those take one shape only, that of a full batch in equal micro-batches.
         """
-        if self.config.plan.forward != OFF and OFF not in (self.config.plan.edges or ""):
+        if not self.config._pads:
             return batch
         parts = self.config.pipeline.microbatches
         return samples.filled(batch, self.config.microbatch_rows * parts)
+
+    def _arranged(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
+        """Return ``batch`` as it goes into the pipeline, and its ``microbatch_shapes``."""
+        if not self.config._has_own_widths:
+            return self.sized(batch, samples), None
+        return arranged(batch, Rule.of(self.config, self.model, self.place.shard))
 
     def context_of(self, batch: Batch) -> dict[str, Tensor] | None:
         """What both ends of a link may predict ``batch`` by, if the plan does."""
@@ -325,6 +345,9 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     with out_of_memory.accounted(place.device):
         stages = model.stages_on(indices, place.device)
         model.economize(stages)
+    if tokens := config._kept_tokens(place.rank):
+        for stage in stages:
+            vars(stage)["_checkpointing"] = Checkpointing(stage, tokens)
     return [precision.prepared(stage, config, place.device) for stage in stages]
 
 
@@ -342,6 +365,10 @@ def build_pipeline(
 ) -> tw.Pipeline:
     """torch's schedule over our stages, with the plan of the configuration on every link."""
     rows = config.microbatch_rows
+    count = config.microbatches_of(place.shard)
+    if config.pipeline.microbatch_tokens is not None:  # Each sample may need its own.
+        count = slots(most_samples(config, place.shard), config.ranks, config.num_stages)
+        rows = 1
     wrapped, edge_groups = [], fast_edges.groups(config, place.pipeline_ranks, place.device)
     for stage in stages:
         args, outputs = model.tensors(stage.stage_index, config.num_stages, rows)
@@ -360,7 +387,7 @@ def build_pipeline(
     schedule = tw.build_schedule(
         config.pipeline.schedule,
         wrapped,
-        config.microbatches_of(place.shard),
+        count,
         task.loss(model),
         config.pipeline.ahead,
     )

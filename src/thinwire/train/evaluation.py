@@ -38,15 +38,17 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     sums: list[float] = [0.0, 0]  # the loss and what it counts, then what is right, if that is told
     shard, sizes = run.place.shard, config.shares
     others = (sum(sizes[:shard]), sum(sizes[shard + 1 :])) if shares else (0, 0)
-    batches = evaluation_batches(samples, sizes[shard], config.microbatches_of(shard), *others)
+    least = 1 if config._has_own_widths else config.microbatches_of(shard)
+    batches = evaluation_batches(samples, sizes[shard], least, *others)
     for batch in tracked("validating", batches, len(samples) / (sizes[shard] + sum(others))):
-        part = run.sized(batch, samples)
+        part, shapes = run._arranged(batch, samples)
         result = run.pipeline.eval(
             *part.entering(),
             target=part.target,
             lengths=part.lengths,
             codec=codec,
             context=run.context_of(part) if codec else None,
+            microbatch_shapes=shapes,
         )
         told = () if result.correct is None else (result.correct, *result.counts)
         sums = _added([sums, [result.loss_sum, result.tokens, *told]])

@@ -57,13 +57,14 @@ def estimate(run: Run, codec: bool, samples: int) -> None:
         count = 0
         while count < min(samples, len(training)):
             epoch, numbers, _ = next(upcoming)
-            part = run.sized(training.batch(numbers, epoch), training)
+            part, shapes = run._arranged(training.batch(numbers, epoch), training)
             run.pipeline.eval(
                 *part.entering(),
                 target=part.target,
                 lengths=part.lengths,
                 codec=codec,
                 context=run.context_of(part) if codec else None,
+                microbatch_shapes=shapes,
             )
             count += len(numbers)
     for layer, layer_sums in zip(norms, sums, strict=True):

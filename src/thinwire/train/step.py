@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from thinwire.pipeline import StepResult
+from thinwire.tasks._microbatches import filler
 from thinwire.train.build import ReplicaBatch, Run
 
 
@@ -60,7 +61,8 @@ def _passes(
 ) -> StepResult:
     """Run the forward and backward pass of a batch, whose loss is divided by ``count``."""
     training = run.samples.training
-    samples = run.sized(training.batch(part.numbers, part.epoch), training)
+    batch = training.batch(part.numbers, part.epoch) if len(part.numbers) else filler(training)
+    samples, shapes = run._arranged(batch, training)
     if run.slices is not None:
         run.slices.begin(step, codec=step > run.dense_steps)
     return run.pipeline.step(
@@ -76,4 +78,5 @@ def _passes(
         context=run.context_of(samples),
         count=count,
         loss_scale=run.scale.value,
+        microbatch_shapes=shapes,
     )

@@ -9,6 +9,7 @@ import torch
 import thinwire as tw
 from thinwire import ranks
 from thinwire.planning import doctor
+from thinwire.planning.doctor.compute import _least_seconds
 from thinwire.settings.config import Config
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
@@ -36,10 +37,15 @@ def links_in_turn(
 
 
 def stage_times(
-    config: Config, model: Model, place: RankPlace
+    config: Config, model: Model, place: RankPlace, trained: float = 1.0
 ) -> Iterator[tuple[BuiltInStage, tuple[float, float]]]:
-    """Yield this rank's stages, each with its forward and backward seconds per micro-batch."""
+    """Yield this rank's stages, each with its forward and backward seconds per micro-batch.
+
+    ``trained`` is the share of the positions that have a target.
+    """
     for stage in build_stages(config, model, place):
         inputs, _ = model.tensors(stage.stage_index, config.num_stages, config.microbatch_rows)
-        given = [torch.zeros_like(x, device=place.device) for x in inputs]
-        yield stage, doctor.stage_seconds(stage, *given)
+        given = [
+            torch.zeros_like(x, device=place.device, requires_grad=x.requires_grad) for x in inputs
+        ]
+        yield stage, _least_seconds(stage, given, trained)

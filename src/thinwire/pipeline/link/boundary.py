@@ -68,7 +68,8 @@ class MicroBatch:
 
     ``known`` is whether all rows have the same inputs as at their samples' last visits. ``context``
     holds these rows of the step's context tensors, by name. ``texts`` has the lengths of the texts
-    in each row, if rows are packed.
+    in each row, if rows are packed. ``widths`` has the positions of each input, if they are not
+    those of the whole batch.
     """
 
     rows: int
@@ -77,6 +78,7 @@ class MicroBatch:
     known: bool = False
     context: Mapping[str, Tensor] = dataclasses.field(default_factory=dict, compare=False)
     texts: tuple[tuple[int, ...], ...] = ()
+    widths: tuple[int, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -105,10 +107,15 @@ class StepPlan:
 
     def shape(self, boundary: Boundary, rows: int) -> tuple[int, ...]:
         """Return the largest shape of a tensor in a micro-batch of ``rows`` rows."""
-        shape = boundary.shape_for(rows, self.seq_len)
-        follows = boundary.layout.input if boundary.layout and self.positions_of else None
-        positions = self.positions_of[follows] if follows is not None else None
-        return shape if positions is None else (shape[0], positions, *shape[2:])
+        return _shape(boundary, rows, self.positions_of or (self.seq_len,))
+
+    def _shape_in(self, boundary: Boundary, microbatch: int) -> tuple[int, ...]:
+        """Return the largest shape of a tensor in one of the step's micro-batches."""
+        return _shape(boundary, self.microbatches[microbatch].rows, self._widths_in(microbatch))
+
+    def _widths_in(self, microbatch: int) -> tuple[int | None, ...]:
+        """Return the positions of each of the model's inputs in a micro-batch."""
+        return self.microbatches[microbatch].widths or self.positions_of or (self.seq_len,)
 
     def weight(self, microbatch: int) -> float:
         """Return a micro-batch's weight in the batch's mean: 1 if all have the same number of
@@ -125,3 +132,12 @@ class StepPlan:
     def keys(self) -> tuple[int, ...]:
         """The sample ids of all micro-batches, in order; empty if there are none."""
         return tuple(key for mb in self.microbatches for key in mb.keys or ())
+
+
+def _shape(boundary: Boundary, rows: int, widths: tuple[int | None, ...]) -> tuple[int, ...]:
+    """Return the shape of a tensor if the model's inputs have these ``widths``."""
+    shape = boundary.shape_for(rows, widths[0])
+    if len(widths) == 1 or boundary.layout is None or boundary.layout.input is None:
+        return shape
+    positions = widths[boundary.layout.input]
+    return shape if positions is None else (shape[0], positions, *shape[2:])

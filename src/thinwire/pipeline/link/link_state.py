@@ -22,7 +22,7 @@ from thinwire.frame import Direction, Place
 from thinwire.network import Transport
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
-from thinwire.schemes.base import RAW
+from thinwire.schemes.base import RAW, _limit
 from thinwire.schemes.prediction import FrozenExpectations
 from thinwire.store import ReferenceStore
 from thinwire.store.references import PARTS
@@ -120,6 +120,7 @@ class LinkEnd(ABC):
         """Set the step's plan; in training, pass the visits to the schemes' states."""
         self.plan = plan
         self._visits.clear()
+        _limit(self._most)
         self.resting = frozenset()
         if not plan.train:
             self._informed = all(self._evaluated.takes <= set(m.context) for m in plan.microbatches)
@@ -127,7 +128,7 @@ class LinkEnd(ABC):
         for boundary in self.boundaries:
             if boundary.index in self.states:
                 state = self.states[boundary.index]
-                shapes = [plan.shape(boundary, mb.rows) for mb in plan.microbatches]
+                shapes = [plan._shape_in(boundary, k) for k in range(len(plan.microbatches))]
                 visits = [self.visit(boundary, k, shape) for k, shape in enumerate(shapes)]
                 state.begin_step(visits, plan.dense)
                 if len(self.boundaries) == 1:
@@ -301,10 +302,10 @@ class LinkEnd(ABC):
         """Return the maximum size of a micro-batch's message."""
         plan = self.plan
         rows = plan.microbatches[microbatch].rows
-        lengths = plan.seq_len, plan.positions_of
-        key = (rows, lengths, plan.train, plan.codec, plan.dense, self._informed)
+        widths = plan._widths_in(microbatch)
+        key = (rows, widths, plan.train, plan.codec, plan.dense, self._informed)
         if key not in self._most:
-            self._most[key] = self._max_bytes(rows)
+            self._most[key] = self._max_bytes(microbatch)
         return self._most[key]
 
     @functools.cached_property
@@ -321,18 +322,22 @@ class LinkEnd(ABC):
         is_oversized = self.max_bytes(microbatch) > self.capacity
         return self.channel + microbatch + _OVERSIZED * is_oversized
 
-    def _max_bytes(self, rows: int) -> int:
+    def _max_bytes(self, microbatch: int) -> int:
+        rows = self.plan.microbatches[microbatch].rows
         total = self.head_bytes(rows) + frame.CHECKSUM_BYTES
-        total += sum(self.max_payload(b, rows) for b in self.boundaries if self.travels(b))
+        for boundary in filter(self.travels, self.boundaries):
+            total += self._max_payload(boundary, self.plan._shape_in(boundary, microbatch))
         return max(total, _MIN_RECEIVE)
 
     def max_payload(self, boundary: Boundary, rows: int) -> int:
         """Return the maximum size of a tensor's payloads for a micro-batch of ``rows`` rows."""
+        return self._max_payload(boundary, self.plan.shape(boundary, rows))
+
+    def _max_payload(self, boundary: Boundary, shape: tuple[int, ...]) -> int:
         scheme = self.active_scheme()
-        shape = self.plan.shape(boundary, rows)
         if boundary.coded and scheme != Value(RAW) and not self.plan.dense:
             most = scheme.told_nbytes(shape)
-            return most + rows * scheme.row_nbytes(math.prod(shape[1:]), torch.float32)
+            return most + shape[0] * scheme.row_nbytes(math.prod(shape[1:]), torch.float32)
         # the other end may use a wider dtype than this one
         return math.prod(shape) * max(8, boundary.dtype.itemsize)
 

@@ -3,13 +3,18 @@
 A sender waits until it has heard of the receive, which takes a latency. So the receives of the
 first ``window`` micro-batches are standing ones: each is posted again as soon as it has been used,
 for whatever step comes next.
+
+For a stage on an accelerator, the next message is decoded in a thread, so that the device does not
+wait for the host. A stage on a CPU would only share its cores with that thread.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
+from concurrent import futures
 from typing import Any
 
 import torch
@@ -25,6 +30,9 @@ from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.returned import fault_of_tensor
 from thinwire.schemes import FastMessage, Receiver
 from thinwire.schemes.base import RAW
+
+#: The timeout of a link begins only when the stage needs a message, which a thread awaits earlier.
+_LONGEST_PASS_S = 3600.0
 
 
 class LinkReceiver(LinkEnd):
@@ -42,6 +50,8 @@ class LinkReceiver(LinkEnd):
         self._handles: dict[int, Handle] = {}
         self._standing: dict[int, Handle] = {}  # by channel
         self._next = 0
+        self._decodes_ahead = False
+        self._ahead: dict[int, futures.Future[list[Tensor | None]]] = {}
         self._expected: dict[int, tuple[FastMessage, bytes, Tensor]] = {}
 
     def begin_step(self, plan: StepPlan) -> None:
@@ -85,24 +95,59 @@ class LinkReceiver(LinkEnd):
             return [None] * len(self.boundaries)
         if microbatch in self.resting:
             return [self._recall(self.boundaries[0], microbatch) if wanted else None]
-        start = time.perf_counter()
         handle = self._handles.pop(microbatch)
+        start = time.perf_counter()
+        ahead = self._ahead.pop(microbatch, None)
+        if ahead is None:
+            data = self._arrived(microbatch, handle, self.deadline)
+            self.timers.wait_s += time.perf_counter() - start
+            tensors = self._decoded(microbatch, data)
+        elif futures.wait([ahead], self.deadline).done:
+            self.timers.wait_s += time.perf_counter() - start
+            tensors = ahead.result()
+        else:
+            why = f"nothing arrived from {handle.source} within {self.deadline:g} s"
+            raise self.error(microbatch, "from", why)
+        self.transport.release(handle)  # decoded tensors do not refer to it
+        if handle.channel < self.channel + self.window:
+            self._stand(handle.channel)
+        # A schedule that goes backwards has taken that one already, so the order of decoding stays.
+        if self._decodes_ahead and microbatch + 1 in self._handles:
+            self._decode_ahead(microbatch + 1)
+        return tensors
+
+    def _arrived(self, microbatch: int, handle: Handle, timeout: float) -> memoryview:
         try:
-            data = self.transport.wait(handle, self.deadline)
+            return self.transport.wait(handle, timeout)
         except TransportError as error:
             raise self.error(microbatch, "from", error) from error
-        self.timers.wait_s += time.perf_counter() - start
-        arrived = time.thread_time()
+
+    def _decoded(self, microbatch: int, data: memoryview) -> list[Tensor | None]:
+        start = time.thread_time()
         try:
             with self.coding:
                 tensors = self._fast_path(microbatch, data) or self._decode_all(microbatch, data)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
-        self.transport.release(handle)  # decoded tensors do not refer to it
-        self.timers.decode_s += time.thread_time() - arrived
-        if handle.channel < self.channel + self.window:
-            self._stand(handle.channel)
+        self.timers.decode_s += time.thread_time() - start
         return tensors
+
+    def _decode_ahead(self, microbatch: int) -> None:
+        """Wait for a message and decode it in a thread, while the stage computes."""
+        handle = self._handles[microbatch]
+        result = self._ahead[microbatch] = futures.Future()
+        is_inference = torch.is_inference_mode_enabled()
+
+        def decode() -> None:
+            try:
+                data = self._arrived(microbatch, handle, self.deadline + _LONGEST_PASS_S)
+                with torch.inference_mode(is_inference), torch.no_grad():
+                    result.set_result(self._decoded(microbatch, data))
+            except Exception as error:  # noqa: BLE001  raised again in the thread that trains
+                result.set_exception(error)
+
+        # An executor's thread would keep a process that has failed from ending.
+        threading.Thread(target=decode, name="thinwire-receiver", daemon=True).start()
 
     def _stand(self, channel: int) -> None:
         with contextlib.suppress(TransportError):  # the next wait tells why the other rank is gone
@@ -111,7 +156,7 @@ class LinkReceiver(LinkEnd):
     def _recall(self, boundary: Boundary, microbatch: int) -> Tensor:
         """Return the stored values of a micro-batch that was not sent."""
         start = time.thread_time()
-        shape = self.plan.shape(boundary, self.plan.microbatches[microbatch].rows)
+        shape = self.plan._shape_in(boundary, microbatch)
         visit = self.visit(boundary, microbatch, shape)
         with self.coding:
             x = self.states[boundary.index].recall(visit, shape, boundary.dtype)
@@ -155,8 +200,8 @@ class LinkReceiver(LinkEnd):
         head = sections[0]
         if head.kind == Kind.ABSENT:
             return None
-        rows = self.plan.microbatches[microbatch].rows
-        shape, most = head.shape, self.plan.shape(boundary, rows)
+        shape = head.shape
+        most = self.plan._shape_in(boundary, microbatch)
         if len(shape) != len(most) or any(d > m for d, m in zip(shape, most, strict=True)):
             raise FrameError(
                 f"boundary tensor {boundary.index} has shape {shape}; at most {most} was declared"

@@ -99,7 +99,6 @@ class LinkSender(LinkEnd):
         )
         self._unsent: set[int] = set()
         self._drafts: dict[int, _Draft] = {}
-        self._declared: set[tuple[Any, ...]] = set()  # tensors that were checked already
         self._last: _Deferred | None = None
         #: The exception that the sender thread has raised while encoding.
         self.error_in_thread: Exception | None = None
@@ -168,10 +167,9 @@ class LinkSender(LinkEnd):
 
     def _count_rest(self, microbatch: int) -> None:
         """Count a micro-batch that is not sent, as the receiver has its values."""
-        rows = self.plan.microbatches[microbatch].rows
         self.counters.rested += 1
         for boundary in self.boundaries:
-            visit = self.visit(boundary, microbatch, self.plan.shape(boundary, rows))
+            visit = self.visit(boundary, microbatch, self.plan._shape_in(boundary, microbatch))
             self.counters.rested_values += sum(visit.lengths)
 
     def _prepare(self, microbatch: int, fast_message: FastMessage, head: bytes) -> None:
@@ -255,11 +253,7 @@ class LinkSender(LinkEnd):
         """Refuse a tensor that exceeds the declared size: gloo would abort the receiver's
         process."""
         rows = self.plan.microbatches[microbatch].rows
-        lengths = self.plan.seq_len, self.plan.positions_of
-        key = (boundary.index, x.shape, x.dtype, rows, lengths)
-        if key in self._declared:
-            return
-        most = self.plan.shape(boundary, rows)
+        most = self.plan._shape_in(boundary, microbatch)
         same_kind = x.dtype.is_floating_point == boundary.dtype.is_floating_point
         fits = len(x.shape) == len(most) and all(map(operator.le, x.shape, most))
         # a coded tensor must have all features; rows and positions may be fewer than declared
@@ -273,7 +267,6 @@ class LinkSender(LinkEnd):
                 f"is {x.dtype} of shape {tuple(x.shape)}; {boundary.dtype} of at most {most} was "
                 "declared in output_args and input_args"
             )
-        self._declared.add(key)
 
     def _encode_coded(
         self, boundary: Boundary, x: Tensor, microbatch: int, out: Tensor | None
@@ -286,7 +279,7 @@ class LinkSender(LinkEnd):
         if self.scaled_by is not None:
             x = x.to(torch.float32) / self.scaled_by
         sections: list[Section] = state.encode(x, number, visit, out)
-        most = self.max_payload(boundary, len(visit.lengths))
+        most = self._max_payload(boundary, self.plan._shape_in(boundary, microbatch))
         fault = fault_of_sections(sections, x.shape, most)
         if fault is not None:
             raise ValueError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 _SLOWED = 0.7  # a rate counts as reduced below this share; above, it is noise
@@ -140,7 +140,8 @@ class Job:
     + k``. ``slowness``: by process, the factor on compute times. ``overhead``: additional seconds
     of each rank's step. ``window``: the number of receives posted ahead. ``together``: whether
     ranks exchange the result of each step. ``tied``: bytes of gradients of tied parameters that the
-    first and last process of a replica exchange. ``ahead``: the depth of ``Ahead1F1B``.
+    first and last process of a replica exchange. ``ahead``: the depth of ``Ahead1F1B``. ``sizes``:
+    by micro-batch, the factor on its compute and messages, if they are not all alike.
     """
 
     schedule: str
@@ -158,3 +159,13 @@ class Job:
     tied: float = 0.0
     in_memory: bool = False
     ahead: int | None = None
+    sizes: Sequence[float] = ()
+
+    def _size(self, microbatch: int) -> float:
+        return self.sizes[microbatch] if self.sizes else 1.0
+
+    def _with_tokens(self, tokens: Sequence[int]) -> Job:
+        """Return the same work in micro-batches of so many tokens; further ones stay empty."""
+        mean = sum(tokens) / self.microbatches
+        sizes = [count / mean for count in tokens]
+        return replace(self, sizes=sizes + [0.0] * (self.microbatches - len(tokens)))

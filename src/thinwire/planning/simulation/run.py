@@ -70,17 +70,18 @@ def _operations(
     }
     for action in actions:
         transfer = action.transfer
+        size = job._size(action.microbatch)
         if transfer is None:
             direction = FORWARD if action.what is What.FORWARD else 1
             arriving = needed.get((direction, action.stage, action.microbatch))
             if arriving is not None and action.what is not What.BACKWARD_WEIGHT:
                 message = edges[arriving.edge].message(direction)
                 if message is not None:
-                    yield _RECEIVE, message.decode, number[arriving]
+                    yield _RECEIVE, message.decode * size, number[arriving]
                     ahead = arriving._replace(microbatch=action.microbatch + job.window)
                     if ahead in number:
                         yield _POST, 0.0, number[ahead]
-            yield _RUN, _seconds(action, job), 0
+            yield _RUN, _seconds(action, job) * size, 0
             continue
         message = edges[transfer.edge].message(transfer.direction)
         if message is None:
@@ -88,7 +89,7 @@ def _operations(
         index = number[transfer]
         if edges[transfer.edge].own:
             if action.what is What.SEND:
-                yield _SEND, message.encode, index
+                yield _SEND, message.encode * size, index
         elif action.what is What.BEGUN_SEND:
             yield _SEND, 0.0, index
         elif action.what is What.BEGUN_RECEIVE:
@@ -133,7 +134,9 @@ class _Simulator:
                     at = number[action.transfer]
                     ends[at] = ends[at][0], action.stage if job.in_memory else rank
         self.ends, self.count = ends, len(number)
-        self.nbytes = [_nbytes(job.edges, transfer) for transfer in number]
+        self.nbytes = [
+            _nbytes(job.edges, transfer) * job._size(transfer.microbatch) for transfer in number
+        ]
         self.programs = [list(_operations(rank_actions, job, number)) for rank_actions in actions]
         self.early = [  # standing receives, posted in the step before
             at

@@ -13,7 +13,7 @@ from thinwire.codecs import Codec
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.frame import Kind
 from thinwire.native.delta_reference import StorageFormat
-from thinwire.schemes.base import RAW, End, FastMessage, Form, Visit
+from thinwire.schemes.base import RAW, End, FastMessage, Form, Visit, _limit
 from thinwire.schemes.closed_loop.baseline import Baseline
 from thinwire.schemes.closed_loop.coding import CHANGES, KIND_OF, KINDS, LoopCoding, least_share
 from thinwire.schemes.closed_loop.fast_change import FastChange, FastFirst, FastFormat, Rows
@@ -84,6 +84,8 @@ class LoopEnd(End):
         self._dense = dense
         self._visits = tuple(visits)
         self._values.clear()
+        for cache in (self._spare, self._fast_formats, self._expected_formats):
+            _limit(cache)
 
     def succeed(self, other: End) -> None:
         assert isinstance(other, LoopEnd)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from thinwire.models._widening_memory import widening_bytes
 from thinwire.models.experts import quantizable_experts
 from thinwire.models.metering import measure
 from thinwire.models.narrow import vocabulary_matrices
@@ -26,7 +27,7 @@ from thinwire.tasks.pretrained.adapters import block_of
 _KEPT, _BACKWARD = {False: 4.0, True: 2.8}, {False: 2.0, True: 1.7}
 _KEPT_NARROW = 2.3  # without autocast, apart from the inputs of adapters
 _ALL_LEARN = 1.25  # times as much is kept for the gradients of all weights
-_SCRATCH = 35e6  # bytes in which the forward and the backward thread widen quantized rows
+_SCRATCH = 35e6  # bytes in which a CPU's forward and backward threads widen quantized rows
 _COPIES_OF_LOGITS = 4  # the logits, their log-softmax, and the gradients of both
 
 
@@ -78,6 +79,9 @@ class Footprint:
         )
         self._largest = self._kept * max(keeping, default=0) / max(sum(keeping), 1)
         self._backward = max(values.values(), default=0) * _BACKWARD[is_half]
+        self._widening = 0
+        if config.model.dtype in QUANTIZED:
+            self._widening = widening_bytes(twin, config.model.dtype, 2 if is_mixed else 4)
         self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
         is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
         self._inputs = len(keeping) * self._boundary / (2 if is_narrow else 1)
@@ -93,9 +97,12 @@ class Footprint:
         if load.recomputes:
             held = rows * self._inputs
             passing += rows * self._largest + self._copies / self._blocks
+        if not load.is_on_cpu:
+            passing += self._widening
         if stage.stage_index == stage.num_stages - 1:
             passing = max(passing, _of_head(stage, rows * self._logits, load, config))
-        passing += _SCRATCH * (config.model.dtype in QUANTIZED)
+        if load.is_on_cpu and config.model.dtype in QUANTIZED:
+            passing += _SCRATCH
         return Activations(held, rows * self._boundary, passing + rows * self._boundary)
 
 
@@ -112,7 +119,8 @@ def _guessed(
         if block and weight.dim() == 1 and "norm" in name and name.endswith("weight"):
             more += 4 * width * (1 if len(weight) == width else 0.6)  # of queries or keys
         elif "lora_A" in name and "experts" not in name and is_narrow and not is_mixed:
-            more += 4 * weight.shape[1]  # Each adapter has its input in float32.
+            if config.data.rules < 5:
+                more += 4 * weight.shape[1]  # Each adapter has its input in float32.
         elif _is_experts(name, weight):
             more += active * width * (2 if is_narrow or is_mixed else 4)  # the sorted tokens
             copies += weight.nbytes * (config.model.dtype not in QUANTIZED)
@@ -169,9 +177,8 @@ class _AsOnDevice(TorchFunctionMode):
             x, weight = args[0].bfloat16(), args[1]
             is_cast = weight.requires_grad or not self._is_quantized
             self.copies += 2 * weight.numel() * (is_cast and weight.dtype == torch.float32)
-            return kernel(
-                int(weight.requires_grad), x, weight, x.new_empty(*x.shape[:-1], len(weight))
-            )
+            output = x.new_empty(*x.shape[:-1], len(weight))
+            return kernel(int(weight.requires_grad), x, weight, output).clone()  # not a view
         return func(*args, **kwargs or {})
 
 
@@ -192,7 +199,7 @@ def _values(stage: nn.Module, text: Any, positions: tuple[int, int]) -> dict[str
     return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
 
 
-def _of_head(stage: Any, logits: int, load: Load, config: Config) -> float:
+def _of_head(stage: Any, logits: float, load: Load, config: Config) -> float:
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):
         return 0
     if KINDS[config.model.kind] == SEQ2SEQ or config.data.rules < 3:

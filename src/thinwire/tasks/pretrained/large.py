@@ -193,6 +193,9 @@ class Singles(Samples):
                 maker.label(records[int(unknown[0])])
         self._latest: tuple[list[int], Batch] | None = None
 
+    def _largest(self, count: int) -> tuple[int, ...]:
+        return ()
+
     def longest(self) -> int:
         most_bytes = torch.tensor([self._records.sizes[self._places.numpy()].argmax()])
         return self.batch(most_bytes).inputs.shape[1]
@@ -271,6 +274,9 @@ class PackedSamples(Samples):
     def __init__(self, packs: Packs, pad: int, limit: int | None) -> None:
         self.context, self.pad, self.labels, self._packs = packs.context, pad, None, packs
         self._places = torch.arange(min(len(packs), limit or len(packs)))
+
+    def _largest(self, count: int) -> tuple[int, ...]:
+        return ()
 
     def longest(self) -> int:
         return self.context

@@ -25,6 +25,7 @@ from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.watched import Watched
 from thinwire.settings.config import (
+    _MICROBATCH_TOKENS,
     CAUSAL,
     CLASSIFIER,
     IMAGE_CLASSIFIER,
@@ -233,18 +234,28 @@ class Pretrained(Model):
         for name in self.towers:
             model.get_submodule(name).requires_grad_(False)
         self._freeze(model)
-        if config.train.recompute or config.train.offload:
+        if config.train.recompute or config.train.offload or config.train.recompute_above:
             _checkpoint_activations(model, config)
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
             reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
         self.whole = adapted(model, config, adds_new_layers=source is None)
+        if config.lora.rank is not None and config.data.rules > 4:
+            from thinwire.models._lora import cast_small_matrices  # which needs PEFT
+
+            cast_small_matrices(model)
         trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
             self._stages = split(trained, config.num_stages, self._balance(config), adapter=adapter)
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
         self._balance_routers()
+        # A model whose stages hand over anything else than values for each position is left alone.
+        layouts = [x for stage in self._stages for side in stage.layouts or () for x in side or ()]
+        self._is_by_position = KINDS[config.model.kind] == CAUSAL and all(
+            layout.input == 0 for layout in layouts
+        )
+        self._packs = self._is_by_position and all(stage._part.packs for stage in self._stages)
         self._shorter: dict[int, Pretrained] = {}
         self._footprints: dict[tuple[int, int, bool], footprint.Footprint] = {}
         self.draws = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
@@ -407,8 +418,11 @@ class Pretrained(Model):
         return self._footprints[key].of(load)
 
     def economize(self, stages: Sequence[Any]) -> None:
-        """Compute the head in chunks, unless the run began with other arithmetic."""
+        """Skip padding and compute the head in chunks, unless the run began otherwise."""
         config, last = self.config, stages[-1]
+        if config._has_own_widths and self._is_by_position:
+            for stage in stages:
+                stage._tokens_a_pass = config.pipeline.microbatch_tokens or _MICROBATCH_TOKENS
         is_last = last.stage_index == config.num_stages - 1
         if is_last and KINDS[config.model.kind] == CAUSAL and config.data.rules > 2:
             try:

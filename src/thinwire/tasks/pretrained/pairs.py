@@ -100,7 +100,9 @@ class PairSamples(batches.Samples):
 
 
 def _together(given: Batch, written: Batch) -> Batch:
-    return dataclasses.replace(given, target=written.target, decoder_inputs=written.inputs)
+    return dataclasses.replace(
+        given, target=written.target, decoder_inputs=written.inputs, decoder_lengths=written.lengths
+    )
 
 
 def load(config: Config, model: Any, limit: int) -> Pairs:

@@ -1,4 +1,4 @@
-"""Texts of any length as samples: one a row, padded to the longest of their batch."""
+"""Texts of any length as samples: one a row, in batches as wide as their longest."""
 
 from __future__ import annotations
 
@@ -109,6 +109,9 @@ class Samples(batches.Samples):
 
     def longest(self) -> int:
         return min(self.context, in_buckets(int(self._lengths.max())))
+
+    def _largest(self, count: int) -> tuple[int, ...]:
+        return tuple(self._lengths.topk(min(count, len(self))).values.tolist())
 
     def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
         """``inputs`` int64 [rows, positions]; ``target`` int64 of the same shape, or [rows]."""

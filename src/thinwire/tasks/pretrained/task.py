@@ -134,7 +134,12 @@ class Causal(Task):
         return outline.from_bytes(message)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
-        if count < config.pipeline.microbatches:
+        if config.data.rules > 4 and not count:
+            raise ConfigError(
+                f"{data.source} has no sample left to train on; give more text, or lower "
+                "--data.validation or --parallel.data"
+            )
+        if config.data.rules < 5 and count < config.pipeline.microbatches:
             raise ConfigError(
                 f"{data.source}: {counted(count, 'sample')} to train on, fewer than the "
                 f"{config.pipeline.microbatches} micro-batches of a step; give more text, or lower "

@@ -43,6 +43,7 @@ from thinwire.resolving.replication import check_replicas, expanded
 from thinwire.settings.config import LAYERS, Config, ConfigError, PlanConfig, ResolvedConfig
 from thinwire.settings.plans import OFF, plan_of, write_edges
 from thinwire.spec import _respelled
+from thinwire.tasks._microbatches import extent_of, typical
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train.auto import measurements
@@ -246,21 +247,26 @@ def begin(
         automatic = [name for name in automatic if name not in ("gradients", LAYERS)]
     if not automatic:
         return config, None
-    model = task_of(config).model(config, data)
+    task = task_of(config)
+    extent = extent_of(config, task.split(config, data).training)
+    timed, model = typical(config, task.model(config, data), extent)
     links = links_of(config)
     if "gradients" in automatic:
         specs = _fitting(config, _ADAPTED) if LAYERS in automatic else _AVERAGED
-        spec = measurements.gradients(config, model, place, specs, _among(config, specs, earlier))
+        spec = measurements.gradients(timed, model, place, specs, _among(config, specs, earlier))
         config = _with_gradients(config, spec)
         screen.print(f"auto: gradients {spec}", soft_wrap=True, markup=False)
     if not links or not {"forward", "backward"} & set(automatic):
-        widths, routes = measurements.measure(config, model, place, [], ([], []))
+        widths, routes = measurements.measure(timed, model, place, [], ([], []), extent.trained)
         return config, Automatic(config, widths, routes, {}, times)
     screen.print("auto: measuring links, stages and codecs")
-    widths, routes = measurements.measure(config, model, place, links, ladders(config))
+    widths, routes = measurements.measure(
+        timed, model, place, links, ladders(config), extent.trained
+    )
     initial = config.plan.forward, config.plan.backward
     pairs = dict.fromkeys((link.edge for link in links), initial)
-    pairs = _broadcast_pairs(widths.choose(pairs, may_leave=True) if place.rank == 0 else None)
+    may_leave = not config._has_own_widths  # torch's own operations would pad every micro-batch.
+    pairs = _broadcast_pairs(widths.choose(pairs, may_leave) if place.rank == 0 else None)
     automatic_plan = Automatic(config, widths, routes, pairs, times)
     config = automatic_plan.config = ResolvedConfig.of(config, plan=automatic_plan.plan)
     if place.rank == 0:

@@ -6,6 +6,7 @@ depth changes no result.
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import math
 from typing import Any
@@ -16,9 +17,10 @@ from thinwire import devices, ranks
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
 from thinwire.planning.doctor.link import glance_at_link
 from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, with_depth
-from thinwire.planning.step_time import job_of
+from thinwire.planning.step_time import _uneven, job_of
 from thinwire.report.journal import Journal
 from thinwire.settings.quantities import link_latency, link_rate
+from thinwire.tasks._microbatches import typical_step
 from thinwire.tasks.memory import available_memory, resident_memory
 from thinwire.train.build import Run
 
@@ -36,7 +38,9 @@ class Depth:
         is_slow = link_rate(config.link) is not None or place.local_world_size < place.world_size
         is_open = config.pipeline.schedule == AHEAD and config.pipeline.ahead is None
         is_open &= run.slices is None  # their pipelines wait for each other within a pass
-        self._chooses = is_slow and is_open and 1 < config.ranks == config.num_stages
+        # A stage also has to run ahead of a long micro-batch, on any link.
+        may_wait = is_slow or config._has_own_widths
+        self._chooses = may_wait and is_open and 1 < config.ranks == config.num_stages
         self._steps = 0
         self._sent: dict[str, int] = {}
         self._route: list[float] | None = None
@@ -55,10 +59,9 @@ class Depth:
             return
         if self._room is None:
             self._room, self._route = self._find_room(), self._measure_route()
-        parts = run.config.pipeline.microbatches
         stage = {
-            **{way: (self._sent[way] - before[way]) / parts for way in before},
-            "seconds": self._journal.compute_s / parts,
+            **{way: self._sent[way] - before[way] for way in before},
+            "seconds": self._journal.compute_s,
             "compressed": run.pipeline.stages[0].next is not None,
             "route": self._route,
             "room": self._room,
@@ -69,13 +72,25 @@ class Depth:
             self._journal.note_depth(step, depth)
 
     def _best(self, stages: list[dict[str, Any]]) -> int:
-        compute = [Compute(stage["seconds"] / 3, 2 * stage["seconds"] / 3) for stage in stages]
+        """Return the depth for a step that costs the stages as much as the last one."""
+        run = self._run
+        routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
+        job = job_of(run.config, [], [], Network.of_links(len(stages), routes))
+        if run.config._has_own_widths:
+            job = _uneven(
+                run.config, job, typical_step(run.config, run.model, run.samples.training)
+            )
+        parts = job.microbatches
+        compute = [Compute(1 / 3, 2 / 3).scaled(stage["seconds"] / parts) for stage in stages]
         edges = [
-            Edge(Message(upper["forward"]), Message(lower["backward"]), upper["compressed"])
+            Edge(
+                Message(upper["forward"] / parts),
+                Message(lower["backward"] / parts),
+                upper["compressed"],
+            )
             for upper, lower in itertools.pairwise(stages)
         ]
-        routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
-        job = job_of(self._run.config, compute, edges, Network.of_links(len(stages), routes))
+        job = dataclasses.replace(job, compute=compute, edges=edges)
         depth = with_depth(job, [stage["room"] for stage in stages]).ahead
         assert depth is not None
         return depth
@@ -99,6 +114,9 @@ class Depth:
         pipeline, stages = self._run.pipeline, self._run.config.num_stages
         held = in_flight(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)
         now, peak, free = self._memory()
+        if self._run.need is not None and self._run.config._has_own_widths:
+            # The longest samples may be still to come.
+            peak = max(peak, now + self._run.need.activations)
         spare = _SPARE * max(free - (peak - now), 0)
         return held + math.floor(held * spare / max(peak - self._resident, 1))
 

@@ -52,11 +52,15 @@ def measure(
     place: RankPlace,
     links: list[LinkRanks],
     ladders: tuple[Sequence[str], Sequence[str]],
+    trained: float = 1.0,
 ) -> tuple[Widths, Routes]:
-    """Measure links, stages and codecs (collective); returns the same on all ranks."""
+    """Measure links, stages and codecs (collective); returns the same on all ranks.
+
+    ``trained`` is the share of the positions that have a target.
+    """
     routes = _measure_links(config, place, links)
     ranks.barrier()
-    stages = {str(s.stage_index): times for s, times in stage_times(config, model, place)}
+    stages = {str(s.stage_index): times for s, times in stage_times(config, model, place, trained)}
     by_rank = ranks.gather_json([routes, stages])
     slowest_routes = slowest(values for rows_of_edge, _ in by_rank for values in rows_of_edge)
     compute: dict[int, Compute] = {}

@@ -1,0 +1,54 @@
+"""Runs torch's schedules on micro-batches that differ in their rows, widths and number.
+
+A schedule would split a batch evenly, into a fixed number of micro-batches. So it is given no
+inputs, and only the micro-batches' numbers as its target. The first stage and the loss look their
+tensors up by these numbers, and the stages skip the numbers that a step does not use.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire import devices
+from thinwire.pipeline.agreement import _narrowed
+from thinwire.pipeline.link.boundary import StepPlan
+from thinwire.pipeline.stage import PipelineStage
+from thinwire.pipeline.torch_internals import _with_loss, loss_of, microbatches_of
+
+
+@contextlib.contextmanager
+def inputs_given(stage: PipelineStage, plan: StepPlan, inputs: Sequence[Tensor]) -> Iterator[None]:
+    """Let the first stage take its micro-batches from ``inputs`` inside the block."""
+    rows = [microbatch.rows for microbatch in plan.microbatches]
+    parts = zip(*(devices.upload(x, stage.device).split(rows) for x in inputs), strict=True)
+    stage._given = [
+        tuple(x[:, :width].contiguous() for x, width in zip(part, microbatch.widths, strict=True))
+        for part, microbatch in zip(parts, plan.microbatches, strict=True)
+    ]
+    try:
+        yield
+    finally:
+        stage._given = ()
+
+
+@contextlib.contextmanager
+def target_given(schedule: Any, plan: StepPlan, target: Tensor) -> Iterator[Tensor]:
+    """Let the loss take its micro-batches from ``target``, and yield the schedule's target."""
+    loss_fn = loss_of(schedule)
+    batch_widths = plan.positions_of or (plan.seq_len,)
+    targets = target.split([microbatch.rows for microbatch in plan.microbatches])
+
+    def loss_by_number(output: Any, numbers: Tensor) -> Any:
+        number = int(numbers)
+        if number >= len(targets):
+            return torch.zeros(())
+        widths = plan.microbatches[number].widths
+        return loss_fn(output, _narrowed(targets[number], batch_widths, widths))
+
+    with _with_loss(schedule, loss_by_number):
+        yield torch.arange(microbatches_of(schedule))

@@ -1,0 +1,203 @@
+"""Divides the texts of a step among replicas and micro-batches, so that little is padding.
+
+Everything here depends only on lengths and settings, so all ranks agree without communication.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.models.packing import _MOST_POSITIONS
+from thinwire.pipeline.request import row_lengths
+from thinwire.settings.config import Config
+from thinwire.tasks.base import Model
+from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, evenly_spread
+
+#: The tokens of a sample in each input of the model. An encoder-decoder has two.
+Size = tuple[int, ...]
+#: The rows of a micro-batch, and then its width in each input.
+Shape = tuple[int, ...]
+
+_LOOKED_AT = 256  # samples whose lengths stand for all
+_LARGEST = 64  # A stage hardly holds more micro-batches at once.
+_FIRST_SHARE = 4  # The micro-batches that fill a pipeline may have this fraction of the tokens.
+
+
+class Rule(NamedTuple):
+    """How the samples of a step are grouped into micro-batches.
+
+    Attributes:
+        count: The number of micro-batches, unless they are made by ``tokens``.
+        tokens: The positions up to which samples share a micro-batch.
+        packs: Whether the model computes no padding, however unlike the rows are.
+        is_pipeline: Whether there are several stages, which wait while they fill and drain.
+    """
+
+    count: int
+    tokens: int | None
+    packs: bool
+    is_pipeline: bool
+
+    @classmethod
+    def of(cls, config: Config, model: Model, replica: int = 0) -> Rule:
+        """Return the rule of a replica in a run."""
+        count = config.microbatches_of(replica)
+        return cls(count, config.pipeline.microbatch_tokens, model._packs, config.num_stages > 1)
+
+    def groups(self, sizes: Sequence[Size]) -> list[list[int]]:
+        """Return the rows of each micro-batch, with the shortest ones first and last."""
+        ascending = sorted(range(len(sizes)), key=lambda row: sum(sizes[row]))
+        if self.tokens is not None:
+            groups = self._by_tokens(ascending, sizes, self.tokens)
+        else:
+            # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
+            rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
+            groups = [part.tolist() for part in rows.tensor_split(min(self.count, len(sizes)))]
+        groups.sort(key=lambda rows: sum(sum(sizes[row]) for row in rows))
+        return groups[::2] + groups[1::2][::-1]
+
+    def _by_tokens(
+        self, ascending: Sequence[int], sizes: Sequence[Size], tokens: int
+    ) -> list[list[int]]:
+        groups: list[list[int]] = [[]]
+        before = 0  # the tokens of the groups that are complete
+        for row in ascending:
+            limit = tokens
+            if self.is_pipeline:
+                # Half of the earlier groups run before this one, and keep the next stage busy
+                # meanwhile. The other half does the same at the end of the step.
+                limit = min(tokens, max(tokens // _FIRST_SHARE, before // 2))
+            group = [sizes[other] for other in groups[-1]]
+            if group and not self._fit([*group, sizes[row]], limit):
+                before += sum(map(sum, group))
+                groups.append([])
+            groups[-1].append(row)
+        return groups
+
+    def _fit(self, group: Sequence[Size], limit: int) -> bool:
+        """Return whether samples may share a micro-batch."""
+        by_input = list(zip(*group, strict=True))
+        # The tensors between the stages have a row for each sample, even if a model packs them.
+        if len(group) * sum(map(max, by_input)) > limit:
+            return False
+        return self.packs or all(
+            len(group) * max(lengths) <= _MOST_POSITIONS * sum(lengths) for lengths in by_input
+        )
+
+    def typical(self, extent: Extent, samples: int) -> list[int]:
+        """Return the tokens of each micro-batch in a typical step of so many samples."""
+        known = extent.lengths or (extent.usual or 1,)
+        lengths = [known[(2 * k + 1) * len(known) // (2 * samples)] for k in range(samples)]
+        mixed = [*itertools.chain(*(lengths[k :: self.count] for k in range(self.count)))]
+        groups = self.groups([(length,) for length in mixed])
+        return [sum(mixed[row] for row in rows) for rows in groups]
+
+
+def sizes_of(batch: Batch) -> list[Size]:
+    """Return the size of each sample in a batch of texts."""
+    if batch.lengths is None:
+        return [(batch.inputs.shape[1],)] * len(batch.inputs)
+    columns = [row_lengths(batch.lengths).tolist()]
+    if batch.decoder_lengths is not None:
+        columns.append(batch.decoder_lengths.tolist())
+    return list(zip(*columns, strict=True))
+
+
+def arranged(batch: Batch, rule: Rule) -> tuple[Batch, list[Shape]]:
+    """Return a batch with its rows in the order of its micro-batches, and their shapes."""
+    sizes = sizes_of(batch)
+    groups = rule.groups(sizes)
+    shapes = []
+    for rows in groups:
+        by_input = zip(*(sizes[row] for row in rows), strict=True)
+        shapes.append((len(rows), *map(max, by_input)))
+    order = torch.tensor([*itertools.chain(*groups)])
+    tensors = {name: x[order] for name, x in vars(batch).items() if x is not None}
+    return dataclasses.replace(batch, **tensors), shapes
+
+
+def filler(samples: Samples) -> Batch:
+    """Return a batch without a target, for a replica that gets none of an epoch's last samples."""
+    batch = samples.batch(torch.tensor([0]))
+    one = torch.tensor([1])
+    return dataclasses.replace(
+        batch,
+        target=torch.full_like(batch.target, IGNORED),
+        sample_ids=torch.tensor([len(samples)]),  # No link takes it for a real sample.
+        lengths=one,
+        decoder_lengths=None if batch.decoder_lengths is None else one,
+    )
+
+
+def most_samples(config: Config, replica: int) -> int:
+    """Return the most samples that a replica may get of a step."""
+    share = config.shares[replica]
+    if config.pipeline.microbatch_tokens is None:  # More samples would make micro-batches larger.
+        return share
+    return min(2 * share, config.train.batch)
+
+
+def divided(config: Config, samples: Samples, numbers: Tensor) -> list[Tensor]:
+    """Divide the samples of a step among the replicas, with tokens in proportion to their shares.
+
+    Each sample, from the longest on, goes to the replica that would be done with it first.
+    """
+    shares = config.shares
+    limits = [most_samples(config, replica) for replica in range(len(shares))]
+    tokens = [sum(size) for size in sizes_of(samples.batch(numbers))]
+    loads = [0] * len(shares)
+    taken: list[list[int]] = [[] for _ in shares]
+    for row in sorted(range(len(tokens)), key=tokens.__getitem__, reverse=True):
+        _, replica = min(
+            ((loads[other] + tokens[row]) / share, other)
+            for other, share in enumerate(shares)
+            if len(taken[other]) < limits[other]
+        )
+        loads[replica] += tokens[row]
+        taken[replica].append(row)
+    return [numbers[sorted(rows)] for rows in taken]
+
+
+def slots(count: int, ranks: int, stages: int) -> int:
+    """Return a number of micro-batches, at least ``count``, that every schedule can run."""
+    return -(-max(count, stages) // ranks) * ranks
+
+
+def extent_of(config: Config, samples: Samples) -> Extent:
+    """Return the size of the samples as a run computes them."""
+    extent = samples.extent(config.replica_batch)
+    if not config._has_own_widths or not extent.longest:
+        return extent
+    parts = evenly_spread(len(samples), _LOOKED_AT).split(_LOOKED_AT // 8)
+    lengths = sorted(size[0] for part in parts for size in sizes_of(samples.batch(part)))
+    return extent._replace(
+        usual=round(sum(lengths) / len(lengths)),
+        valid=1.0,
+        trained=min(1.0, extent.trained / extent.valid),
+        lengths=tuple(lengths),
+        largest=samples._largest(_LARGEST),
+    )
+
+
+def typical_step(config: Config, model: Model, samples: Samples) -> list[int]:
+    """Return the tokens of each micro-batch in a typical step of the largest replica."""
+    replica = config.shares.index(config.replica_batch)
+    return Rule.of(config, model, replica).typical(extent_of(config, samples), config.replica_batch)
+
+
+def typical(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:
+    """Return settings and a model whose equal micro-batches stand for those of a typical step."""
+    if config.pipeline.microbatch_tokens is not None:
+        count = len(Rule.of(config, model).typical(extent, config.replica_batch))
+        # Whole samples are timed, so the number must suit them and the schedule.
+        rows = max(1, config.replica_batch // count)
+        count = slots(-(-config.replica_batch // rows), config.ranks, config.num_stages)
+        pipeline = dataclasses.replace(config.pipeline, microbatches=count)
+        config = dataclasses.replace(config.draft(), pipeline=pipeline)
+    return config, model.shortened(extent.usual)
