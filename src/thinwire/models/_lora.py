@@ -7,24 +7,24 @@ one operator. The parameters and their gradients stay in float32.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from peft.tuners import lora
 from torch import Tensor, nn
 from torch.nn import functional
 
 
-class Linear(lora.Linear):  # type: ignore[misc]
+class Linear(lora.Linear):
     """PEFT's layer with one plain adapter; in any other state it runs PEFT's own forward pass."""
 
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if self.disable_adapters or self.merged or args or kwargs:
-            return super().forward(x, *args, **kwargs)  # type: ignore[no-any-return]
+            return super().forward(x, *args, **kwargs)
         (name,) = self.active_adapters
         rows = x.flatten(0, -2)
         result: Tensor = self.base_layer(rows)
-        down = self.lora_A[name].weight.to(result.dtype)
-        up = self.lora_B[name].weight.to(result.dtype)
+        down = cast(Tensor, self.lora_A[name].weight).to(result.dtype)
+        up = cast(Tensor, self.lora_B[name].weight).to(result.dtype)
         low = functional.linear(self.lora_dropout[name](rows).to(result.dtype), down)
         # A linear layer does not keep its result for the backward pass, so it can be overwritten.
         result.addmm_(low, up.T, alpha=self.scaling[name])

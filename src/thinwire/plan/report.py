@@ -125,10 +125,13 @@ def choices(
     if best.kept:
         checkpointing += f" above {listed([f'{tokens:,}' for tokens in best.kept])} tokens"
     means = listed([weights, _microbatches_text(best.microbatches, best.tokens), checkpointing])
+    fixed = search.fixed
+    is_given = fixed.microbatches or fixed.tokens or fixed.recompute is not None
+    why = "the fastest that fits with your settings" if is_given else "the fastest that fits"
     lines = [
         f"machines: {machines}",
         f"arrangement: {_layout(search, best)}; {_comparison(search, candidates, best)}",
-        f"memory: about {needs} beside the libraries, with {means}, which is the fastest that fits",
+        f"memory: about {needs} beside the libraries, with {means}, which is {why}",
     ]
     if len(used) > 1:
         lines.append(f"codecs: {_sent(best)}, the finest with which the links cost no more time")

@@ -33,13 +33,13 @@ class Rule(NamedTuple):
     """How the samples of a step are grouped into micro-batches.
 
     Attributes:
-        count: The number of micro-batches, unless they are made by ``tokens``.
+        number: The number of micro-batches, unless they are made by ``tokens``.
         tokens: The positions up to which samples share a micro-batch.
         packs: Whether the model computes no padding, however unlike the rows are.
         is_pipeline: Whether there are several stages, which wait while they fill and drain.
     """
 
-    count: int
+    number: int
     tokens: int | None
     packs: bool
     is_pipeline: bool
@@ -58,7 +58,7 @@ class Rule(NamedTuple):
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
             rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
-            groups = [part.tolist() for part in rows.tensor_split(min(self.count, len(sizes)))]
+            groups = [part.tolist() for part in rows.tensor_split(min(self.number, len(sizes)))]
         groups.sort(key=lambda rows: sum(sum(sizes[row]) for row in rows))
         return groups[::2] + groups[1::2][::-1]
 
@@ -94,7 +94,7 @@ class Rule(NamedTuple):
         """Return the tokens of each micro-batch in a typical step of so many samples."""
         known = extent.lengths or (extent.usual or 1,)
         lengths = [known[(2 * k + 1) * len(known) // (2 * samples)] for k in range(samples)]
-        mixed = [*itertools.chain(*(lengths[k :: self.count] for k in range(self.count)))]
+        mixed = [*itertools.chain(*(lengths[k :: self.number] for k in range(self.number)))]
         groups = self.groups([(length,) for length in mixed])
         return [sum(mixed[row] for row in rows) for rows in groups]
 
