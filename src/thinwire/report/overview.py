@@ -164,7 +164,7 @@ def shape_text(config: Config) -> str:
 def _microbatches_text(count: int, tokens: int | None) -> str:
     if tokens is None:
         return counted(count, "micro-batch")
-    return f"micro-batches of {tokens:,} tokens"
+    return f"micro-batches of {counted(tokens, 'token')}"
 
 
 def _idle_note(config: Config, samples: Samples, model: Model) -> str:
