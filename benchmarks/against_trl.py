@@ -77,9 +77,8 @@ def write_inputs(folder: Path, chats: int, shortest: int, longest: int) -> None:
     """Write a model of 8 million parameters, its tokenizer, the chats and the plugin."""
     import torch
     import transformers
-    from tokenizers import Tokenizer, models, pre_tokenizers
 
-    from benchmarks.fit import TEMPLATE
+    from benchmarks.fit import save_tokenizer
 
     config = transformers.Qwen3Config(
         vocab_size=4000,
@@ -92,12 +91,7 @@ def write_inputs(folder: Path, chats: int, shortest: int, longest: int) -> None:
     )
     torch.manual_seed(0)
     transformers.Qwen3ForCausalLM(config).save_pretrained(folder / "model")
-    vocabulary = {"</s>": 0} | {str(number): number for number in range(1, 4000)}
-    words = Tokenizer(models.WordLevel(vocabulary, "</s>"))
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    transformers.PreTrainedTokenizerFast(
-        tokenizer_object=words, eos_token="</s>", chat_template=TEMPLATE
-    ).save_pretrained(folder / "model")
+    save_tokenizer(folder / "model", config.vocab_size)
     draw = random.Random(0)
     with (folder / "chats.jsonl").open("w") as file:
         for _ in range(chats):

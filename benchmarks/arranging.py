@@ -69,18 +69,13 @@ CASES = {
 def write_inputs(folder: Path) -> None:
     """Write a model of 12 blocks with its tokenizer, and chats of 96 tokens."""
     import transformers
-    from tokenizers import Tokenizer, models, pre_tokenizers
 
-    from benchmarks.fit import TEMPLATE
+    from benchmarks.fit import save_tokenizer
 
     sizes = {"hidden_size": 256, "intermediate_size": 768, "num_hidden_layers": 12}
     config = transformers.LlamaConfig(vocab_size=4000, num_attention_heads=8, **sizes)
     transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
-    words = Tokenizer(models.WordLevel({"</s>": 0} | {str(k): k for k in range(1, 1000)}, "</s>"))
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    transformers.PreTrainedTokenizerFast(
-        tokenizer_object=words, eos_token="</s>", chat_template=TEMPLATE
-    ).save_pretrained(folder / "model")
+    save_tokenizer(folder / "model", 1000)
     numbers = random.Random(0)
     with (folder / "chats.jsonl").open("w") as file:
         for _ in range(120):

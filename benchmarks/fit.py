@@ -49,6 +49,15 @@ TEMPLATE = (
 )
 
 
+def save_tokenizer(folder: Path, size: int) -> None:
+    """Write a tokenizer with a chat template, whose words are the numbers below ``size``."""
+    words = Tokenizer(models.WordLevel({"</s>": 0} | {str(k): k for k in range(1, size)}, "</s>"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    transformers.PreTrainedTokenizerFast(
+        tokenizer_object=words, eos_token="</s>", chat_template=TEMPLATE
+    ).save_pretrained(folder)
+
+
 def save(config: Any, layers: int, folder: Path) -> None:
     """Write a checkpoint with so many layers, one file for each tensor, and chats for it."""
     values = config.to_dict() | {"num_hidden_layers": layers, "dtype": "bfloat16"}
@@ -63,11 +72,7 @@ def save(config: Any, layers: int, folder: Path) -> None:
     index = {"weight_map": {name: f"{name}.safetensors" for name in shapes}}
     (folder / "model.safetensors.index.json").write_text(json.dumps(index))
     config.save_pretrained(folder)
-    words = Tokenizer(models.WordLevel({"</s>": 0} | {str(k): k for k in range(1, 1000)}, "</s>"))
-    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    transformers.PreTrainedTokenizerFast(
-        tokenizer_object=words, eos_token="</s>", chat_template=TEMPLATE
-    ).save_pretrained(folder)
+    save_tokenizer(folder, 1000)
     with (folder / "chats.jsonl").open("w") as file:
         for numbers in torch.randint(1, 1000, (16, TOKENS)).tolist():
             prompt, answer = numbers[TRAINED:], numbers[: TRAINED - 1]
