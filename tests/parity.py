@@ -21,7 +21,9 @@ from trl import SFTConfig, SFTTrainer
 import thinwire as tw
 from tests.distributed import runs
 from tests.models import saved
+from tests.train.pretrained import test_prefixes
 from thinwire.config.resumed_settings import evaluated
+from thinwire.models.packing import masks_by_positions
 from thinwire.pipeline.single_process import process_group
 from thinwire.train.jobs.export import export
 
@@ -80,9 +82,10 @@ def checkpoints(tmp_path_factory):
     return folder_of
 
 
-def save(name, folder):
+def save(name, folder, **changes):
     own = dict((LANGUAGE | CLASSIFIERS)[name])
     sizes = {k: x for k, x in (SIZES | own.pop("text", own)).items() if x is not False}
+    sizes = changes | sizes
     settings = own | {"text_config": sizes} if "vision_config" in own else sizes
     if name in CLASSIFIERS:
         settings["id2label"] = dict(enumerate(saved.WORDS[:3]))
@@ -177,6 +180,24 @@ def assert_same_logits(found, expected):
     with torch.no_grad():
         logits = (model(input_ids=PROMPT).logits for model in (found, expected))
         torch.testing.assert_close(*logits, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("name", LANGUAGE)
+def test_a_step_with_a_shared_prefix_is_that_of_separate_chats(name, tmp_path):
+    # Some families heed a window in all layers, some in a few, and others not at all.
+    base = tmp_path / "base"
+    save(name, base, sliding_window=8, use_sliding_window=True, max_window_layers=2)
+    chats = test_prefixes.write_chats(tmp_path / "chats.jsonl", [30] * ROWS)
+    options = [f"--data.path={tmp_path / 'chats.jsonl'}", "--data.loss=assistant"]
+    options += ["--data.validation=0"]
+    options += ["--data.pack=false", "--train.router-loss=0", "--pipeline.microbatch-tokens=128"]
+    step = train(base, tmp_path / "run", 2, *options)
+    expected = read(base, name)
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    is_fused = name != "Gemma2ForCausalLM"  # Only eager attention caps its scores.
+    assert (summary["prefix_saving"] > 0.1) == (masks_by_positions(expected) and is_fused)
+    assert step["loss"] == pytest.approx(test_prefixes.sgd_step(expected, chats), abs=1e-5)
+    assert_same_step(read(exported(tmp_path / "run", "hf"), name), expected, read(base, name))
 
 
 @stage_counts

@@ -586,6 +586,12 @@ class PipelineConfig:
         f"own. Default: {_MICROBATCH_TOKENS}, unless pipeline.microbatches is given",
         tasks=TEXTS,
     )
+    share_prefix: bool = setting(
+        True,
+        "Compute and send a prefix that many samples share, such as a system prompt, only once in "
+        "each micro-batch, if that saves a tenth. It comes on top of pipeline.microbatch_tokens",
+        tasks=(CAUSAL,),
+    )
 
 
 @dataclass(frozen=True)
@@ -737,6 +743,14 @@ class Config:
         is_default = switches(self.data.rules).trims_microbatches
         is_asked = is_default or self.pipeline.microbatch_tokens is not None
         return is_asked and KINDS[self.model.kind] in TEXTS and not self._pads
+
+    @property
+    def _may_share_prefixes(self) -> bool:
+        """Whether the settings let a micro-batch hold its samples' prefix only once."""
+        is_causal = KINDS[self.model.kind] == CAUSAL
+        has_prompts = is_causal and self.data.loss != "all" and not self.data.pack
+        can_vary = self._has_own_widths and self.train.compile is None
+        return self.pipeline.share_prefix and has_prompts and can_vary
 
     @property
     def is_on_cpu(self) -> bool:

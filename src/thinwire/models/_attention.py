@@ -189,8 +189,13 @@ def _needs_repeats(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -
     # A single new token has few scores, and its cached keys are not worth a copy.
     if query.shape[1] == key.shape[1] or query.shape[2] == 1:
         return False
+    kernel = kernel_for(query, key, value, is_masked)
+    return kernel is not None and kernel.repeats
+
+
+def kernel_for(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> Kernel | None:
+    """Return the same as ``kernel_of``, for tensors [rows, heads, positions, features]."""
     kind = query.device.type
     dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype
     heads = Heads(query.shape[1], key.shape[1], key.shape[3], value.shape[3])
-    kernel = kernel_of(query.device, dtype, heads, is_masked)
-    return kernel is not None and kernel.repeats
+    return kernel_of(query.device, dtype, heads, is_masked)

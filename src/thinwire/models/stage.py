@@ -6,7 +6,7 @@ import collections
 import copy
 import functools
 import json
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 from thinwire.models import _peft_internals
 from thinwire.models._checkpointing import Checkpointing
+from thinwire.models._prefix_attention import arguments_for
 from thinwire.models._transformers_internals import route_without_values
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
@@ -68,6 +69,8 @@ class ModelStage(nn.Module):
     _tokens_a_pass: int | None = None
     #: Chooses the blocks with activation checkpointing, if not all of them have it.
     _checkpointing: Checkpointing | None = None
+    #: Arguments that the model gets in the current pass, instead of those of the adapter.
+    _arguments: Mapping[str, Any] = {}
     _part: Part
     _names: Mapping[str, str]  # the first name of each parameter that has several
     _shared: frozenset[str]  # the parameters that other stages have too
@@ -80,6 +83,7 @@ class ModelStage(nn.Module):
         lengths: Tensor | None = None,
         cache: Any = None,
         hidden: bool = False,
+        _prefix_rows: int = 0,
     ) -> Any:
         """Run this stage.
 
@@ -92,11 +96,14 @@ class ModelStage(nn.Module):
             cache: The result of ``new_cache``, if the inputs continue earlier ones.
             hidden: Whether to return the input of the head instead of the logits. It requires a
                 previous call of ``chunk_head``.
+            _prefix_rows: The number of leading rows that hold a prefix of all others (internal).
 
         Returns:
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._until_head if hidden else functools.partial(self._part.run, self)
+        if lengths is not None and _prefix_rows:
+            return self._with_prefix(run, inputs, lengths, _prefix_rows)
         if self._checkpointing is not None:
             self._checkpointing.choose(inputs[0].shape[:2].numel())
         if lengths is not None and (tokens := self._shared_tokens(inputs[0], lengths)) is not None:
@@ -108,6 +115,21 @@ class ModelStage(nn.Module):
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
         return output
+
+    def _with_prefix(
+        self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
+    ) -> Any:
+        """Run all rows as one, in which each text attends to the prefix and to itself."""
+        sizes = lengths.tolist()
+        if self._checkpointing is not None:
+            self._checkpointing.choose(sum(sizes))
+        self._arguments = arguments_for(
+            self._whole_config, sum(sizes[:prefix_rows]), sizes[prefix_rows:], inputs[0].device
+        )
+        try:
+            return _without_padding(lambda x, _: run(x, None, None), inputs, lengths, sum(sizes))
+        finally:
+            del self._arguments
 
     def _shared_tokens(self, x: Tensor, lengths: Tensor) -> int | None:
         """Return up to how many tokens the texts of ``x`` share a pass; None runs it as it is."""
@@ -188,7 +210,7 @@ class ModelStage(nn.Module):
 
     def whole(self, *inputs: Any, **named: Any) -> Any:
         """Call the ``forward`` of the original model class on this stage's modules."""
-        return super().forward(*inputs, **named)
+        return super().forward(*inputs, **{**named, **self._arguments})
 
     def named_tensors(self) -> dict[str, Tensor]:
         """Return the parameters and persistent buffers by their names in the whole model.

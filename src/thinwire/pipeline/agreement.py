@@ -130,10 +130,15 @@ class Agreement:
         ids, lengths, known = header["ids"], header["lengths"], header["known"]
         shapes = header.get("shapes") or _even_shapes(header["rows"], self._limits.microbatches)
         batch_widths = header["positions_of"] or [header["seq_len"]]
+        texts = header.get("texts", ())
+        microbatches = _split(shapes, batch_widths, ids, lengths, known, context, texts)
+        if "prefix_rows" in header:
+            pairs = zip(microbatches, header["prefix_rows"], strict=True)
+            microbatches = tuple(dataclasses.replace(one, prefix_rows=n) for one, n in pairs)
         return StepPlan(
             self.step,
             header["train"],
-            _split(shapes, batch_widths, ids, lengths, known, context, header.get("texts", ())),
+            microbatches,
             header["seq_len"],
             header["codec"],
             self._limits.seed,
@@ -258,6 +263,7 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "lengths": None if lengths is None else row_lengths(lengths).tolist(),
         **({"texts": texts} if (texts := _texts(request)) else {}),
         **({"shapes": [list(shape) for shape in request.shapes]} if request.shapes else {}),
+        **({"prefix_rows": request._prefix_rows} if request._prefix_rows else {}),
         "known": known,
         "loss_scale": request.loss_scale,
         "dense": bool(request.dense),

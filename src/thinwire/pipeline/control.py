@@ -11,6 +11,7 @@ from thinwire import frame
 from thinwire.counters import LinkCounters
 from thinwire.frame import Direction, Kind, Place
 from thinwire.network import Handle, Transport, TransportError
+from thinwire.pipeline.request import _MOST_PREFIX_ROWS
 from thinwire.store.references import PARTS
 from thinwire.utils.errors import FrameError, LinkError
 
@@ -58,7 +59,9 @@ class Control:
         for each of the ``tensors`` on links. A packed row may hold as many texts as it has
         ``positions``.
         """
-        self._max[_HEADER] = _SMALL + (96 + 2 * positions) * rows
+        texts = positions * rows
+        rows *= 1 + _MOST_PREFIX_ROWS  # Each sample may be a micro-batch with a prefix.
+        self._max[_HEADER] = _SMALL + 96 * rows + 2 * texts
         self._max[_RESULT] = _SMALL + 96 * rows + tensors * (_DIGITS * PARTS + 48 * rows)
 
     # Collective operations.

@@ -7,13 +7,29 @@ import operator
 import struct
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 import xxhash
 from torch import Tensor
 
 from thinwire.pipeline.link.boundary import Boundary
 from thinwire.store import signed
+
+_MOST_PREFIX_ROWS = 8  # of a micro-batch
+
+
+class _SharedShape(tuple[int, ...]):
+    """An entry of ``microbatch_shapes`` whose first ``prefix_rows`` rows are no samples.
+
+    They hold a prefix end to end, which each of the other rows continues.
+    """
+
+    prefix_rows: int
+
+    def __new__(cls, rows: int, width: int, prefix_rows: int) -> Self:
+        shape = super().__new__(cls, (rows, width))
+        shape.prefix_rows = prefix_rows
+        return shape
 
 
 @dataclasses.dataclass(frozen=True)
@@ -32,6 +48,11 @@ class Request:
     measure: bool = False
     context: Any = None
     shapes: Any = None
+
+    @property
+    def _prefix_rows(self) -> list[int]:
+        """The prefix rows of each micro-batch, or nothing if prefixes are not shared."""
+        return [x.prefix_rows for x in self.shapes or () if isinstance(x, _SharedShape)]
 
 
 def input_error(
@@ -63,6 +84,8 @@ def input_error(
             f"a batch of {rows} rows cannot fill {n_microbatches} micro-batches; "
             "use fewer micro-batches, or leave the rest of the epoch out"
         )
+    if request._prefix_rows:
+        max_rows += _MOST_PREFIX_ROWS
     for boundary, x in zip(boundaries, inputs, strict=True):
         most = boundary.shape_for(max_rows * n_microbatches, None)
         if x.dim() != len(most) or any(d > m for d, m in zip(x.shape, most, strict=True)):

@@ -267,7 +267,11 @@ class PipelineStage(pipelining.PipelineStage):
         if is_skipped:
             return self._placeholders(fwd_chunk_id)
         options = dict(self.options)
-        if getattr(self.submod, "takes_lengths", False):
+        microbatch = self._plan.microbatches[fwd_chunk_id]
+        if microbatch.prefix_rows:
+            options["lengths"] = torch.tensor(microbatch.lengths)
+            options["_prefix_rows"] = microbatch.prefix_rows
+        elif getattr(self.submod, "takes_lengths", False):
             options["lengths"] = self._lengths(fwd_chunk_id)
         if options:
             args = (args[0], {**(args[1] or {}), **options}, *args[2:])

@@ -1,13 +1,13 @@
 """Divides the texts of a step among replicas and micro-batches, so that little is padding.
 
-Everything here depends only on lengths and settings, so all ranks agree without communication.
+Everything here depends only on samples and settings, so all ranks agree without communication.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import torch
@@ -15,7 +15,9 @@ from torch import Tensor
 
 from thinwire.config.config import Config
 from thinwire.models.packing import _MOST_POSITIONS
-from thinwire.pipeline.request import row_lengths
+from thinwire.pipeline.request import _SharedShape, row_lengths
+from thinwire.tasks import _prefixes
+from thinwire.tasks._prefixes import Prefix
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, evenly_spread
 
@@ -27,6 +29,7 @@ Shape = tuple[int, ...]
 _LOOKED_AT = 256  # samples whose lengths stand for all
 _LARGEST = 64  # A stage hardly holds more micro-batches at once.
 _FIRST_SHARE = 4  # The micro-batches that fill a pipeline may have this fraction of the tokens.
+_LEAST_SAVING = 0.1  # of the positions of a step, from which prefixes are shared
 
 
 class Rule(NamedTuple):
@@ -34,7 +37,7 @@ class Rule(NamedTuple):
 
     Attributes:
         number: The number of micro-batches, unless they are made by ``tokens``.
-        tokens: The positions up to which samples share a micro-batch.
+        tokens: The positions up to which samples share a micro-batch, beside their prefix.
         packs: Whether the model computes no padding, however unlike the rows are.
         is_pipeline: Whether there are several stages, which wait while they fill and drain.
     """
@@ -50,20 +53,28 @@ class Rule(NamedTuple):
         count = config.microbatches_of(replica)
         return cls(count, config.pipeline.microbatch_tokens, model._packs, config.num_stages > 1)
 
-    def groups(self, sizes: Sequence[Size]) -> list[list[int]]:
-        """Return the rows of each micro-batch, with the shortest ones first and last."""
-        ascending = sorted(range(len(sizes)), key=lambda row: sum(sizes[row]))
+    def groups(self, sizes: Sequence[Size], prefixes: Sequence[Prefix] = ()) -> list[list[int]]:
+        """Return the rows of each micro-batch, with the shortest ones first and last.
+
+        If the samples have ``prefixes``, those with equal ones are kept together.
+        """
+        prefixes = prefixes or [()] * len(sizes)
+        ascending = sorted(range(len(sizes)), key=lambda row: (prefixes[row], sum(sizes[row])))
+        groups = []
         if self.tokens is not None:
-            groups = self._by_tokens(ascending, sizes, self.tokens)
+            for prefix, alike in itertools.groupby(ascending, prefixes.__getitem__):
+                rests = [(size[0] - len(prefix), *size[1:]) for size in sizes]
+                groups += self._by_tokens([*alike], rests, self.tokens, len(prefix))
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
-            rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
+            mixed = sorted(range(len(sizes)), key=prefixes.__getitem__)
+            rows = torch.tensor(mixed if self.packs else ascending)
             groups = [part.tolist() for part in rows.tensor_split(min(self.number, len(sizes)))]
-        groups.sort(key=lambda rows: sum(sum(sizes[row]) for row in rows))
+        groups.sort(key=lambda rows: _positions(rows, sizes, prefixes))
         return groups[::2] + groups[1::2][::-1]
 
     def _by_tokens(
-        self, ascending: Sequence[int], sizes: Sequence[Size], tokens: int
+        self, ascending: Sequence[int], sizes: Sequence[Size], tokens: int, prefix: int
     ) -> list[list[int]]:
         groups: list[list[int]] = [[]]
         before = 0  # the tokens of the groups that are complete
@@ -71,8 +82,9 @@ class Rule(NamedTuple):
             limit = tokens
             if self.is_pipeline:
                 # Half of the earlier groups run before this one, and keep the next stage busy
-                # meanwhile. The other half does the same at the end of the step.
-                limit = min(tokens, max(tokens // _FIRST_SHARE, before // 2))
+                # meanwhile. The other half does the same at the end of the step. A group much
+                # smaller than its prefix would cost another copy of that, and be no faster.
+                limit = min(tokens, max(tokens // _FIRST_SHARE, before // 2, 2 * prefix))
             group = [sizes[other] for other in groups[-1]]
             if group and not self._fit([*group, sizes[row]], limit):
                 before += sum(map(sum, group))
@@ -92,11 +104,34 @@ class Rule(NamedTuple):
 
     def typical(self, extent: Extent, samples: int) -> list[int]:
         """Return the tokens of each micro-batch in a typical step of so many samples."""
+        return self._typical(extent, samples, self.saving(extent, samples) > 0)
+
+    def saving(self, extent: Extent, samples: int) -> float:
+        """Return the share of a typical step that shared prefixes save; 0 if it is too small."""
+        if not extent.prefixes:
+            return 0.0
+        apart = sum(self._typical(extent, samples, shares=False))
+        saving = (apart - sum(self._typical(extent, samples, shares=True))) / apart
+        return saving if saving >= _LEAST_SAVING else 0.0
+
+    def _typical(self, extent: Extent, samples: int, shares: bool) -> list[int]:
         known = extent.lengths or (extent.usual or 1,)
-        lengths = [known[(2 * k + 1) * len(known) // (2 * samples)] for k in range(samples)]
-        mixed = [*itertools.chain(*(lengths[k :: self.number] for k in range(self.number)))]
-        groups = self.groups([(length,) for length in mixed])
-        return [sum(mixed[row] for row in rows) for rows in groups]
+        spread = [(2 * k + 1) * len(known) // (2 * samples) for k in range(samples)]
+        mixed = [*itertools.chain(*(spread[k :: self.number] for k in range(self.number)))]
+        sizes = [(known[k],) for k in mixed]
+        prefixes = [extent.prefixes[k] if shares else () for k in mixed]
+        return [_positions(rows, sizes, prefixes) for rows in self.groups(sizes, prefixes)]
+
+
+def _prefix_of(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
+    """Return the prefix of a micro-batch, which has one if all its samples have the same."""
+    first = prefixes[rows[0]]
+    return first if all(prefixes[row] == first for row in rows) else ()
+
+
+def _positions(rows: Sequence[int], sizes: Sequence[Size], prefixes: Sequence[Prefix]) -> int:
+    """Return the number of positions that a micro-batch computes."""
+    return sum(sum(sizes[row]) for row in rows) - (len(rows) - 1) * len(_prefix_of(rows, prefixes))
 
 
 def sizes_of(batch: Batch) -> list[Size]:
@@ -109,8 +144,15 @@ def sizes_of(batch: Batch) -> list[Size]:
     return list(zip(*columns, strict=True))
 
 
-def arranged(batch: Batch, rule: Rule) -> tuple[Batch, list[Shape]]:
-    """Return a batch with its rows in the order of its micro-batches, and their shapes."""
+def arranged(
+    batch: Batch, rule: Rule, prefixes: Collection[Prefix] = ()
+) -> tuple[Batch, list[Shape]]:
+    """Return a batch with its rows in the order of its micro-batches, and their shapes.
+
+    A micro-batch whose samples begin with one of the ``prefixes`` holds that only once.
+    """
+    if prefixes:
+        return _sharing(batch, rule, prefixes)
     sizes = sizes_of(batch)
     groups = rule.groups(sizes)
     shapes = []
@@ -120,6 +162,18 @@ def arranged(batch: Batch, rule: Rule) -> tuple[Batch, list[Shape]]:
     order = torch.tensor([*itertools.chain(*groups)])
     tensors = {name: x[order] for name, x in vars(batch).items() if x is not None}
     return dataclasses.replace(batch, **tensors), shapes
+
+
+def _sharing(batch: Batch, rule: Rule, known: Collection[Prefix]) -> tuple[Batch, list[Shape]]:
+    prefixes = _prefixes.longest_prefixes(_prefixes.beginnings(batch), known)
+    groups = rule.groups(sizes_of(batch), prefixes)
+    batch, counts = _prefixes.split_off(batch, groups, [_prefix_of(x, prefixes) for x in groups])
+    assert batch.lengths is not None
+    parts = batch.lengths.split([n + len(rows) for n, rows in zip(counts, groups, strict=True)])
+    return batch, [
+        _SharedShape(len(lengths), int(lengths.max()), prefix_rows)
+        for lengths, prefix_rows in zip(parts, counts, strict=True)
+    ]
 
 
 def filler(samples: Samples) -> Batch:
@@ -169,18 +223,29 @@ def slots(count: int, ranks: int, stages: int) -> int:
     return -(-max(count, stages) // ranks) * ranks
 
 
-def extent_of(config: Config, samples: Samples) -> Extent:
-    """Return the size of the samples as a run computes them."""
+def extent_of(config: Config, samples: Samples, model: Model | None = None) -> Extent:
+    """Return the size of the samples as a run computes them.
+
+    Their prefixes are looked for only if a ``model`` is given that can share them.
+    """
     extent = samples.extent(config.replica_batch)
     if not config._has_own_widths or not extent.longest:
         return extent
     parts = evenly_spread(len(samples), _LOOKED_AT).split(_LOOKED_AT // 8)
-    lengths = sorted(size[0] for part in parts for size in sizes_of(samples.batch(part)))
+    batches = [samples.batch(part) for part in parts]
+    lengths = [size[0] for batch in batches for size in sizes_of(batch)]
+    if model is not None and model._shares_prefixes:
+        texts = [text for batch in batches for text in _prefixes.beginnings(batch)]
+        common = _prefixes.common_prefixes(texts, config.replica_batch)
+        prefixes = _prefixes.longest_prefixes(texts, common)
+        if sum(map(len, prefixes)) >= _LEAST_SAVING * sum(lengths):
+            order = sorted(range(len(texts)), key=lengths.__getitem__)
+            extent = extent._replace(prefixes=tuple(prefixes[k] for k in order))
     return extent._replace(
         usual=round(sum(lengths) / len(lengths)),
         valid=1.0,
         trained=min(1.0, extent.trained / extent.valid),
-        lengths=tuple(lengths),
+        lengths=tuple(sorted(lengths)),
         largest=samples._largest(_LARGEST),
     )
 
@@ -188,7 +253,31 @@ def extent_of(config: Config, samples: Samples) -> Extent:
 def typical_step(config: Config, model: Model, samples: Samples) -> list[int]:
     """Return the tokens of each micro-batch in a typical step of the largest replica."""
     replica = config.shares.index(config.replica_batch)
-    return Rule.of(config, model, replica).typical(extent_of(config, samples), config.replica_batch)
+    extent = extent_of(config, samples, model)
+    return Rule.of(config, model, replica).typical(extent, config.replica_batch)
+
+
+class Sharing(NamedTuple):
+    """The prefixes that a run shares, and the share of a typical step's positions that it saves."""
+
+    prefixes: frozenset[Prefix] = frozenset()
+    saving: float = 0.0
+
+    @classmethod
+    def of(cls, config: Config, model: Model, samples: Samples) -> Sharing:
+        """Return the choice for a run that trains on these samples."""
+        if not model._shares_prefixes:
+            return cls()
+        extent = extent_of(config, samples, model)
+        rule = Rule.of(config, model, config.shares.index(config.replica_batch))
+        saving = rule.saving(extent, min(config.replica_batch, len(samples)))
+        return cls(frozenset(filter(None, extent.prefixes)), saving) if saving else cls()
+
+    def __str__(self) -> str:
+        shared = f"{max(map(len, self.prefixes)):,} shared tokens"
+        if len(self.prefixes) > 1:
+            shared = f"up to {shared}"
+        return f"{shared} run once a micro-batch, which saves {100 * self.saving:.0f} %"
 
 
 def typical(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:

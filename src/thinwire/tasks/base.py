@@ -157,6 +157,8 @@ class Model(ABC):
     draws: bool
     #: Whether texts can share a row of a forward pass without seeing each other.
     _packs = False
+    #: Whether the texts of a micro-batch can attend to one copy of their prefix.
+    _shares_prefixes = False
 
     @property
     @abstractmethod

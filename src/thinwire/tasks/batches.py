@@ -65,6 +65,7 @@ class Extent(NamedTuple):
         lengths: The tokens of evenly spread samples in ascending order, if each micro-batch has
             its own width.
         largest: The tokens of the longest samples in descending order, if they are known.
+        prefixes: The tokens that each sample of ``lengths`` can share with others, if any.
     """
 
     longest: int = 0
@@ -74,6 +75,11 @@ class Extent(NamedTuple):
     most_trained: float = 1.0
     lengths: tuple[int, ...] = ()
     largest: tuple[int, ...] = ()
+    prefixes: tuple[tuple[int, ...], ...] = ()
+
+    @property
+    def _longest_prefix(self) -> int:
+        return max(map(len, self.prefixes), default=0)
 
 
 class Samples(ABC):

@@ -45,7 +45,7 @@ def try_widest(
 def _pass(
     config: Config, model: Model, stage: BuiltInStage, samples: Samples, place: RankPlace
 ) -> None:
-    extent = extent_of(config, samples)
+    extent = extent_of(config, samples, model)
     count = min(len(samples), most_samples(config, place.shard))
     rows = min(count, config.rows_of(place.shard))
     (size,) = largest_rows(extent, config.pipeline.microbatch_tokens, rows, count, held=1)

@@ -26,7 +26,15 @@ from thinwire.optim.registry import OptimizerSpec
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import sampler_of
-from thinwire.tasks._microbatches import Rule, Shape, arranged, divided, most_samples, slots
+from thinwire.tasks._microbatches import (
+    Rule,
+    Shape,
+    Sharing,
+    arranged,
+    divided,
+    most_samples,
+    slots,
+)
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
 from thinwire.tasks.registry import task_of
@@ -192,7 +200,12 @@ class Run:
         """Return ``batch`` as it goes into the pipeline, and its ``microbatch_shapes``."""
         if not self.config._has_own_widths:
             return self.sized(batch, samples), None
-        return arranged(batch, Rule.of(self.config, self.model, self.place.shard))
+        rule = Rule.of(self.config, self.model, self.place.shard)
+        return arranged(batch, rule, self._sharing.prefixes)
+
+    @functools.cached_property
+    def _sharing(self) -> Sharing:
+        return Sharing.of(self.config, self.model, self.samples.training)
 
     def context_of(self, batch: Batch) -> dict[str, Tensor] | None:
         """Return the tensors from which both ends of a link predict ``batch``, if any does."""

@@ -14,27 +14,31 @@ import thinwire as tw
 from thinwire import ranks, reference_hashes
 from thinwire.config import by_name, plugins
 from thinwire.config.config import BY_EPOCHS, Config, ConfigError, PlanConfig, ResolvedConfig
+from thinwire.planning.resolve import budgets
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
 from thinwire.train import own_data
 
 
 def reads(config: Config, rank: int, world_size: int) -> bool:
-    """Return whether a rank needs the data: it has the first or last stage, or links use the data
-    for predictions."""
+    """Return whether a rank needs the data: it has the first or last stage, or all stages do."""
     task = task_of(config)
     # In elastic training, the process group has only one replica.
     replicas = 1 if config.parallel.elastic else config.parallel.data
     size = world_size // replicas
-    if not task.outlines or rank == 0 or config.data.own or _predicts(config.plan):
+    if not task.outlines or rank == 0 or config.data.own or _needs_tokens(config):
         return True
     stages = tw.stages_of_rank(config.pipeline.schedule, rank % size, size, config.num_stages)
     return 0 in stages or config.num_stages - 1 in stages
 
 
-def _predicts(plan: PlanConfig) -> bool:
+def _needs_tokens(config: Config) -> bool:
+    """Return whether all stages may need the tokens: for predictions, or to find prefixes."""
+    plan = config.plan
+    if plan.forward == BY_EPOCHS and budgets.apply_to(config):
+        return True
     specs = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
-    return any(tw.scheme(spec).takes for spec in specs)
+    return config._may_share_prefixes or any(tw.scheme(spec).takes for spec in specs)
 
 
 def share(

@@ -111,6 +111,8 @@ def _passes(
     next_sample_ids = None
     if following is not None:
         next_sample_ids = training.ids(following.numbers, following.epoch)
+        if run._sharing.prefixes and run.pipeline._schemes.needs_keys:  # Prefixes have ids too.
+            next_sample_ids = _batch_of(run, following)[0].sample_ids
     return run.pipeline.step(
         *samples.entering(),
         target=samples.target,

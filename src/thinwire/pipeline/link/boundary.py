@@ -69,7 +69,7 @@ class MicroBatch:
     ``known`` is whether all rows have the same inputs as at their samples' last visits. ``context``
     holds these rows of the step's context tensors, by name. ``texts`` has the lengths of the texts
     in each row, if rows are packed. ``widths`` has the positions of each input, if they are not
-    those of the whole batch.
+    those of the whole batch. The first ``prefix_rows`` rows hold a prefix of all other rows.
     """
 
     rows: int
@@ -79,6 +79,7 @@ class MicroBatch:
     context: Mapping[str, Tensor] = dataclasses.field(default_factory=dict, compare=False)
     texts: tuple[tuple[int, ...], ...] = ()
     widths: tuple[int, ...] = ()
+    prefix_rows: int = 0
 
 
 @dataclasses.dataclass(frozen=True)

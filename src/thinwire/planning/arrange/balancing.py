@@ -27,6 +27,7 @@ from thinwire.tasks.cuts import even, span
 _MOST_MICROBATCHES = 64  # unless no fewer fit
 _TOKENS = (128, 256, 512, 1024, 2048, 4096)
 _FIXED_SHARE = 0.1  # A pass keeps a device busy if no more of its time is independent of its size.
+_PREFIXES = 4  # Below so many times its prefix, a larger micro-batch saves much by sharing that.
 _STEPS_OF_KEPT = 32  # Finer steps would be less than a block.
 _stages_of_rank = functools.cache(tw.stages_of_rank)
 
@@ -158,7 +159,7 @@ class Balancer:
             replica, position = divmod(rank, layout.ranks)
             count = candidate.microbatches_of(replica)
             spans = (span(candidate.stops, stage) for stage in self.stages(candidate, position))
-            rows = candidate.shares[replica] / count
+            rows = candidate._rows(replica)
             passes = (
                 self.compute(site, rows, blocks, candidate._recomputed(rank)) for blocks in spans
             )
@@ -188,14 +189,23 @@ class Balancer:
         for shares, count, tokens in self._batches(layout):
             if has_fit and tokens is None and count > _MOST_MICROBATCHES:
                 return
-            sizes = self._typical(Rule(count, tokens, work.packs, layout.ranks > 1), max(shares))
+            rule = Rule(count, tokens, work.packs, layout.ranks > 1)
+            sizes = self._typical(rule, max(shares))
+            saving = rule.saving(work.extent, max(shares))
             for schedule, stages, number in self._schedules(layout, count, tokens is not None):
                 depths: Sequence[int | None] = [None]
                 if schedule == AHEAD and stages == layout.ranks:
                     depths = self._depths(number)
                 stops = even(len(work.blocks), stages)
                 best = Candidate(
-                    layout, schedule, number, shares, stops, tokens=tokens, sizes=sizes
+                    layout,
+                    schedule,
+                    number,
+                    shares,
+                    stops,
+                    tokens=tokens,
+                    sizes=sizes,
+                    saving=saving,
                 )
                 best = self._cut(best, lambda candidate: 0.0)
                 for recompute, depth in itertools.product(recomputes, depths):
@@ -277,6 +287,8 @@ class Balancer:
             yield extent.longest
         for tokens in _TOKENS:
             yield tokens
+            if tokens < _PREFIXES * extent._longest_prefix:
+                continue
             idle = [self.compute(site, 0, whole, False) for site in layout.order]
             full = [
                 self.compute(site, tokens / extent.usual, whole, False) for site in layout.order

@@ -93,6 +93,7 @@ class Candidate:
         tokens: The size up to which samples share a micro-batch; without it, their number is fixed.
         sizes: The tokens of each micro-batch in a typical step, if they have their own widths.
         kept: With ``recompute``, the size above which each rank checkpoints; without it, all do.
+        saving: The share of the positions that shared prefixes save.
     """
 
     layout: Layout
@@ -114,6 +115,11 @@ class Candidate:
     tokens: int | None = None
     sizes: tuple[int, ...] = ()
     kept: tuple[int, ...] = ()
+    saving: float = 0.0
+
+    def _rows(self, replica: int) -> float:
+        """Return the mean size of a replica's micro-batches, in samples of the usual length."""
+        return self.shares[replica] * (1 - self.saving) / self.microbatches_of(replica)
 
     def _kept_tokens(self, rank: int) -> int | None:
         """Return the same as ``Config._kept_tokens``."""

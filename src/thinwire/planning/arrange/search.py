@@ -163,7 +163,7 @@ class Search:
         seconds = self.balancer.estimate(candidate)
         layout = candidate.layout
         sending = collections.defaultdict[int, float](float)
-        rows = max(candidate.shares)
+        rows = max(candidate.shares) * (1 - candidate.saving)
         ends = self._sites_of_stages(candidate, 0)
         for cut, (upper, lower) in zip(candidate.cuts, itertools.pairwise(ends), strict=True):
             edge = self.costs.edge(candidate.plan, cut, rows, first=False)
@@ -268,14 +268,15 @@ class Search:
         times = []
         sent = 0.0
         spans = [span(candidate.stops, stage) for stage in range(len(candidate.stops))]
-        for replica, share in enumerate(candidate.shares):
+        for replica in range(layout.replicas):
             count = candidate.microbatches_of(replica)
+            rows = candidate._rows(replica)
             sites = self._sites_of_stages(candidate, replica)
             stages = [*zip(sites, spans, strict=True)]
             compute = []
             for site, blocks in stages:
                 recomputed = candidate._recomputed(layout.order.index(site))
-                compute.append(balancer.compute(site, share / count, blocks, recomputed))
+                compute.append(balancer.compute(site, rows, blocks, recomputed))
             seconds = count * (compute[0].forward + compute[0].backward)
             if candidate.cuts:
                 job = Job(
@@ -284,7 +285,7 @@ class Search:
                     count,
                     compute,
                     [
-                        self.costs.edge(candidate.plan, cut, share / count, first, ends)
+                        self.costs.edge(candidate.plan, cut, rows, first, ends)
                         for cut, ends in zip(candidate.cuts, itertools.pairwise(sites), strict=True)
                     ],
                     self.sites.network(layout.of_replica(replica), wide, near),

@@ -26,6 +26,7 @@ def largest_rows(
     lengths = known + known[-1:] * max(samples, held * rows)
     if tokens is None:
         return [rows * lengths[number * rows] for number in range(held)]
+    tokens += extent._longest_prefix
     sizes: list[float] = []
     left = sum(lengths[:samples])
     while len(sizes) < held and left > 1e-9:

@@ -336,7 +336,7 @@ def announced(
     # A process asks only its own device, since it would take memory for a context on the others.
     current = devices.indexed(torch.device(devices.kind_of(config.device)))
     asked = {devices.choose(config.device, ranks.index(rank)): model.math_attention(current)}
-    need = _checked(config, model, ranks, extent_of(config, samples), asked)[rank]
+    need = _checked(config, model, ranks, extent_of(config, samples, model), asked)[rank]
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
     line = _line(config, rank, ranks.index(rank), need)

@@ -131,7 +131,7 @@ def work_of(config: Config, data: Data) -> tuple[Work, Model]:
     samples = task.split(config, data).training
     model = task.model(config, data)
     epoch = max(sampler_of(config, task, samples).steps_per_epoch, 1)
-    extent = extent_of(config, samples)
+    extent = extent_of(config, samples, model)
     blocks = [_block(config, model, index, extent) for index in range(config.num_stages)]
     whole = model.weight_bytes(range(config.num_stages))
     ties = [tie.shape for tie in model.ties]

@@ -1,0 +1,122 @@
+"""Finds the prefixes that many samples share, such as a system prompt, and splits them off.
+
+A sample's prefix depends on the data set, and not on the batch. The rest of a sample therefore has
+the same positions in every epoch, which a link that caches samples needs.
+"""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import math
+from collections.abc import Iterable, Sequence
+
+import torch
+import xxhash
+from torch import Tensor
+
+from thinwire.pipeline.request import _MOST_PREFIX_ROWS
+from thinwire.tasks.batches import IGNORED, Batch
+
+#: The tokens of a prefix. A sample without one has the empty tuple.
+Prefix = tuple[int, ...]
+
+#: A further prefix needs micro-batches of its own, and has to save so many tokens a step for that.
+_WORTH_A_PASS = 64
+
+
+def beginnings(batch: Batch) -> list[Prefix]:
+    """Return the tokens of each sample before the first position that has a target.
+
+    A shared position would have to count in the loss once for each sample.
+    """
+    assert batch.lengths is not None
+    untrained = (batch.target == IGNORED).cumprod(1).sum(1)
+    stops = torch.minimum(untrained, batch.lengths - 1).tolist()
+    return [tuple(row[:stop].tolist()) for row, stop in zip(batch.inputs, stops, strict=True)]
+
+
+def common_prefixes(texts: Sequence[Prefix], batch: int) -> list[Prefix]:
+    """Return the prefixes that save most if steps draw ``batch`` samples that begin like these."""
+
+    def best(group: Sequence[Prefix]) -> tuple[float, list[Prefix]]:
+        """Return the tokens that sorted texts save in a step, and the prefixes for that."""
+        pairs = zip(group[0], group[-1], strict=False)
+        depth = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
+        saved = 0.0
+        prefixes = [group[0][:depth]]
+        staying = len(group)
+        for token, texts_of_branch in itertools.groupby(group, lambda x: x[depth : depth + 1]):
+            branch = list(texts_of_branch)
+            expected = batch * len(branch) / len(texts)
+            if not token or len(branch) < 2 or expected < 1:
+                continue
+            gain, longer = best(branch)
+            # The branch that most samples take needs no more passes than they would have anyway.
+            price = 0 if 2 * len(branch) > len(group) else _WORTH_A_PASS
+            if gain > depth * expected + price:
+                saved += gain - price
+                prefixes += longer
+                staying -= len(branch)
+        share = staying / len(texts)
+        is_present = 1 - math.pow(1 - share, batch)  # One copy is computed in such a step.
+        return saved + depth * (batch * share - is_present), prefixes
+
+    return best(sorted(texts))[1]
+
+
+def longest_prefixes(texts: Iterable[Prefix], prefixes: Iterable[Prefix]) -> list[Prefix]:
+    """Return the longest of the ``prefixes`` with which each text begins."""
+    ordered = sorted(prefixes, key=len, reverse=True)
+    return [next((one for one in ordered if text[: len(one)] == one), ()) for text in texts]
+
+
+def split_off(
+    batch: Batch, groups: Sequence[Sequence[int]], prefixes: Sequence[Prefix]
+) -> tuple[Batch, list[int]]:
+    """Let each micro-batch begin with rows that hold its prefix, which its samples then lack.
+
+    Args:
+        batch: The samples of a step.
+        groups: The rows of each micro-batch.
+        prefixes: The prefix of each micro-batch.
+
+    Returns:
+        The rows in the order of the micro-batches, and the number of prefix rows in each.
+    """
+    assert batch.lengths is not None
+    lengths = batch.lengths.tolist()
+    ids = batch.sample_ids.tolist()
+    spans = []  # the row of the batch, the first position, the length and the id of each new row
+    counts = []
+    copies = collections.Counter[tuple[Prefix, int]]()
+    for rows, prefix in zip(groups, prefixes, strict=True):
+        size = len(prefix)
+        count = _rows_for(size, [lengths[row] - size for row in rows])
+        counts.append(count)
+        # A link updates a reference once in a step, so each copy of a prefix has its own ids.
+        copies[prefix, count] += 1
+        for piece in range(count):
+            start = size * piece // count
+            stop = size * (piece + 1) // count
+            name = str((prefix[:stop], size, start, count, copies[prefix, count]))
+            key = -1 - (xxhash.xxh3_64_intdigest(name.encode()) >> 1)  # No sample's is negative.
+            spans.append((rows[0], start, stop - start, key))
+        spans += [(row, size, lengths[row] - size, ids[row]) for row in rows]
+    return _gathered(batch, *torch.tensor(spans).unbind(1)), counts
+
+
+def _rows_for(size: int, rests: Sequence[int]) -> int:
+    """Return into how many rows a prefix is cut, so that it leaves little padding beside ``rests``.
+
+    It is a power of two, so that the same rows recur in other steps.
+    """
+    counts = [1 << k for k in range(min(size, _MOST_PREFIX_ROWS).bit_length())]
+    return min(counts, key=lambda n: (n + len(rests)) * max(*rests, -(-size // n)), default=0)
+
+
+def _gathered(batch: Batch, rows: Tensor, starts: Tensor, lengths: Tensor, ids: Tensor) -> Batch:
+    positions = torch.arange(int(lengths.max()))
+    places = rows[:, None], (starts[:, None] + positions).clamp(max=batch.inputs.shape[1] - 1)
+    target = batch.target[places].masked_fill(positions >= lengths[:, None], IGNORED)
+    return Batch(batch.inputs[places], target, ids, lengths)

@@ -1,0 +1,171 @@
+"""A prefix that chats share is computed and sent once in a micro-batch, with the same result."""
+
+import json
+import random
+
+import pytest
+import torch
+import transformers
+
+from tests.models import saved
+from tests.train import one_process
+from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
+from thinwire.config import resumed_settings
+from thinwire.planning.estimate._activations import largest_rows
+from thinwire.tasks._microbatches import Rule, arranged
+from thinwire.tasks._prefixes import common_prefixes, longest_prefixes
+from thinwire.tasks.batches import IGNORED, Batch, Extent
+from thinwire.train.checkpoint.metrics import read_metrics
+from thinwire.train.jobs.export import export
+
+TEMPLATE = (
+    "{% for m in messages %}{{ m.role }}: {% if m.role == 'assistant' %}{% generation %}"
+    "{{ m.content }} </s>{% endgeneration %}{% else %}{{ m.content }} </s>{% endif %}{% endfor %}"
+)
+
+
+def write_chats(file, prompts, rest=None):
+    """Write a chat for each length of a prompt. Prompts of equal lengths are equal."""
+    chats = []
+    for seed, prompt in enumerate(prompts):
+        length = rest or 3 + seed * 5 % 8
+        question = f"{text(prompt, prompt)} {text(length, 1000 + seed)}"
+        turns = {"user": question, "assistant": text(length, 2000 + seed)}
+        chats.append([{"role": role, "content": content} for role, content in turns.items()])
+    file.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+    return chats
+
+
+def sgd_step(model, chats):
+    """Take a step at a learning rate of 1, one chat at a time, and return its loss."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(model.name_or_path)
+    total = count = 0
+    for chat in chats:
+        row = tokenizer.apply_chat_template(
+            chat, return_assistant_tokens_mask=True, return_tensors="pt"
+        )
+        counts = row["assistant_masks"][0, 1:].bool()
+        logits = model(input_ids=row["input_ids"]).logits[0, :-1][counts]
+        target = row["input_ids"][0, 1:][counts]
+        total += torch.nn.functional.cross_entropy(logits, target, reduction="sum")
+        count += len(target)
+    (total / count).backward()
+    torch.optim.SGD(model.parameters(), 1.0).step()
+    return total.item() / count
+
+
+def options(folder, name="LlamaForCausalLM", **changes):
+    model = saved.save(folder / "model", name, max_position_embeddings=640, **changes)
+    (folder / "model/chat_template.jinja").write_text(TEMPLATE)
+    return [
+        *(f"--model.path={model}", f"--data.path={folder / 'chats.jsonl'}", "--data.pack=false"),
+        *("--data.loss=assistant", "--data.validation=0", "--link.rate=none", "--train.batch=16"),
+        *("--model.context=640", *IN_MEMORY),
+    ]
+
+
+ONE_STEP = [
+    *("--train.optimizer=sgd(momentum=0)", "--train.lr=1", "--train.weight_decay=0"),
+    *("--train.clip=0", "--steps=1", *one_process.RAW),
+]
+
+
+def losses(run):
+    return [record["loss"] for record in read_metrics(run) if "loss" in record]
+
+
+def assert_is_the_step_of_transformers(folder, chats):
+    load = transformers.AutoModelForCausalLM.from_pretrained
+    expected = load(folder / "model")
+    run = folder / "run"
+    assert losses(run) == pytest.approx([sgd_step(expected, chats)], abs=1e-5)
+    assert export(resumed_settings.evaluated(run, {}), run, "hf", folder / "hf") == 0
+    found = load(folder / "hf").state_dict()
+    torch.testing.assert_close(found, expected.state_dict(), atol=1e-6, rtol=0)
+
+
+def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path):
+    chats = write_chats(tmp_path / "chats.jsonl", [399] * 16, rest=48)
+    with positions_counted() as positions:
+        assert one_process.train(tmp_path / "run", options(tmp_path) + ONE_STEP).how == "complete"
+    assert_is_the_step_of_transformers(tmp_path, chats)
+    config = transformers.AutoConfig.from_pretrained(tmp_path / "model")
+    computed = sum(positions) / config.num_hidden_layers
+    assert computed == 4 * 400 + 16 * 99
+    summary = one_process.summary_of(tmp_path / "run")
+    assert summary["prefix_saving"] == pytest.approx(1 - computed / (16 * 499))
+    assert [link["values"] for link in summary["links"]] == [computed * config.hidden_size] * 2
+
+
+@pytest.mark.long_except("Mistral*")
+@pytest.mark.parametrize(
+    ("name", "option"),
+    [
+        ("MistralForCausalLM", "--pipeline.microbatch-tokens=64"),
+        ("Qwen2ForCausalLM", "--train.recompute-above=40"),
+        ("GPT2LMHeadModel", "--pipeline.microbatches=4"),
+    ],
+)
+def test_several_prompts_and_chats_without_one_give_the_same_step(name, option, tmp_path):
+    chats = write_chats(tmp_path / "chats.jsonl", [60, 90] * 7 + [0, 5])
+    words = [*options(tmp_path, name), *ONE_STEP, option]
+    assert one_process.train(tmp_path / "run", words).how == "complete"
+    assert one_process.summary_of(tmp_path / "run")["prefix_saving"] > 0.2
+    assert_is_the_step_of_transformers(tmp_path, chats)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "prompt", "option"),
+    [
+        ("LlamaForCausalLM", 0, "--steps=1"),
+        ("LlamaForCausalLM", 60, "--pipeline.share-prefix=false"),
+        ("LlamaForCausalLM", 60, "--model.dropout=0.1"),
+        ("LlamaForCausalLM", 60, "--data.loss=all"),
+        ("Qwen3MoeForCausalLM", 60, "--train.router-loss=0.01"),
+    ],
+)
+def test_nothing_is_shared_if_it_saves_little_or_changes_the_result(name, prompt, option, tmp_path):
+    write_chats(tmp_path / "chats.jsonl", [prompt] * 16)
+    words = [*options(tmp_path, name), *ONE_STEP, option]
+    assert one_process.train(tmp_path / "run", words).how == "complete"
+    assert one_process.summary_of(tmp_path / "run")["prefix_saving"] == 0
+
+
+def test_a_run_of_an_earlier_release_goes_on_without_sharing(tmp_path):
+    (tmp_path / "config.toml").write_text('[model]\nkind = "causal-lm"\npath = "model"\n')
+    assert not resumed_settings.resumed(tmp_path, {}, None).pipeline.share_prefix
+
+
+def test_frequent_prompts_become_prefixes_and_rare_ones_share_the_header():
+    header = (1, 2, 3)
+    prompts = [header + (7,) * 200] * 120 + [header + (8,) * 100] * 76 + [header + (9,) * 300] * 4
+    texts = [(*prompt, 100 + k % 5, k) for k, prompt in enumerate(prompts)]
+    assert longest_prefixes(texts, common_prefixes(texts, 16)) == prompts[:196] + [header] * 4
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_rows_of_a_step_give_back_its_samples_within_the_estimated_memory(seed):
+    draw = random.Random(seed)
+    prefixes = [(5,) * draw.randrange(1, 300), (6,) * draw.randrange(1, 30), ()]
+    texts = [[*draw.choice(prefixes), *[10 + k] * draw.randrange(1, 200)] for k in range(16)]
+    inputs = torch.nn.utils.rnn.pad_sequence([*map(torch.tensor, texts)], batch_first=True)
+    lengths = torch.tensor([*map(len, texts)])
+    batch = Batch(inputs, inputs.masked_fill(inputs < 10, IGNORED), torch.arange(16), lengths)
+    rows, shapes = arranged(batch, Rule(8, 256, True, True), prefixes)
+    assert len(set(rows.sample_ids.tolist())) == len(rows.inputs)
+    assert (rows.target != IGNORED).sum() == (inputs >= 10).sum()
+    extent = Extent(inputs.shape[1], prefixes=tuple(prefixes))
+    (most,) = largest_rows(extent, 256, 2, 16, held=1)
+    found = {}
+    parts = torch.arange(len(rows.inputs)).split([shape[0] for shape in shapes])
+    for shape, part in zip(shapes, parts, strict=True):
+        assert rows.lengths[part].sum() <= round(most * extent.longest)
+        prefix = []
+        for number, row in enumerate(part):
+            tokens = rows.inputs[row, : min(shape[1], rows.lengths[row])].tolist()
+            if number < shape.prefix_rows:
+                prefix += tokens
+            else:
+                found[int(rows.sample_ids[row])] = prefix + tokens
+    assert found == dict(enumerate(texts))
