@@ -6,6 +6,7 @@ configurations, of which the fastest is kept. Two machines are network namespace
 
 python -m benchmarks.against_trl
 python -m benchmarks.against_trl --lengths 20 100 --runs one
+python -m benchmarks.against_trl --prompt 400 --lengths 100 100 --runs one
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class Result(NamedTuple):
     link: float = 0.0
 
 
-def write_inputs(folder: Path, chats: int, shortest: int, longest: int) -> None:
+def write_inputs(folder: Path, chats: int, shortest: int, longest: int, prompt: int = 0) -> None:
     """Write a model of 8 million parameters, its tokenizer, the chats and the plugin."""
     import torch
     import transformers
@@ -93,12 +94,13 @@ def write_inputs(folder: Path, chats: int, shortest: int, longest: int) -> None:
     transformers.Qwen3ForCausalLM(config).save_pretrained(folder / "model")
     save_tokenizer(folder / "model", config.vocab_size)
     draw = random.Random(0)
+    common = [str(draw.randrange(1, 4000)) for _ in range(prompt)]
     with (folder / "chats.jsonl").open("w") as file:
         for _ in range(chats):
             length = round(math.exp(draw.uniform(math.log(shortest), math.log(longest))))
             text = [str(draw.randrange(1, 4000)) for _ in range(length - 1)]
             messages = [
-                {"role": "user", "content": " ".join(text[: length // 2])},
+                {"role": "user", "content": " ".join(common + text[: length // 2])},
                 {"role": "assistant", "content": " ".join(text[length // 2 :])},
             ]
             print(json.dumps({"messages": messages}), file=file)
@@ -156,11 +158,11 @@ def with_trl(folder: Path, rows: int, is_padding_free: bool, steps: int = -1) ->
     return Result(rate, 1 - tokens[-1] / sum(positions))
 
 
-def with_thinwire(folder: Path, options: str, hosts: Sequence[Any], bits_a_second: float) -> Result:
-    """Run ``finetune`` for one epoch on the ``hosts``, or here if there are none."""
+def finetune(folder: Path, options: str, hosts: Sequence[Any]) -> Path:
+    """Run ``finetune`` on the ``hosts``, or here if there are none, and return the run folder."""
     out = Path(tempfile.mkdtemp(dir=folder), "run")
-    start = f"finetune model chats.jsonl --train.epochs 1 --train.batch {BATCH} --device cpu"
-    start += f" --data.validation 0 --train.examples 0 --plugin counter.py --out {out} {options}"
+    start = f"finetune model chats.jsonl --train.batch {BATCH} --device cpu"
+    start += f" --data.validation 0 --train.examples 0 --out {out} {options}"
     lines = [start]
     if hosts:
         lines = [f"{start} --nodes 2 --address {hosts[0].address}", f"join {hosts[0].address}"]
@@ -179,11 +181,16 @@ def with_thinwire(folder: Path, options: str, hosts: Sequence[Any], bits_a_secon
             processes.append(process)
         if any(process.wait() for process in processes):
             raise SystemExit((folder / "0.log").read_text())
-    _, steps = read_run(out)
+    return out
+
+
+def with_thinwire(folder: Path, options: str, hosts: Sequence[Any], bits_a_second: float) -> Result:
+    """Measure one epoch. Its padding is negative if it computes fewer positions than tokens."""
+    _, steps = read_run(finetune(folder, f"--train.epochs 1 --plugin counter.py {options}", hosts))
     seconds = [step["step_ms"] / 1e3 for step in steps]
     tokens = [step["tokens_per_s"] * step["step_ms"] / 1e3 for step in steps]
     # The newest files are those of the processes that have trained; others have timed the blocks.
-    files = sorted(folder.glob("*.positions"), key=os.path.getmtime)[-len(lines) :]
+    files = sorted(folder.glob("*.positions"), key=os.path.getmtime)[-max(1, len(hosts)) :]
     positions = sum(int(line) for file in files for line in file.read_text().split()) / BLOCKS
     rate = sum(tokens[WARM_UP:]) / sum(seconds[WARM_UP:])
     sent = [link["payload_bytes"] + link["header_bytes"] for link in steps[-1]["links"]]
@@ -209,6 +216,7 @@ def fastest_trl(folder: Path) -> tuple[tuple[int, bool], float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--lengths", nargs=2, type=int, default=(40, 800), metavar="TOKENS")
+    parser.add_argument("--prompt", type=int, default=0, help="tokens with which all chats begin")
     parser.add_argument("--chats", type=int, default=192)
     parser.add_argument("--runs", nargs="+", choices=RUNS, default=["one", "two", "two-bf16"])
     parser.add_argument("--turns", type=int, default=3, help="how often each run is repeated")
@@ -221,7 +229,7 @@ def main() -> None:
     results: dict[str, list[Result]] = {name: [] for name in ("TRL", *options.runs)}
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        write_inputs(folder, options.chats, *options.lengths)
+        write_inputs(folder, options.chats, *options.lengths, options.prompt)
         configuration, rate = fastest_trl(folder)
         link = 1.7 * rate * 4 * WIDTH / BUSY
         hosts = []

@@ -136,6 +136,6 @@ def test_budgets_go_down_to_the_measured_ones_only_where_the_link_bounds() -> No
     widths.coded = {spec: [Message(VALUES * budgets.bits_of(spec) / 8)] * 3 for spec in specs}
     widths.errors[0, 1] = "tokenwise:1.9", 0.4
     chosen = widths.choose(dict.fromkeys(range(3), pairs[-1]))
-    assert chosen[0][0] == "predicted(entropy:4,by=mean)"
+    assert chosen[0][0] == "predicted(entropy:3.2,by=token,weighted)"
     assert budgets.bits_of(chosen[0][1]) <= 3
     assert budgets.bits_of(chosen[1][0]) > 4

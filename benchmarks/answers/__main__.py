@@ -80,7 +80,7 @@ CASES = {
 }
 
 
-def _thinwire(*words: object) -> Any:
+def thinwire(*words: object) -> Any:
     command = [sys.executable, "-m", "thinwire", *map(str, words), "--threads", "1", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -95,14 +95,14 @@ def measure(case: Case, seed: int) -> dict[str, Any]:
         data.mkdir()
         bookings.write(data, STEPS * BATCH // max(case.epochs, 1), PROMPTS, case.is_hard)
         rate = 1e-3 if case.is_hard else 5e-4
-        summary = _thinwire(
+        summary = thinwire(
             *("train", *_TRAINING.split(), "--out", run, "--data.path", data / "train.jsonl"),
             *("--model.path", case.model, "--pipeline.stages", case.stages),
             *("--forward", case.forward, "--backward", case.backward),
             *("--train.batch", BATCH, "--train.seed", seed),
             *(("--steps", STEPS, "--train.lr", rate) if case.epochs else _UNTRAINED),
         )
-        scored = _thinwire("eval", run, "--data.path", data, "--codec", "off", "--generate")
+        scored = thinwire("eval", run, "--data.path", data, "--codec", "off", "--generate")
     return {
         **case._asdict(),
         "seed": seed,

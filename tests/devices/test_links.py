@@ -74,6 +74,7 @@ PLANS = [
     ("ef(topk:0.3)", "topk:0.3,mask=shared"),
     ("delta(int2)", "sign"),
     ("predicted(entropy:4,by=mean)", "tokenwise:3"),
+    ("delta(entropy:2,first=entropy:4,by=token,weighted)", "tokenwise:3"),
 ]
 
 

@@ -14,7 +14,7 @@ from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simula
 from tests.models import saved
 from tests.models.test_experts import save
 from tests.train.pretrained.test_memory import settings
-from thinwire.models import _attention
+from thinwire.models import _attention, _prefix_attention
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
@@ -114,6 +114,24 @@ def test_keys_are_repeated_where_only_that_gets_a_fused_kernel(llama):
         assert model.math_attention(DEVICE) == ()
         scores = 4 * 8 * TOKENS**2
         assert fused < peak_of(gradients) < fused + scores / 4
+
+
+@simulated
+@pytest.mark.parametrize("masked", ["efficient", "math"])
+def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked):
+    (stage,) = Pretrained(settings(llama), TOKENS, ()).stages_on([0], DEVICE)
+    rows = torch.arange(4 * 10, device=DEVICE).remainder(7).view(4, 10)
+    expected = stage(torch.cat([rows[:1].expand(3, -1), rows[1:]], dim=1))[:, 10:]
+    with (
+        mock.patch.object(_attention, "_tried", lambda *given: masked if given[-1] else "flash"),
+        mock.patch.object(_prefix_attention, "_by_text", wraps=_prefix_attention._by_text) as split,
+    ):
+        found = stage(rows, lengths=torch.tensor([10] * 4), _prefix_rows=1)[1:]
+    assert split.called == (masked == "math")
+    torch.testing.assert_close(found.cpu(), expected.cpu())
+    weights = [*stage.parameters()]
+    gradients = (torch.autograd.grad(x.square().mean(), weights) for x in (found, expected))
+    torch.testing.assert_close(*([x.cpu() for x in own] for own in gradients))
 
 
 @simulated

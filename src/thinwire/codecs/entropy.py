@@ -93,9 +93,14 @@ def rounded(values: Tensor, payload: Tensor) -> Tensor:
 
     The result is the same for values that were encoded into it and for those that it decodes to.
     """
-    header = payload[WIDTH.size : WIDTH.size + _HEADER.size]
-    step = _step_size(_HEADER.unpack(bytes(header.tolist()))[0])
+    step = _step_of(payload)
     return (values * entropy.inverse(step)).round_().add_(0.0).mul_(step)  # without -0
+
+
+def _step_of(payload: Tensor) -> float:
+    """Return the step size of a valid payload."""
+    header = payload[WIDTH.size : WIDTH.size + _HEADER.size]
+    return _step_size(_HEADER.unpack(bytes(header.tolist()))[0])
 
 
 def _step_size(step: int) -> float:

@@ -375,8 +375,9 @@ class PlanConfig:
     forward: str = setting(
         BY_EPOCHS,
         "The codec or scheme of the activations; auto chooses by the measured links. For a causal "
-        "language model with LoRA, the default is predicted(entropy:4,by=mean), with more bits "
-        "in more than four stages. Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
+        "language model with LoRA, the default is predicted(entropy:3.2,by=token,weighted), with "
+        "more bits in more than four stages, and a delta scheme with fewer after the first epoch. "
+        "Otherwise it is delta(int4) from 3 epochs on (from 2 if frozen "
         "stages can be skipped), and else tile, for the built-in GPT with a per-token prediction",
     )
     backward: str = setting(
@@ -521,7 +522,7 @@ class RefConfig:
     budget: str | None = setting(
         None,
         "The RAM that a rank may use for references, such as 2gb; the rest goes to disk. Default: "
-        "all stay in RAM",
+        "all stay in RAM, or with the default scheme of LoRA as many as fit 40 % of the free RAM",
         per_machine=True,
     )
     disk: str | None = setting(

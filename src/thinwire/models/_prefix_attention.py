@@ -88,7 +88,7 @@ def _by_text(tensors: Sequence[Tensor], sizes: Sequence[int], options: dict[str,
     """Attend with queries, keys and values of the shape [1, heads, positions, features]."""
 
     def attend(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None = None) -> Tensor:
-        masking = {"attn_mask": mask, "is_causal": mask is None}
+        masking: dict[str, Any] = {"attn_mask": mask, "is_causal": mask is None}
         output = functional.scaled_dot_product_attention(query, key, value, **options | masking)
         return output.transpose(1, 2)  # The model wants this layout, and gets it without a copy.
 

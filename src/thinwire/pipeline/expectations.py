@@ -127,7 +127,7 @@ class LearnedExpectations:
             end.state.forget()
             tensor = {k: v for k, v in end.where.items() if k in _TENSOR}
             files = [
-                (folder / _file_of(entry), entry["scheme"])
+                (entry["role"] != end.link.role, folder / _file_of(entry), entry["scheme"])
                 for folder, written in parts.items()
                 for entry in written
                 if all(entry[k] == v for k, v in tensor.items())
@@ -135,7 +135,8 @@ class LearnedExpectations:
             try:
                 if not files:
                     raise ValueError("the checkpoint holds nothing")
-                file, spec = files[0]
+                # Only the file of a sender has the weights of a weighted scheme.
+                _, file, spec = min(files, key=lambda found: found[0])
                 if scheme(spec).evaluated() != end.link.scheme:
                     raise ValueError(f"saved for {spec}")
                 end.read(file)

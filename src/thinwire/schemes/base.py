@@ -245,6 +245,9 @@ class End(ABC):  # noqa: B024  its two roles are abstract
             return None
         return values.contiguous().unbind(), torch.float32
 
+    def _note_gradient(self, microbatch: int, gradient: Tensor) -> None:  # noqa: B027  as above
+        """Learn from the gradient that has come back for a tensor that this end has sent."""
+
     def remembers(self, microbatch: int) -> bool:
         """Return whether both ends hold a reference for each row of a micro-batch of the step."""
         return False

@@ -21,6 +21,9 @@ function, so that their copies are bit-identical.
 With ``by`` both ends also predict each value from what is known about its positions, and each
 change from its reference, as in ``predicted``. The prediction, times the gain that leaves the
 smallest difference in the row, is added to the above.
+
+With ``weighted``, step sizes follow the gradients as in ``predicted``. Only first visits are then
+predicted by their tokens, and steps 3 and 4 are left out.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from typing import Literal
 from thinwire.codecs import Codec, codec
 from thinwire.schemes.base import LATER, Keyed, Scheme, needs_alone
 from thinwire.schemes.closed_loop import LoopCoding, LoopScheme
-from thinwire.schemes.predicted import by_tables
+from thinwire.schemes.predicted import Predicted, by_tables
 from thinwire.schemes.prediction import sources
 from thinwire.schemes.prediction.sources import OFF
 from thinwire.schemes.value import Value
@@ -46,7 +49,8 @@ FIRST_VISIT = codec("int8")
 @dataclasses.dataclass(frozen=True)
 class Delta(LoopScheme):
     """``change`` codes later visits, ``first`` each sample's first, ``second`` the one after;
-    ``ref`` is the format of references; ``by`` predicts values and changes."""
+    ``ref`` is the format of references; ``by`` predicts values and changes; with ``weighted``,
+    errors are weighted by their effect on the loss."""
 
     change: Codec
     first: Codec = FIRST_VISIT
@@ -56,12 +60,13 @@ class Delta(LoopScheme):
     )
     ref: Literal["fp32", "bf16", "int8", "int4"] = "int8"
     by: str = OFF
+    weighted: bool = False
 
     def __post_init__(self) -> None:
         if self.second is None:
             object.__setattr__(self, "second", self.change)  # type: ignore[unreachable]
         needs_alone("delta", *self._codecs)
-        sources(self.by)
+        sources(self.coding.by)
 
     @property
     def _codecs(self) -> tuple[Codec, Codec, Codec]:
@@ -69,8 +74,7 @@ class Delta(LoopScheme):
 
     @property
     def coding(self) -> LoopCoding:
-        change, first, second = self._codecs
-        return LoopCoding(str(self), change, first, second, self.ref, by=self.by)
+        return LoopCoding(str(self), *self._codecs, self.ref, by=self.by, weighted=self.weighted)
 
     @property
     def keyed(self) -> Keyed:
@@ -84,10 +88,14 @@ class Delta(LoopScheme):
         return True
 
     def with_first(self, codec: Codec) -> Delta:
+        if self.weighted:  # Its budgets belong together.
+            return self
         return dataclasses.replace(self, first=codec)
 
     def stateless(self) -> Scheme:
         return Value(self.first)
 
     def evaluated(self) -> Scheme:
+        if self.weighted:
+            return Predicted(self.first, self.by, weighted=True)
         return by_tables(self.first, self.by)

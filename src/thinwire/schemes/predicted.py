@@ -15,6 +15,9 @@ gain makes up for gradients changing in size faster than tables can follow. Samp
 the first epoch is predicted too, and so are gradients, after multiplying them by the number of
 positions in the batch, by which a mean loss divides them. In evaluation tables predict values too
 if the context is known.
+
+With ``weighted``, as in ``predicted(entropy:3,by=token,weighted)``, the step size of each token and
+of each channel follows the magnitude of its gradients.
 """
 
 from __future__ import annotations
@@ -34,19 +37,24 @@ from thinwire.utils.spec import register
 @register("scheme", "predicted")
 @dataclasses.dataclass(frozen=True)
 class Predicted(LoopScheme):
-    """``by``: the sources of the prediction, the most informative first."""
+    """``by``: the sources of the prediction, the most informative first.
+
+    With ``weighted``, errors are weighted by their effect on the loss.
+    """
 
     codec: Codec
     by: str = "target+token"
+    weighted: bool = False
 
     def __post_init__(self) -> None:
         needs_alone("predicted", self.codec)
-        if DRIFT in sources(self.by).vectors:
+        if DRIFT in sources(self.coding.by).vectors:
             raise SpecError(f"by={self.by}: drift predicts changes; use delta(…,by=…)")
 
     @property
     def coding(self) -> LoopCoding:
-        return LoopCoding(str(self), self.codec, self.codec, self.codec, None, by=self.by)
+        codecs = self.codec, self.codec, self.codec
+        return LoopCoding(str(self), *codecs, None, by=self.by, weighted=self.weighted)
 
     def codec_at(self, visit: int) -> Codec:
         return self.codec
@@ -55,7 +63,7 @@ class Predicted(LoopScheme):
         return Value(self.codec)
 
     def evaluated(self) -> Scheme:
-        return by_tables(self.codec, self.by)
+        return self if self.weighted else by_tables(self.codec, self.by)
 
 
 def by_tables(codec: Codec, by: str) -> Scheme:

@@ -302,6 +302,7 @@ def build(
     if config.parallel.shards == "fixed":  # A replica sees only the samples of its own shard.
         count = int(sampler.counts.max())
     need = storage.need_of(config, model, place.position, count, variants)
+    need = storage._trimmed(need, config, model, samples.training)
     tables = storage.checked_tables(config, model, place.position, place.local_world_size)
     kept = storage.storage_of(
         config, need, own / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk

@@ -8,6 +8,7 @@
 #include "tile.h"
 #include "tokenwise.h"
 #include "topk_entry.h"
+#include "weighting.h"
 
 namespace tw {
 namespace TW_NS {
@@ -18,8 +19,9 @@ const TileKernels& tile_table() {
 }
 
 const TokenKernels& token_table() {
-  static const TokenKernels table = {tokens::norms,   entropy::magnitudes, entropy::cost,    entropy::encode,
-                                     entropy::decode, tokenwise::encode,   tokenwise::decode};
+  static const TokenKernels table = {tokens::norms,   entropy::magnitudes, entropy::cost,     entropy::encode,
+                                     entropy::decode, tokenwise::encode,   tokenwise::decode, weighting::weigh,
+                                     weighting::restore};
   return table;
 }
 

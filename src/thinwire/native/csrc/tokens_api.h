@@ -41,3 +41,15 @@ TW_EXPORT void tw_tokenwise_decode(const uint8_t* planes, const float* scales, c
   const tw::OrdinaryFloats scope;
   levels().active->tokens().tokenwise_decode(planes, scales, bits, static_cast<uint32_t>(seed), *y);
 }
+
+TW_EXPORT void tw_weighting_weigh(const tw::Tokens* x, const tw::Tokens* y, const tw::Weighting* by,
+                                  const tw::Tokens* z) {
+  const tw::OrdinaryFloats scope;
+  levels().active->tokens().weigh(*x, *y, *by, *z);
+}
+
+TW_EXPORT int64_t tw_weighting_restore(const tw::Tokens* z, const float* steps, const tw::Weighting* by,
+                                       const tw::Tokens* y) {
+  const tw::OrdinaryFloats scope;
+  return levels().active->tokens().restore(*z, steps, *by, *y);
+}

@@ -31,6 +31,12 @@ struct EntropyStreams {
   int64_t block_tokens;
 };
 
+// The fields of Prediction and of Factors in native/_weighting.py.
+struct Weighting {
+  const int64_t *places, *slots;
+  const float *table, *mean, *tokens, *channels;
+};
+
 struct TokenKernels {
   bool (*norms)(const Tokens& x, float* factors, float* energies);
   void (*magnitudes)(const Tokens& x, const float* factors, int32_t* by_token, int32_t* by_channel);
@@ -41,6 +47,8 @@ struct TokenKernels {
                            uint8_t* planes);
   void (*tokenwise_decode)(const uint8_t* planes, const float* scales, const uint8_t* bits, uint32_t seed,
                            const Tokens& y);
+  void (*weigh)(const Tokens& x, const Tokens& y, const Weighting& by, const Tokens& z);
+  bool (*restore)(const Tokens& z, const float* steps, const Weighting& by, const Tokens& y);
 };
 
 }  // namespace tw

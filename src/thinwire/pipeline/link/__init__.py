@@ -29,8 +29,13 @@ class EdgeEnd:
         self._share()
 
     def _share(self) -> None:
-        """Give the backward link access to the values sent forward, if its scheme uses them."""
+        """Give the backward link access to the values sent forward, if its scheme uses them.
+
+        The forward link in turn sees the gradients that come back.
+        """
         forward, backward = sorted(self.links, key=lambda link: link.place.direction)
+        if backward is self.incoming:
+            self.incoming._listeners = self.outgoing.states
         for index, state in backward.states.items():
             if isinstance(state, MaskEnd):
                 forward.states[index].supports = state.masks

@@ -27,7 +27,7 @@ from thinwire.network import Handle, TransportError
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.pipeline.link.link_state import LinkEnd
 from thinwire.pipeline.link.returned import fault_of_tensor
-from thinwire.schemes import FastMessage, Receiver
+from thinwire.schemes import FastMessage, Receiver, Sender
 from thinwire.schemes.base import RAW
 from thinwire.utils.errors import FrameError
 
@@ -53,6 +53,8 @@ class LinkReceiver(LinkEnd):
         self._decodes_ahead = False
         self._ahead: dict[int, futures.Future[list[Tensor | None]]] = {}
         self._expected: dict[int, tuple[FastMessage, bytes, Tensor]] = {}
+        #: The ends that have sent the tensors whose gradients arrive here.
+        self._listeners: dict[int, Sender] = {}
 
     def begin_step(self, plan: StepPlan) -> None:
         """Start a step like the sender, and post the first ``window`` receives."""
@@ -127,6 +129,9 @@ class LinkReceiver(LinkEnd):
         try:
             with self.coding:
                 tensors = self._fast_path(microbatch, data) or self._decode_all(microbatch, data)
+                for boundary, gradient in zip(self.boundaries, tensors, strict=True):
+                    if gradient is not None and boundary.index in self._listeners:
+                        self._listeners[boundary.index]._note_gradient(microbatch, gradient)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
         self.timers.decode_s += time.thread_time() - start

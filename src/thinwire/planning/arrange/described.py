@@ -14,6 +14,7 @@ from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Fixed
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
+from thinwire.planning.estimate.storage import _Room
 from thinwire.planning.measure import timing
 from thinwire.planning.measure.survey import USABLE, math_attention, usable_memory
 from thinwire.planning.resolve.device import chosen
@@ -54,6 +55,7 @@ def searched(
         times = timing.of_measured(found.work, found.model, config.parallel.data, measured)
     sites = fitting.for_precision(sites.having(times=times), found.config)
     plans = fitting.plans_of(config, data, found.work, math.inf)
+    plans = fitting._with_caching(plans, found, data, sites, _Room())
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
     search = Search(found.work, sites, plans, gradients, fixed)
     return search, fitting.changes_of(config, found, given)

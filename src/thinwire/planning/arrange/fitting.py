@@ -16,11 +16,13 @@ from thinwire.models.tracing.watched import Watched
 from thinwire.planning.arrange.candidates import Candidate, Fixed
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Sites
+from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.memory import state_bytes
 from thinwire.planning.estimate.work import Work, in_blocks, work_of
 from thinwire.planning.resolve import budgets
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import _caching_pays, planned
 from thinwire.tasks.base import Data, Model
+from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import _microbatches_text, counted, listed
 from thinwire.utils.units import bytes_text
 
@@ -216,6 +218,20 @@ def plans_of(
     if is_fixed:
         return [own]
     return list(dict.fromkeys([*exact, (forward, "int8"), own, (forward, "int4")]))
+
+
+def _with_caching(
+    plans: list[tuple[str, str]], found: Fitted, data: Data, sites: Sites, room: storage._Room
+) -> list[tuple[str, str]]:
+    """Add the budgets of AQ-SGD to ``plans``, if these have the others and the references fit."""
+    if not {*budgets.PAIRS} <= {*plans} or min(len(sites.sites), len(found.work.blocks)) < 2:
+        return plans
+    # Each device of a machine may get a stage between two others.
+    ends = min(2, len(sites.sites) - 1) * max(map(len, sites.machines))
+    training = task_of(found.config).split(found.config, data).training
+    if not _caching_pays(found.config, found.model, training, ends, room):
+        return plans
+    return [*plans, *budgets._CACHING[1:]]  # The first would send more than a plan without them.
 
 
 def changes_of(config: Config, found: Fitted, given: Mapping[str, Any]) -> dict[str, Any]:

@@ -5,24 +5,29 @@ Checked before the first step, so that days of training don't end with a full di
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 import thinwire as tw
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.plans import plan_of
 from thinwire.config.quantities import parse_size
 from thinwire.planning.estimate import step_time
+from thinwire.planning.resolve import budgets
+from thinwire.schemes import Delta
 from thinwire.schemes.prediction import form_of
 from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
+from thinwire.tasks._microbatches import extent_of
 from thinwire.tasks.base import Model
+from thinwire.tasks.batches import Samples
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.utils import devices
 from thinwire.utils.console.words import counted
@@ -32,6 +37,12 @@ from thinwire.utils.units import bytes_text as bytes_text
 #: Copies of a reference on disk at most: the current one, those of the two checkpoints that are
 #: kept, and one of a checkpoint whose saving was interrupted.
 _COPIES = 4
+#: The shares of the free RAM and disk that references take unasked. The model may be still to come.
+_RAM_SHARE = 0.4
+_DISK_SHARE = 0.5
+#: The bytes that they take on machines that have not been measured.
+_USUAL_RAM = 2 << 30
+_USUAL_DISK = 8 << 30
 _DAY = 86400
 _LARGE_TABLES = 100_000_000  # bytes
 
@@ -96,6 +107,53 @@ def need_of(
     )
 
 
+def _need_at(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
+    """Return the storage for references in the default format at so many ends of links."""
+    row = REFERENCE_FORMATS[Delta.ref].nbytes(model.values(0))
+    step_bytes = config.replica_batch * ends * row
+    return StorageNeed(samples, ends, ends * row, ends * slot_size(row), step_bytes)
+
+
+def _trimmed(need: StorageNeed, config: Config, model: Model, samples: Samples) -> StorageNeed:
+    """Count texts by their mean length instead of the context, since no padding is stored."""
+    if not (need.ends and config._has_own_widths) or KINDS[config.model.kind] != CAUSAL:
+        return need
+    share = min(1.0, extent_of(config, samples).usual / model.boundary(0, 1).shape[1])
+    return replace(
+        need,
+        bytes_a_sample=math.ceil(share * need.bytes_a_sample),
+        slots_a_sample=math.ceil(share * need.slots_a_sample),
+    )
+
+
+class _Room(NamedTuple):
+    """The least free RAM and the least free disk space among the machines of a run, in bytes."""
+
+    ram: float = math.inf
+    disk: float = math.inf
+
+
+def _limits(config: Config) -> tuple[int | None, int | None]:
+    """Return the bytes of RAM and of disk space to which the user has limited the references."""
+    ram = None if config.ref.budget is None else parse_size(config.ref.budget, "--ref.budget")
+    disk = None if config.ref.disk is None else parse_size(config.ref.disk, "--ref.disk")
+    return ram, disk
+
+
+def _fits(config: Config, need: StorageNeed, room: _Room | None) -> bool:
+    """Return whether all references can be kept, with the copies that checkpoints hold."""
+    budget, limit = _limits(config)
+    ram: float = _USUAL_RAM
+    disk: float = limit or _USUAL_DISK
+    if room is not None:
+        ram = _RAM_SHARE * room.ram
+        disk = min(_DISK_SHARE * room.disk, limit or math.inf)
+    if budget is not None:
+        ram = budget
+    in_ram = need.slots if limit == 0 else STEPS_IN_RAM * need.step_bytes
+    return in_ram <= ram and _COPIES * need.slots <= disk
+
+
 def storage_of(
     config: Config, need: StorageNeed, folder: Path, local_ranks: int, is_on_disk: bool = False
 ) -> tw.Storage:
@@ -109,8 +167,9 @@ def storage_of(
         return tw.Storage()
     if not need.samples:  # no sample recurs, so none is stored
         return tw.Storage(ram=0)
-    ram = None if config.ref.budget is None else parse_size(config.ref.budget, "--ref.budget")
-    disk = None if config.ref.disk is None else parse_size(config.ref.disk, "--ref.disk")
+    ram, disk = _limits(config)
+    if ram is None and disk != 0:
+        ram = _default_budget(config, need, local_ranks)
     ram_needed = need.total if not disk else min(need.total, disk // _COPIES)
     if disk and disk // _COPIES < need.slots_a_sample:
         raise ConfigError(
@@ -133,6 +192,18 @@ def storage_of(
         )
     _check_disk(need, disk, folder, local_ranks)
     return tw.Storage(ram, folder, disk, _COPIES)
+
+
+def _default_budget(config: Config, need: StorageNeed, local_ranks: int) -> int | None:
+    """Return the RAM for references of a default plan, which the user has not asked to make room
+    for. It is None for other plans, and if all references fit."""
+    available = available_memory()
+    if available is None or config.plan.forward not in dict(budgets._CACHING):
+        return None
+    share = int(_RAM_SHARE * available / local_ranks)
+    # A replica's pipeline has room for twice its share of a step.
+    least = STEPS_IN_RAM * need.step_bytes * min(2, config.parallel.data)
+    return None if need.total <= share else max(share, least)
 
 
 def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int) -> None:

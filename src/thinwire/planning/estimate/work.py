@@ -19,6 +19,7 @@ from thinwire.planning.estimate import memory
 from thinwire.planning.measure.coding import CodingCost, coding
 from thinwire.planning.resolve.choosing import sampler_of
 from thinwire.planning.simulation import Edge, Message
+from thinwire.schemes.base import LATER
 from thinwire.tasks._microbatches import extent_of
 from thinwire.tasks.base import Activations, Data, Load, Model
 from thinwire.tasks.batches import Extent
@@ -253,6 +254,10 @@ class MachineCosts:
         scheme = tw.scheme(plan[0])
         if first and scheme.has_first:
             forward = dataclasses.replace(forward, nbytes=float(scheme.nbytes_at(0, measured)))
+        elif scheme.has_first:  # Second visits may take more than the later ones, which were timed.
+            more = scheme.nbytes_at(1, measured) - scheme.nbytes_at(LATER, measured)
+            epochs = max(1, self._work.steps / self._work.first_steps - 1)
+            forward = dataclasses.replace(forward, nbytes=forward.nbytes + more / epochs)
         share = values * self._work.extent.valid / measured
         backward_share = share if block.has_gradients else 0.0
         return Edge(_scaled(forward, share), _scaled(backward, backward_share))

@@ -7,6 +7,7 @@ import itertools
 import math
 import socket
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from thinwire.network.tls.group import transport_of
 from thinwire.planning.arrange.candidates import Fixed
 from thinwire.planning.arrange.fitting import Fitted
 from thinwire.planning.arrange.sites import Site, Sites
+from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.work import CodingTimes, MachineCosts, Timing, Work
 from thinwire.planning.measure.link import SETTLING_S, are_measurements, settled_route
 from thinwire.planning.measure.timing import timed
@@ -66,6 +68,16 @@ def _offer(config: Config, device: torch.device) -> list[Any]:
     free = usable_memory(device)
     has_fixed_segments = devices.has_fixed_segments(device)
     return [str(device), free, devices.has_bf16(device), unfused, has_fixed_segments]
+
+
+def _least_disk(config: Config, rank: int) -> float:
+    """Return the least free space that any machine has for its checkpoints (collective)."""
+    run_folder = None if rank else config.out  # Other machines keep theirs where they are started.
+    folder = Path(config.checkpoint.dir or run_folder or ".").absolute()
+    found = ranks.gather_json(float(storage._free(folder)))
+    if not are_measurements(found, len(found)):
+        raise LinkError(f"a machine has sent an invalid size of its disk: {found!r:.80}")
+    return float(min(found))
 
 
 def machines(config: Config) -> tuple[Sites, float]:

@@ -1,7 +1,7 @@
 """The budgets of bits with which causal language models are fine-tuned with LoRA.
 
-The last budget is the smallest at which ``benchmarks.answers`` found no loss, in two and in four
-stages. The errors of successive links add up, so the one for more stages is extrapolated.
+``benchmarks.fewer_bits`` measures the last budget. The errors of successive links add up, so the
+one for more than four stages is extrapolated.
 """
 
 from __future__ import annotations
@@ -13,12 +13,27 @@ from thinwire.config.config import CAUSAL, KINDS, Config
 
 Pair = tuple[str, str]
 #: Forward and backward bits, the most first, and the most stages for which they suffice.
-_BUDGETS = ((6, 6, math.inf), (5, 2.5, math.inf), (4, 1.9, 4))
+_BUDGETS = ((6, 6, math.inf), (4.2, 2.5, math.inf), (3.2, 1.9, 4))
+#: With a reference, the second visit and later ones do as little harm with so many bits fewer.
+_SAVED = (1.2, 1.8)
+
+
+def _pair(forward: float, backward: float, caches: bool) -> Pair:
+    scheme = f"predicted(entropy:{forward}"
+    if caches:
+        second, later = (f"entropy:{forward - saved:g}" for saved in _SAVED)
+        scheme = f"delta({later},first=entropy:{forward},second={second}"
+    return f"{scheme},by=token,weighted)", f"tokenwise:{backward}"
+
+
 _MOST_STAGES = {
-    (f"predicted(entropy:{forward},by=mean)", f"tokenwise:{backward}"): stages
+    _pair(forward, backward, caches): stages
+    for caches in (False, True)
     for forward, backward, stages in _BUDGETS
 }
-PAIRS = tuple(_MOST_STAGES)
+PAIRS = tuple(_MOST_STAGES)[: len(_BUDGETS)]
+#: The same budgets for AQ-SGD.
+_CACHING = tuple(_MOST_STAGES)[len(_BUDGETS) :]
 
 
 def apply_to(config: Config) -> bool:
@@ -31,12 +46,13 @@ def suffices(pair: Pair, stages: int) -> bool:
     return stages <= _MOST_STAGES.get(pair, math.inf)
 
 
-def pairs_for(stages: int) -> list[Pair]:
+def pairs_for(stages: int, caches: bool = False) -> list[Pair]:
     """Return the pairs of schemes that suffice for a pipeline. The last has the fewest bits."""
-    return [pair for pair in PAIRS if suffices(pair, stages)]
+    return [pair for pair in (_CACHING if caches else PAIRS) if suffices(pair, stages)]
 
 
 def bits_of(spec: str) -> float | None:
-    """Return the budget of a scheme's first codec that has one, or None."""
-    match = re.search(r"(?:entropy|tokenwise):(?:bits=)?([0-9.]+)", spec)
+    """Return the budget of a scheme's first visits or else of its first codec, or None."""
+    match = re.search(r"first=entropy:([0-9.]+).*weighted", spec)
+    match = match or re.search(r"(?:entropy|tokenwise):(?:bits=)?([0-9.]+)", spec)
     return float(match[1]) if match else None

@@ -31,6 +31,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import _Detail, listed
 
 _MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
+_CACHING_FROM = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
 
 
 def planned(
@@ -65,11 +66,7 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
         return config
     task = task_of(config)
     training = task.split(config, data).training
-    epoch = max(1, sampler_of(config, task, training).steps_per_epoch)
-    epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
-    visits = epochs / training.variants if training.variants else 1
-    if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
-        visits /= config.parallel.data
+    epochs, visits = _epochs_and_visits(config, training)
     model = task.model(config, data)
     tokens = task.predicts and "token" in task.context
     one_epoch = tw.default_forward(1, tokens=tokens)
@@ -93,12 +90,40 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
         why += f" and {V} crosses each link twice"
     caches = forward == if_skipped and forward != one_epoch
     if budgets.apply_to(config) and not (caches and may_rest(config, model)):
-        forward = budgets.pairs_for(config.num_stages)[-1][0]
+        ends = [rank for link in step_time.links_of(config) for rank in (link.upper, link.lower)]
+        caches = _caching_pays(config, model, training, max(map(ends.count, ends), default=0))
+        forward = budgets.pairs_for(config.num_stages, caches)[-1][0]
         why = f"that suffices for LoRA in {config.num_stages} stages"
+        if caches:
+            why += f" and {epochs:.3g} epochs"
     has_links = config.ranks > 1 or config.link.transport == "memory"
     if config.num_stages > 1 and has_links and "forward" not in config.plan.auto.split():
         say(_Detail(f"forward {forward}, since {why}"))
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
+
+
+def _epochs_and_visits(config: Config, training: Samples) -> tuple[float, float]:
+    """Return the epochs of a run, and how often a replica sees the same sample in them."""
+    epoch = max(1, sampler_of(config, task_of(config), training).steps_per_epoch)
+    epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
+    visits = epochs / training.variants if training.variants else 1
+    if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
+        visits /= config.parallel.data
+    return epochs, visits
+
+
+def _caching_pays(
+    config: Config, model: Model, training: Samples, ends: int, room: storage._Room | None = None
+) -> bool:
+    """Return whether a run with a budget of bits gains from AQ-SGD, and has room for it.
+
+    ``ends`` is the number of ends of links that share the ``room``, which is None if not measured.
+    """
+    # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
+    if not ends or model.draws or _epochs_and_visits(config, training)[1] < _CACHING_FROM:
+        return False
+    need = storage._need_at(config, model, ends, len(training))
+    return storage._fits(config, storage._trimmed(need, config, model, training), room)
 
 
 def _why_so_many_visits(config: Config, epochs: float, variants: int) -> str:

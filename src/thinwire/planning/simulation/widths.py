@@ -88,6 +88,7 @@ class Widths:
     overhead: float = 0.0
     errors: dict[tuple[int, int], tuple[str, float]] = dataclasses.field(default_factory=dict)
     first_errors: dict[int, tuple[str, float]] = dataclasses.field(default_factory=dict)
+    _counts_first: bool = False
 
     def seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
         """Return the duration of a step under these pairs; ``first``: all samples are new."""
@@ -124,6 +125,8 @@ class Widths:
         ``may_leave``: edges may be switched to torch's own operations, or back; ``is_first``:
         samples are new, else the codec of their first visits stays.
         """
+        # A budget comes with the bits of its first visits, which are not chosen apart.
+        self._counts_first = is_first and all(map(budgets.bits_of, self.ladders[0]))
         edges = [edge for edge, pair in pairs.items() if may_leave or pair != LEFT]
         if self.job.ahead is None:  # until a run has chosen it
             coarsest = self.job_of({**pairs, **self._within(edges, 0.0)})
@@ -267,7 +270,7 @@ class Widths:
             for direction in range(2)
             if pair != LEFT
         )
-        return self.seconds(pairs) * (1 + _COST * lost)
+        return self.seconds(pairs, self._counts_first) * (1 + _COST * lost)
 
     def _error(self, edge: int, direction: int, spec: str) -> float:
         """Return a scheme's relative error, measured or estimated."""
@@ -315,6 +318,8 @@ def _scaled(error: float, used: str, spec: str) -> float:
 
 def _first(pair: Pair, spec: str) -> Pair:
     """Return the pair with another codec for first visits."""
+    if budgets.bits_of(pair[0]) is not None:  # It has its own.
+        return pair
     return str(scheme(pair[0]).with_first(codec(spec))), pair[1]
 
 

@@ -27,11 +27,6 @@ _SINK = 8  # times the median of the tokens' largest magnitudes
 
 
 class _CenteringEnd(LoopEnd):
-    def centers(self, shape: tuple[int, ...], visit: Visit) -> bool:
-        """Return whether a tensor consists of whole tokens, and takes this path."""
-        has_tokens = len(shape) == 3 and visit.values > 0
-        return has_tokens and not self._dense and not any(n % shape[2] for n in visit.lengths)
-
     def mean(self, shape: tuple[int, ...]) -> Tensor | None:
         """Return the means of the channels, or None if nothing has been learned."""
         assert self.learned is not None
@@ -76,7 +71,7 @@ class CenteringSender(_CenteringEnd, LoopSender):
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
         shape, rows, coder = tuple(x.shape), len(visit.lengths), self.coding.first
-        if not self.centers(shape, visit):
+        if not self._has_tokens(shape, visit):
             return super().encode(x, microbatch, visit, out)
         if len(self._memory) < x.numel() or self._memory.device != x.device:
             self._memory = torch.empty(x.numel(), device=x.device)
@@ -102,7 +97,7 @@ class CenteringSender(_CenteringEnd, LoopSender):
 
 class CenteringReceiver(_CenteringEnd, LoopReceiver):
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
-        if not sections or not self.centers(sections[0].shape, visit):
+        if not sections or not self._has_tokens(sections[0].shape, visit):
             return super().decode(sections, microbatch, visit)
         rows, coder, head = len(visit.lengths), self.coding.first, sections[0]
         shape = expect_sections(sections, (Kind.VALUE,), rows, "a centered tensor")

@@ -13,8 +13,10 @@ from thinwire.codecs.entropy import Entropy
 from thinwire.frame import Kind
 from thinwire.schemes.closed_loop import outliers
 from thinwire.schemes.prediction import Expectations, sources
+from thinwire.schemes.prediction._token_statistics import TAKES, WeightedExpectations
 from thinwire.schemes.prediction.sources import ACTIVATION, OFF
 from thinwire.store import Visit as Mode
+from thinwire.utils.errors import SpecError
 
 CHANGES = (Kind.CHANGE, Kind.SECOND)
 _IN_SECOND = (Kind.SECOND, Kind.RESEED)
@@ -38,7 +40,7 @@ class LoopCoding:
 
     ``name`` is its spec. ``ref`` is the storage format of references, or None if there are none.
     ``by`` names the sources from which values and changes are predicted. With ``reseeds``, the
-    value is sent if the change has more energy.
+    value is sent if the change has more energy. With ``weighted``, step sizes follow the gradients.
     """
 
     name: str
@@ -48,6 +50,14 @@ class LoopCoding:
     ref: str | None
     reseeds: bool = True
     by: str = OFF
+    weighted: bool = False
+
+    def __post_init__(self) -> None:
+        if self.weighted and not (self.by == "token" and self.only_centers):
+            raise SpecError(
+                f"{self.name}: weighted needs by=token, and the codec entropy at every visit, as "
+                "in delta(entropy:2,first=entropy:4,by=token,weighted)"
+            )
 
     def codec_of(self, kind: Kind) -> Codec:
         """Return the codec for sections of ``kind``."""
@@ -58,6 +68,8 @@ class LoopCoding:
     def expectations(self, fits: bool) -> Expectations | None:
         """Return an end's predictor before it has learned anything; None if the scheme does not
         predict."""
+        if self.weighted:
+            return WeightedExpectations(self.ref is not None, fits)
         by = sources(self.by)
         return Expectations(by, self.ref is not None, fits) if by else None
 
@@ -73,12 +85,13 @@ class LoopCoding:
         It sends outliers apart itself, within its budget. They would distort the gain of a row,
         which is therefore 1.
         """
-        return self.by == "mean" and all(isinstance(coder, Entropy) for coder in self.codecs)
+        has_means = self.by == "mean" or self.weighted
+        return has_means and all(isinstance(coder, Entropy) for coder in self.codecs)
 
     @property
     def takes(self) -> frozenset[str]:
         """The names of the tensors in ``Visit.context`` that it needs in training."""
-        return sources(self.by).takes
+        return TAKES if self.weighted else sources(self.by).takes
 
     @property
     def codecs(self) -> set[Codec]:

@@ -74,6 +74,11 @@ class LoopEnd(End):
     def _raw(self) -> tuple[Kind, ...]:
         return _DENSE if self._dense else ()
 
+    def _has_tokens(self, shape: tuple[int, ...], visit: Visit) -> bool:
+        """Return whether a tensor consists of whole tokens, which are compressed in this step."""
+        has_tokens = len(shape) == 3 and shape[2] > 0 and visit.values > 0
+        return has_tokens and not self._dense and not any(n % shape[2] for n in visit.lengths)
+
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         if self.store is None:
             self._plan = [[Kind.DENSE if dense else Kind.VALUE] * len(v.lengths) for v in visits]

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.schemes.base import Receiver, Scheme, Sender
+from thinwire.schemes.closed_loop._weighted import WeightedReceiver, WeightedSender
 from thinwire.schemes.closed_loop.centering import CenteringReceiver, CenteringSender
 from thinwire.schemes.closed_loop.coding import LoopCoding
 from thinwire.schemes.closed_loop.receiver import LoopReceiver
@@ -38,10 +39,19 @@ class LoopScheme(Scheme):
     def stochastic(self) -> bool:
         return any(c.stochastic for c in self.coding.codecs)
 
+    def follows(self, other: Scheme) -> bool:
+        if isinstance(other, LoopScheme) and self.coding.weighted and other.coding.weighted:
+            return self.keyed == other.keyed  # What they learn does not depend on their bits.
+        return super().follows(other)
+
     def sender(self) -> Sender:
+        if self.coding.weighted:
+            return WeightedSender(self.coding)
         return (CenteringSender if self._centers else LoopSender)(self.coding)
 
     def receiver(self) -> Receiver:
+        if self.coding.weighted:
+            return WeightedReceiver(self.coding)
         return (CenteringReceiver if self._centers else LoopReceiver)(self.coding)
 
     @property

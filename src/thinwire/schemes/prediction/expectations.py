@@ -299,17 +299,21 @@ class Expectations:
         if not state:
             return
         try:
-            for name, expectation in self._all.items():
-                expectation.load_state_dict(part_of(state, name))
+            self._load(state)
         except (KeyError, TypeError, ValueError, RuntimeError) as error:
             self.forget()
             raise ValueError(f"the saved predictions are not of this link: {error}") from None
+
+    def _load(self, state: Mapping[str, Tensor]) -> None:
+        for name, expectation in self._all.items():
+            expectation.load_state_dict(part_of(state, name))
 
 
 class FrozenExpectations(Expectations):
     """The current predictions of ``of``, without learning, as for evaluation."""
 
     def __init__(self, of: Expectations) -> None:
+        self._original = of
         self._by, self._all = of._by, of._all
         self._activations, self.values, self.changes = None, of.values, None
         self.follows, self._ids = False, {}

@@ -227,10 +227,11 @@ def ladders(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     set is the only choice."""
     plan = config.plan
     automatic = config.plan.auto.split()
-    forward: Sequence[str] = CHANGES if tw.scheme(plan.forward).has_first else VALUES
+    caches = tw.scheme(plan.forward).has_first
+    forward: Sequence[str] = CHANGES if caches else VALUES
     backward: Sequence[str] = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
     if budgets.bits_of(plan.forward) is not None:
-        forward, backward = zip(*budgets.pairs_for(config.num_stages), strict=True)
+        forward, backward = zip(*budgets.pairs_for(config.num_stages, caches), strict=True)
     return (
         forward if "forward" in automatic else [str(tw.scheme(plan.forward))],
         backward if "backward" in automatic else [str(tw.scheme(plan.backward))],

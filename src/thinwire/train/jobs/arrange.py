@@ -15,6 +15,7 @@ from thinwire.planning.arrange import fitting, report
 from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
+from thinwire.planning.estimate.storage import _Room
 from thinwire.planning.measure import survey
 from thinwire.planning.resolve.replication import expanded
 from thinwire.tasks.base import Data
@@ -65,6 +66,8 @@ def choose_arrangement(
         plans = [] if place.rank else fitting.plans_of(config, data, found.work, ram, is_fixed)
         if not is_fixed:  # torch's own operations pad every batch.
             plans = [plan for plan in plans if plan != OFF]
+            room = _Room(ram, survey._least_disk(config, place.rank))
+            plans = fitting._with_caching(plans, found, data, sites, room)
         with waiting(screen, "timing the codecs …"):
             costs = survey.coding_costs(found.work, sites, plans, fixed, group)
         if place.rank:
@@ -79,12 +82,7 @@ def choose_arrangement(
             note = report.better_start(
                 Search(found.work, sites, plans, gradients, free, costs), best
             )
-    weights = f"{found.config.model.dtype} weights"
-    if found.config.model.dtype != config.model.dtype:
-        why = "nothing wider fits"
-    if why:
-        weights += f" ({why})"
-    lines = report.choices(search, candidates, best, weights)
+    lines = report.choices(search, candidates, best, _weights(config, found, why))
     _log(screen, "\n".join(lines), _left_out(sites, best))
     if note:
         say(screen, note)
@@ -93,6 +91,14 @@ def choose_arrangement(
     return Arrangement(
         _settings(best, given, changes), best.machines(sites), min(rates, default=None)
     )
+
+
+def _weights(config: Config, found: fitting.Fitted, why: str) -> str:
+    """Name the dtype of the weights; ``why`` is the reason for the one that was tried first."""
+    dtype = found.config.model.dtype
+    if dtype != config.model.dtype:
+        why = "nothing wider fits"
+    return f"{dtype} weights ({why})" if why else f"{dtype} weights"
 
 
 def _left_out(sites: Sites, best: Candidate) -> str:

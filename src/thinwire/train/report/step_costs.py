@@ -165,7 +165,8 @@ def _for_link(links: list[dict[str, Any]], config: Config) -> str:
     spec = getattr(config.plan, direction)
     bits = budgets.bits_of(spec)
     if bits is not None:
-        forward, backward = budgets.pairs_for(config.num_stages)[-1]
+        caches = config.plan.forward.startswith("delta")
+        forward, backward = budgets.pairs_for(config.num_stages, caches)[-1]
         default = backward if direction == "backward" else forward
         has_more = bits > (budgets.bits_of(default) or 0)
         return f"--{direction} '{default}'" if has_more else task_of(config).more_compute(config)

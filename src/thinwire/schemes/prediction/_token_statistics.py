@@ -1,0 +1,138 @@
+"""The state that an end of a weighted scheme learns, and how it is compared and saved."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import torch
+import xxhash
+from numpy.typing import NDArray
+from torch import Tensor
+
+from thinwire.schemes.prediction._sensitivity import NEUTRAL, Sensitivity
+from thinwire.schemes.prediction.expectation import part_of
+from thinwire.schemes.prediction.expectations import Expectations, form_of
+from thinwire.schemes.prediction.ops import ops
+from thinwire.schemes.prediction.sources import sources
+from thinwire.schemes.prediction.table import Table
+
+#: The first tokens that are observed get a slot each, which are mostly the frequent ones. Slot 0
+#: stands for all others. A row for each of 150,000 ids would take 5 GB at a width of 4,096.
+SLOTS = 2048
+TAKES = frozenset({"token", "target"})
+_SINK = 8  # times the median of the tokens' largest magnitudes
+_LARGEST = 2.0**100  # A table can't hold much more.
+
+
+class TokenStatistics:
+    """The tables and the weights for tokens of ``width`` values.
+
+    Attributes:
+        mean: The mean of all tokens.
+        table: The mean difference from that, by slot.
+        channels: The codes of the channels' weights, as the sender has last sent them.
+        sensitivity: The source of all weights. It is learned by the sender alone.
+    """
+
+    def __init__(self, width: int) -> None:
+        self.mean = Table(1, width)
+        self.table = Table(1, width)
+        self.channels: NDArray[np.uint8] = np.full(width, NEUTRAL, np.uint8)
+        self.sensitivity = Sensitivity(SLOTS, width)
+        self._slots: dict[int, int] = {}
+
+    def slots_of(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the slot of each token id."""
+        return np.array([self._slots.get(token, 0) for token in ids.tolist()], np.int64)
+
+    def learn(self, ids: NDArray[np.int64], values: Tensor) -> None:
+        """Learn from the decoded ``values`` [tokens, width], which are overwritten."""
+        largest = ops(values).largest(values)
+        is_ordinary = largest <= min(_SINK * float(largest.median()), _LARGEST)
+        if not is_ordinary.all():
+            ids = ids[is_ordinary.numpy()]
+            values = values.index_select(0, is_ordinary.nonzero()[:, 0])
+            largest = largest[is_ordinary]
+        self.mean.learn(torch.zeros(len(ids), dtype=torch.int64), values, largest)
+
+        for token in ids.tolist():
+            if len(self._slots) < SLOTS - 1:
+                self._slots.setdefault(token, len(self._slots) + 1)
+        if len(self._slots) >= self.table.size:
+            self.table.grow(1 << len(self._slots).bit_length())
+        slots = torch.from_numpy(self.slots_of(ids))
+        self.table.learn(slots, values.sub_(self.mean.values), largest)
+
+    def shared_state(self) -> dict[str, Tensor]:
+        """Return the state that is equal at both ends."""
+        state = {"ids": torch.tensor([*self._slots], dtype=torch.int64)}
+        state["channels"] = torch.tensor(self.channels)
+        for name, table in (("mean", self.mean), ("table", self.table)):
+            state |= {f"{name}.{key}": x for key, x in table.state_dict().items()}
+        return state
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the whole state."""
+        own = {name: torch.tensor(x) for name, x in vars(self.sensitivity).items()}
+        return self.shared_state() | own
+
+    @classmethod
+    def restored(cls, state: Mapping[str, Tensor]) -> TokenStatistics:
+        """Return the statistics of a ``state_dict``, which is checked."""
+        ids = state["ids"].tolist()
+        channels = state["channels"]
+        if not len(set(ids)) == len(ids) < SLOTS:
+            raise ValueError("the saved tokens are invalid")
+        if channels.dtype != torch.uint8 or channels.dim() != 1 or channels.max() > 15:
+            raise ValueError("the saved weights of the channels are invalid")
+        found = cls(len(channels))
+        found._slots = {token: slot for slot, token in enumerate(ids, 1)}
+        found.channels = channels.numpy().copy()
+        found.mean.load_state_dict(part_of(state, "mean"))
+        found.table.grow(1 << len(ids).bit_length())
+        found.table.load_state_dict(part_of(state, "table"))
+        for name, array in vars(found.sensitivity).items():
+            if state[name].shape != array.shape or not state[name].isfinite().all():
+                raise ValueError("the saved sensitivities are invalid")
+            array[...] = state[name].numpy()
+        return found
+
+
+class WeightedExpectations(Expectations):
+    """Adds ``TokenStatistics`` to the means, which serve tensors that do not consist of tokens."""
+
+    def __init__(self, changes: bool, fits: bool) -> None:
+        super().__init__(sources("mean"), changes, fits)
+        self.tokens: TokenStatistics | None = None
+
+    def most_bytes(self, ids: Mapping[str, int], width: int) -> int:
+        return super().most_bytes(ids, width) + 8 * SLOTS * width
+
+    def most_told(self, shape: Sequence[int]) -> int:
+        rows, positions, width = form_of(shape)
+        return (rows * positions + 1) // 2 + (width + 1) // 2
+
+    def check_width(self, width: int) -> None:
+        super().check_width(width)
+        if self.tokens is not None and self.tokens.table.width != width:
+            raise ValueError(f"the saved tokens have {self.tokens.table.width} values, not {width}")
+
+    def digest(self) -> int:
+        hasher = xxhash.xxh3_64(seed=super().digest())
+        for tensor in self.tokens.shared_state().values() if self.tokens else ():
+            hasher.update(tensor.numpy().tobytes())
+        return hasher.intdigest()
+
+    def forget(self) -> None:
+        super().forget()
+        self.tokens = None
+
+    def state_dict(self) -> dict[str, Tensor]:
+        own = {"tokens": self.tokens.state_dict()} if self.tokens else {}
+        return super().state_dict() | self._named(own)
+
+    def _load(self, state: Mapping[str, Tensor]) -> None:
+        super()._load(state)
+        own = part_of(state, "tokens")
+        self.tokens = TokenStatistics.restored(own) if own else None

@@ -1,0 +1,88 @@
+"""The default budgets of LoRA: when a run takes AQ-SGD, what it sends, and how it resumes."""
+
+import pytest
+
+import thinwire as tw
+from tests.train import one_process
+from tests.train.pretrained.test_prefixes import losses, options, write_chats
+from thinwire.cli.train import read_train
+from thinwire.config.requests import AS_TRAINED
+from thinwire.planning.arrange import fitting
+from thinwire.planning.arrange.candidates import Fixed
+from thinwire.planning.arrange.search import Search
+from thinwire.planning.arrange.sites import Site, Sites
+from thinwire.planning.estimate import storage
+from thinwire.planning.estimate.work import Timing
+from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.resolve import resolve
+from thinwire.tasks.registry import task_of
+
+
+@pytest.fixture(scope="module")
+def words(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("budgets")
+    write_chats(folder / "chats.jsonl", [60] * 32, rest=30)
+    return [*options(folder, hidden_size=128), "--lora.rank=2", "--train.epochs=3"]
+
+
+def loaded(words):
+    config = resolve(read_train(words)[0])
+    return config, task_of(config).load(config)
+
+
+@pytest.mark.parametrize(
+    ("more", "caches"),
+    [
+        ("", True),
+        ("--train.epochs=1", False),
+        ("--lora.dropout=0.1", False),
+        ("--ref.disk=1mb", False),
+        ("--ref.disk=0 --ref.budget=100kb", False),
+        # The chats take 2 × 32 × 123 × 128 bytes and their scales. The context is 5 times as long.
+        ("--ref.disk=0 --ref.budget=1300kb", True),
+    ],
+)
+def test_several_epochs_take_aq_sgd_if_the_references_fit(more, caches, words):
+    plan = planned(*loaded([*words, *more.split()])).plan
+    assert tw.scheme(plan.forward).recalls == caches
+
+
+@pytest.mark.long_except("100000.0-inf-*")
+@pytest.mark.parametrize(
+    ("rate", "disk", "caches"), [(1e5, float("inf"), True), (1e9, 1e12, False), (1e5, 1e6, False)]
+)
+def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, caches, words):
+    config, data = loaded(words)
+    found = fitting.with_dtype(config, data, "float32")
+    times = [Timing((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
+    sites = Sites([Site(name, rate, rate, times=times) for name in "ab"], [[0.0] * 2] * 2)
+    plans = fitting.plans_of(config, data, found.work, 1e10)
+    plans = fitting._with_caching(plans, found, data, sites, storage._Room(1e10, disk))
+    search = Search(found.work, sites, plans, fixed=Fixed(replicas=1))
+    best = search.chosen([way for way in search.ways() if way.cuts])
+    assert tw.scheme(best.plan[0]).recalls == caches
+    assert best.saving > 0.2
+
+
+def test_references_that_exceed_the_ram_go_to_disk_unasked(words, tmp_path, monkeypatch):
+    monkeypatch.setattr(storage, "available_memory", lambda: 10**7)
+    need = storage.StorageNeed(1000, 1, 20_000, 20_000, 320_000)
+    kept = storage.storage_of(planned(*loaded(words)), need, tmp_path, 1)
+    assert (kept.ram, kept.folder) == (4 * 10**6, tmp_path)
+
+
+@pytest.mark.long_except("3-*")
+@pytest.mark.parametrize(("epochs", "forward", "total"), [(3, 2.3, 4.2), (1, 3.3, 5.2)])
+def test_a_run_keeps_its_budget_and_resumes_to_the_bit(epochs, forward, total, words, tmp_path):
+    words = [*words, f"--train.epochs={epochs}", "--data.validation=0.1"]
+    assert one_process.train(tmp_path / "whole", words).how == "complete"
+    summary = one_process.summary_of(tmp_path / "whole")
+    bits = summary["bits_per_value"]
+    assert bits["forward"] <= forward
+    assert bits["forward"] + bits["backward"] <= total
+    assert summary["prefix_saving"] > 0.2
+    assert one_process.train(tmp_path / "parts", words, stop_at=epochs).how == "stopped"
+    assert one_process.train(tmp_path / "parts", [], resumed=True).how == "complete"
+    assert losses(tmp_path / "parts") == losses(tmp_path / "whole")
+    scores, _ = one_process.evaluate(tmp_path / "whole", f"--codec={AS_TRAINED}")
+    assert scores["scores"][0]["loss"] == pytest.approx(summary["val_loss_codec"], abs=1e-6)
