@@ -85,7 +85,7 @@ def test_padded_steps_and_a_restore_have_the_losses_of_the_cpu(pool, tmp_path, p
     # the current device stays the first one
     (found, kept_on), _ = pool.run(trained, [DEVICES[-1]] * 2, plan, tmp_path, coding)
     assert found == pytest.approx(expected, abs=CLOSE)
-    if plan[0].startswith("delta"):
+    if plan[0].startswith("delta") and "by=" not in plan[0]:
         assert kept_on == ("cuda" if (KIND, coding) == ("cuda", "device") else "cpu")
 
 

@@ -522,7 +522,7 @@ class RefConfig:
     budget: str | None = setting(
         None,
         "The RAM that a rank may use for references, such as 2gb; the rest goes to disk. Default: "
-        "all stay in RAM, or with the default scheme of LoRA as many as fit 40 % of the free RAM",
+        "all stay in RAM, or with the default scheme of LoRA up to two fifths of the free RAM",
         per_machine=True,
     )
     disk: str | None = setting(
