@@ -19,7 +19,7 @@ from thinwire.pipeline.request import _SharedShape, row_lengths
 from thinwire.tasks import _prefixes
 from thinwire.tasks._prefixes import Prefix
 from thinwire.tasks.base import Model
-from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, evenly_spread
+from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, epoch_order, evenly_spread
 
 #: The tokens of a sample in each input of the model. An encoder-decoder has two.
 Size = tuple[int, ...]
@@ -67,8 +67,7 @@ class Rule(NamedTuple):
                 groups += self._by_tokens([*alike], rests, self.tokens, len(prefix))
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
-            mixed = sorted(range(len(sizes)), key=prefixes.__getitem__)
-            rows = torch.tensor(mixed if self.packs else ascending)
+            rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
             groups = [part.tolist() for part in rows.tensor_split(min(self.number, len(sizes)))]
         groups.sort(key=lambda rows: _positions(rows, sizes, prefixes))
         return groups[::2] + groups[1::2][::-1]
@@ -104,22 +103,27 @@ class Rule(NamedTuple):
 
     def typical(self, extent: Extent, samples: int) -> list[int]:
         """Return the tokens of each micro-batch in a typical step of so many samples."""
-        return self._typical(extent, samples, self.saving(extent, samples) > 0)
-
-    def saving(self, extent: Extent, samples: int) -> float:
-        """Return the share of a typical step that shared prefixes save; 0 if it is too small."""
-        if not extent.prefixes:
-            return 0.0
-        apart = sum(self._typical(extent, samples, shares=False))
-        saving = (apart - sum(self._typical(extent, samples, shares=True))) / apart
-        return saving if saving >= _LEAST_SAVING else 0.0
-
-    def _typical(self, extent: Extent, samples: int, shares: bool) -> list[int]:
         known = extent.lengths or (extent.usual or 1,)
         spread = [(2 * k + 1) * len(known) // (2 * samples) for k in range(samples)]
         mixed = [*itertools.chain(*(spread[k :: self.number] for k in range(self.number)))]
-        sizes = [(known[k],) for k in mixed]
+        shares = self.saving(extent, samples) > 0
         prefixes = [extent.prefixes[k] if shares else () for k in mixed]
+        return self._step([known[k] for k in mixed], prefixes)
+
+    def saving(self, extent: Extent, samples: int) -> float:
+        """Return the share of the positions that shared prefixes save; 0 if it is too small."""
+        if not extent.prefixes:
+            return 0.0
+        computed = 0
+        for part in epoch_order(len(extent.lengths), 0, 0).split(samples):
+            step = part.tolist()
+            lengths = [extent.lengths[k] for k in step]
+            computed += sum(self._step(lengths, [extent.prefixes[k] for k in step]))
+        saving = (sum(extent.lengths) - computed) / sum(extent.lengths)
+        return saving if saving >= _LEAST_SAVING else 0.0
+
+    def _step(self, lengths: Sequence[int], prefixes: Sequence[Prefix]) -> list[int]:
+        sizes = [(length,) for length in lengths]
         return [_positions(rows, sizes, prefixes) for rows in self.groups(sizes, prefixes)]
 
 
@@ -223,6 +227,14 @@ def slots(count: int, ranks: int, stages: int) -> int:
     return -(-max(count, stages) // ranks) * ranks
 
 
+def declared(config: Config, replica: int) -> tuple[int, int]:
+    """Return the micro-batches of a replica's schedule, and the rows that each is declared with."""
+    if config.pipeline.microbatch_tokens is None:
+        return config.microbatches_of(replica), config.microbatch_rows
+    # Each sample may need its own.
+    return slots(most_samples(config, replica), config.ranks, config.num_stages), 1
+
+
 def extent_of(config: Config, samples: Samples, model: Model | None = None) -> Extent:
     """Return the size of the samples as a run computes them.
 
@@ -231,12 +243,16 @@ def extent_of(config: Config, samples: Samples, model: Model | None = None) -> E
     extent = samples.extent(config.replica_batch)
     if not config._has_own_widths or not extent.longest:
         return extent
-    parts = evenly_spread(len(samples), _LOOKED_AT).split(_LOOKED_AT // 8)
-    batches = [samples.batch(part) for part in parts]
+    numbers = evenly_spread(len(samples), _LOOKED_AT)
+    # At equal distances, they might all be of one of several kinds of samples that take turns.
+    numbers += epoch_order(len(numbers), 0, 0) % (len(samples) // len(numbers))
+    batches = [samples.batch(part) for part in numbers.split(_LOOKED_AT // 8)]
     lengths = [size[0] for batch in batches for size in sizes_of(batch)]
     if model is not None and model._shares_prefixes:
         texts = [text for batch in batches for text in _prefixes.beginnings(batch)]
         common = _prefixes.common_prefixes(texts, config.replica_batch)
+        if config.pipeline.microbatch_tokens is None:
+            common = common[:1]  # A given number of micro-batches has to mix all samples.
         prefixes = _prefixes.longest_prefixes(texts, common)
         if sum(map(len, prefixes)) >= _LEAST_SAVING * sum(lengths):
             order = sorted(range(len(texts)), key=lengths.__getitem__)
@@ -258,7 +274,7 @@ def typical_step(config: Config, model: Model, samples: Samples) -> list[int]:
 
 
 class Sharing(NamedTuple):
-    """The prefixes that a run shares, and the share of a typical step's positions that it saves."""
+    """The prefixes that a run shares, and the share of the positions that this saves."""
 
     prefixes: frozenset[Prefix] = frozenset()
     saving: float = 0.0
@@ -270,14 +286,14 @@ class Sharing(NamedTuple):
             return cls()
         extent = extent_of(config, samples, model)
         rule = Rule.of(config, model, config.shares.index(config.replica_batch))
-        saving = rule.saving(extent, min(config.replica_batch, len(samples)))
+        saving = rule.saving(extent, config.replica_batch)
         return cls(frozenset(filter(None, extent.prefixes)), saving) if saving else cls()
 
     def __str__(self) -> str:
         shared = f"{max(map(len, self.prefixes)):,} shared tokens"
         if len(self.prefixes) > 1:
             shared = f"up to {shared}"
-        return f"{shared} run once a micro-batch, which saves {100 * self.saving:.0f} %"
+        return f"{shared} run once a micro-batch, {100 * self.saving:.0f} % less work"
 
 
 def typical(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:

@@ -37,7 +37,10 @@ def beginnings(batch: Batch) -> list[Prefix]:
 
 
 def common_prefixes(texts: Sequence[Prefix], batch: int) -> list[Prefix]:
-    """Return the prefixes that save most if steps draw ``batch`` samples that begin like these."""
+    """Return the prefixes that save most if steps draw ``batch`` samples that begin like these.
+
+    The first is the one that all texts have.
+    """
 
     def best(group: Sequence[Prefix]) -> tuple[float, list[Prefix]]:
         """Return the tokens that sorted texts save in a step, and the prefixes for that."""

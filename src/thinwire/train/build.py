@@ -31,9 +31,8 @@ from thinwire.tasks._microbatches import (
     Shape,
     Sharing,
     arranged,
+    declared,
     divided,
-    most_samples,
-    slots,
 )
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
@@ -426,11 +425,7 @@ def build_pipeline(
     slices: Slices | None = None,
 ) -> tw.Pipeline:
     """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
-    rows = config.microbatch_rows
-    count = config.microbatches_of(place.shard)
-    if config.pipeline.microbatch_tokens is not None:  # Each sample may need its own.
-        count = slots(most_samples(config, place.shard), config.ranks, config.num_stages)
-        rows = 1
+    count, rows = declared(config, place.shard)
     wrapped = []
     edge_groups = fast_edges.groups(config, place.pipeline_ranks, place.device)
     for stage in stages:

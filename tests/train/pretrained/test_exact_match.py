@@ -94,7 +94,7 @@ def test_plain_texts_have_no_answers_to_match(trained):
 def test_lora_in_two_stages_takes_the_measured_budgets_by_default(trained):
     plan = trained[2]["config"]["plan"]
     assert (plan["forward"], plan["backward"]) == (
-        "predicted(entropy:4,by=mean)",
+        "delta(entropy:1.4,first=entropy:3.2,second=entropy:2,by=token,weighted)",
         "tokenwise:1.9",
     )
 

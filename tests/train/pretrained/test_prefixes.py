@@ -10,11 +10,14 @@ import transformers
 from tests.models import saved
 from tests.train import one_process
 from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
+from thinwire.cli.train import read_train
 from thinwire.config import resumed_settings
 from thinwire.planning.estimate._activations import largest_rows
-from thinwire.tasks._microbatches import Rule, arranged
+from thinwire.planning.resolve.resolve import resolve
+from thinwire.tasks._microbatches import Rule, Sharing, arranged
 from thinwire.tasks._prefixes import common_prefixes, longest_prefixes
 from thinwire.tasks.batches import IGNORED, Batch, Extent
+from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.jobs.export import export
 
@@ -103,7 +106,7 @@ def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path)
     [
         ("MistralForCausalLM", "--pipeline.microbatch-tokens=64"),
         ("Qwen2ForCausalLM", "--train.recompute-above=40"),
-        ("GPT2LMHeadModel", "--pipeline.microbatches=4"),
+        ("GPT2LMHeadModel", "--train.accumulate=2"),
     ],
 )
 def test_several_prompts_and_chats_without_one_give_the_same_step(name, option, tmp_path):
@@ -130,6 +133,24 @@ def test_nothing_is_shared_if_it_saves_little_or_changes_the_result(name, prompt
     words = [*options(tmp_path, name), *ONE_STEP, option]
     assert one_process.train(tmp_path / "run", words).how == "complete"
     assert one_process.summary_of(tmp_path / "run")["prefix_saving"] == 0
+
+
+@pytest.mark.parametrize(
+    ("option", "prompts", "found"),
+    [
+        ("--steps=1", [40, 70] * 256, [41, 71]),
+        ("--pipeline.microbatches=2", [40] * 32, [41]),
+        # A chat would have its prefix in one epoch and not in the next, and lose its reference.
+        ("--pipeline.microbatches=2", [40] * 28 + [0] * 4, []),
+    ],
+)
+def test_the_prompts_of_a_file_are_found(option, prompts, found, tmp_path):
+    write_chats(tmp_path / "chats.jsonl", prompts)
+    config = resolve(read_train([*options(tmp_path), option])[0])
+    task = task_of(config)
+    data = task.load(config)
+    sharing = Sharing.of(config, task.model(config, data), task.split(config, data).training)
+    assert sorted(map(len, sharing.prefixes)) == found  # The template adds one token.
 
 
 def test_a_run_of_an_earlier_release_goes_on_without_sharing(tmp_path):

@@ -56,6 +56,7 @@ class Balancer:
         self._of_blocks = functools.cache(lambda load: [b.activations(load) for b in work.blocks])
         self._in_flight = functools.cache(self._stage_in_flight)
         self._typical = functools.cache(self._typical_step)
+        self._saving = functools.cache(lambda rule, samples: rule.saving(work.extent, samples))
         self._sums = [_summed_times(site, len(work.blocks)) for site in self.sites]
 
     def compute(self, site: int, rows: float, blocks: range, recompute: float) -> Compute:
@@ -191,7 +192,7 @@ class Balancer:
                 return
             rule = Rule(count, tokens, work.packs, layout.ranks > 1)
             sizes = self._typical(rule, max(shares))
-            saving = rule.saving(work.extent, max(shares))
+            saving = self._saving(rule, max(shares))
             for schedule, stages, number in self._schedules(layout, count, tokens is not None):
                 depths: Sequence[int | None] = [None]
                 if schedule == AHEAD and stages == layout.ranks:

@@ -13,6 +13,7 @@ from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.work import Work
+from thinwire.planning.resolve.budgets import _in_words
 from thinwire.tasks.cuts import span
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import _microbatches_text, listed, typed
@@ -206,7 +207,8 @@ def _sent(candidate: Candidate) -> str:
     """Name the schemes of activations, and of gradients between replicas."""
     schemes = []
     if candidate.layout.ranks > 1:
-        schemes.append("torch's own" if candidate.plan == OFF else " / ".join(candidate.plan))
+        pair = " / ".join(map(_in_words, candidate.plan))
+        schemes.append("torch's own" if candidate.plan == OFF else pair)
     if candidate.layout.replicas > 1:
         gradients = candidate.gradients.replace(":symmetric", "").replace(",round=stochastic", "")
         schemes.append(gradients + (f", every {candidate.every}" if candidate.every > 1 else ""))

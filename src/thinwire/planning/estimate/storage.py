@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import shutil
+import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,7 +26,7 @@ from thinwire.schemes import Delta
 from thinwire.schemes.prediction import form_of
 from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
-from thinwire.tasks._microbatches import extent_of
+from thinwire.tasks._microbatches import Sharing, declared, extent_of
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples
 from thinwire.tasks.stage import BuiltInStage
@@ -102,23 +103,32 @@ def need_of(
             ends += count
             total += count * row
             slots += count * slot_size(row)
-    return StorageNeed(
-        samples * variants, ends, total, slots, config.replica_batch * total, variants
-    )
+    return StorageNeed(samples * variants, ends, total, slots, _step_rows(config) * total, variants)
+
+
+def _step_rows(config: Config) -> int:
+    """Return the rows for which a pipeline makes room in a step."""
+    return math.prod(declared(config, config.shares.index(config.replica_batch)))
 
 
 def _need_at(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
     """Return the storage for references in the default format at so many ends of links."""
     row = REFERENCE_FORMATS[Delta.ref].nbytes(model.values(0))
-    step_bytes = config.replica_batch * ends * row
+    step_bytes = _step_rows(config) * ends * row
     return StorageNeed(samples, ends, ends * row, ends * slot_size(row), step_bytes)
 
 
 def _trimmed(need: StorageNeed, config: Config, model: Model, samples: Samples) -> StorageNeed:
     """Count texts by their mean length instead of the context, since no padding is stored."""
-    if not (need.ends and config._has_own_widths) or KINDS[config.model.kind] != CAUSAL:
+    if not (need.total and config._has_own_widths) or KINDS[config.model.kind] != CAUSAL:
         return need
-    share = min(1.0, extent_of(config, samples).usual / model.boundary(0, 1).shape[1])
+    extent = extent_of(config, samples, model)
+    tokens: float = extent.usual
+    if Sharing.of(config, model, samples).saving:
+        # A prefix is stored for each micro-batch that has it, and may be cut in several ways.
+        copies = min(1.0, 2 * config.replica_batch / need.samples)
+        tokens -= (1 - copies) * statistics.fmean(map(len, extent.prefixes))
+    share = min(1.0, tokens / model.boundary(0, 1).shape[1])
     return replace(
         need,
         bytes_a_sample=math.ceil(share * need.bytes_a_sample),
@@ -201,9 +211,7 @@ def _default_budget(config: Config, need: StorageNeed, local_ranks: int) -> int 
     if available is None or config.plan.forward not in dict(budgets._CACHING):
         return None
     share = int(_RAM_SHARE * available / local_ranks)
-    # A replica's pipeline has room for twice its share of a step.
-    least = STEPS_IN_RAM * need.step_bytes * min(2, config.parallel.data)
-    return None if need.total <= share else max(share, least)
+    return None if need.total <= share else max(share, STEPS_IN_RAM * need.step_bytes)
 
 
 def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int) -> None:

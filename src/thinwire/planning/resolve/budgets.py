@@ -56,3 +56,14 @@ def bits_of(spec: str) -> float | None:
     match = re.search(r"first=entropy:([0-9.]+).*weighted", spec)
     match = match or re.search(r"(?:entropy|tokenwise):(?:bits=)?([0-9.]+)", spec)
     return float(match[1]) if match else None
+
+
+def _in_words(spec: str) -> str:
+    """Name a default budget by its bits, since its spec is long. Other specs stay as they are."""
+    bits = bits_of(spec)
+    if bits is None or not any(spec in pair for pair in _MOST_STAGES):
+        return spec
+    if spec not in dict(_CACHING):
+        return f"{bits:g} bits"
+    second, later = (bits - saved for saved in _SAVED)
+    return f"{bits:g} bits, then {second:g} and {later:g} (AQ-SGD)"

@@ -93,9 +93,9 @@ def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Con
         ends = [rank for link in step_time.links_of(config) for rank in (link.upper, link.lower)]
         caches = _caching_pays(config, model, training, max(map(ends.count, ends), default=0))
         forward = budgets.pairs_for(config.num_stages, caches)[-1][0]
-        why = f"that suffices for LoRA in {config.num_stages} stages"
-        if caches:
-            why += f" and {epochs:.3g} epochs"
+        why = f"{budgets._in_words(forward)} suffice for LoRA in {config.num_stages} stages"
+        if visits >= _CACHING_FROM and not (caches or model.draws):
+            why += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
     has_links = config.ranks > 1 or config.link.transport == "memory"
     if config.num_stages > 1 and has_links and "forward" not in config.plan.auto.split():
         say(_Detail(f"forward {forward}, since {why}"))

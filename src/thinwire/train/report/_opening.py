@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING
 import torch.distributed as dist
 from rich.console import Console
 
-import thinwire as tw
 from thinwire.config.plans import forward_text
 from thinwire.config.quantities import link_rate
 from thinwire.network.tls.group import SealedGroup
-from thinwire.planning.resolve import budgets
+from thinwire.planning.resolve.budgets import _in_words
 from thinwire.utils.console import _rows
 from thinwire.utils.console.screen import _log, say
 from thinwire.utils.console.words import counted, printable
@@ -74,18 +73,6 @@ def _choices(run: Run) -> Iterator[tuple[str, str]]:
         codecs.append(f"{config.parallel.data} replicas average in {config.plan.gradients}{when}")
     if codecs:
         yield "codecs", ", ".join(codecs)
-
-
-def _in_words(spec: str) -> str:
-    """Name a default budget by its bits, since its spec is long. Other specs stay as they are."""
-    if not any(spec in pair for pair in (*budgets.PAIRS, *budgets._CACHING)):
-        return spec
-    text = f"{budgets.bits_of(spec):g} bits"
-    scheme = tw.scheme(spec)
-    if scheme.has_first:
-        second, later = (budgets.bits_of(str(scheme.codec_at(visit))) for visit in (1, 2))
-        text += f", then {second:g} and {later:g} (AQ-SGD)"
-    return text
 
 
 def _model(run: Run) -> str:

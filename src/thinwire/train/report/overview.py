@@ -21,7 +21,7 @@ from thinwire.planning.estimate.step_time import _busy_share
 from thinwire.planning.estimate.storage import no_room, remembers, slow_disk
 from thinwire.planning.resolve.choosing import may_rest, sampler_of
 from thinwire.planning.resolve.traffic import tensor_codecs
-from thinwire.tasks._microbatches import typical_step
+from thinwire.tasks._microbatches import Sharing, typical_step
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples, Split
 from thinwire.tasks.registry import task_of
@@ -199,7 +199,8 @@ def _idle_note(config: Config, samples: Samples, model: Model) -> str:
     busy = _busy_share(config, tokens)
     if busy >= _IDLE:
         return ""
-    if len(tokens) == config.replica_batch:
+    # Each further micro-batch would need its own copy of a shared prefix.
+    if len(tokens) == config.replica_batch or Sharing.of(config, model, samples).saving:
         remedy = "raise --train.batch"
     elif config.pipeline.microbatch_tokens is None:
         remedy = "raise --pipeline.microbatches"
