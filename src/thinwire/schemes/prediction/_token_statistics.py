@@ -25,6 +25,25 @@ _SINK = 8  # times the median of the tokens' largest magnitudes
 _LARGEST = 2.0**100  # A table can't hold much more.
 
 
+class _GrowingTable(Table):
+    """A table that grows up to ``SLOTS`` rows in place, since copies would delay early steps."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__(1, width)
+        # The zeros of numpy take no memory until they are written to.
+        self._all_sums = torch.from_numpy(np.zeros((SLOTS, width), np.int32))
+        self._all_values = torch.from_numpy(np.zeros((SLOTS, width), np.float32))
+
+    def grow(self, size: int) -> None:
+        for whole, rows in ((self._all_sums, self._sums), (self._all_values, self.values)):
+            if rows.data_ptr() != whole.data_ptr():  # Loading or a new unit has replaced them.
+                whole[: self.size] = rows
+        self._sums = self._all_sums[:size]
+        self.values = self._all_values[:size]
+        self._counts = torch.nn.functional.pad(self._counts, (0, size - self.size))
+        self.size = size
+
+
 class TokenStatistics:
     """The tables and the weights for tokens of ``width`` values.
 
@@ -37,7 +56,7 @@ class TokenStatistics:
 
     def __init__(self, width: int) -> None:
         self.mean = Table(1, width)
-        self.table = Table(1, width)
+        self.table = _GrowingTable(width)
         self.channels: NDArray[np.uint8] = np.full(width, NEUTRAL, np.uint8)
         self.sensitivity = Sensitivity(SLOTS, width)
         self._slots: dict[int, int] = {}
@@ -59,8 +78,7 @@ class TokenStatistics:
         for token in ids.tolist():
             if len(self._slots) < SLOTS - 1:
                 self._slots.setdefault(token, len(self._slots) + 1)
-        if len(self._slots) >= self.table.size:
-            self.table.grow(1 << len(self._slots).bit_length())
+        self.table.grow(len(self._slots) + 1)
         slots = torch.from_numpy(self.slots_of(ids))
         self.table.learn(slots, values.sub_(self.mean.values), largest)
 
@@ -90,7 +108,7 @@ class TokenStatistics:
         found._slots = {token: slot for slot, token in enumerate(ids, 1)}
         found.channels = channels.numpy().copy()
         found.mean.load_state_dict(part_of(state, "mean"))
-        found.table.grow(1 << len(ids).bit_length())
+        found.table.grow(len(ids) + 1)
         found.table.load_state_dict(part_of(state, "table"))
         for name, array in vars(found.sensitivity).items():
             if state[name].shape != array.shape or not state[name].isfinite().all():
