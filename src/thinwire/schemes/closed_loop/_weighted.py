@@ -71,7 +71,7 @@ class _Message(NamedTuple):
 class _WeightedEnd(LoopEnd):
     def __init__(self, coding: LoopCoding) -> None:
         super().__init__(coding)
-        self._memory = torch.empty(0)  # It is reused, since new pages cost more than arithmetic.
+        self._memory: dict[str, Tensor] = {}
         # These take effect when the step is complete.
         self._samples: dict[int, tuple[NDArray[np.int64], Tensor]] = {}
         self._channels: NDArray[np.uint8] | None = None
@@ -125,15 +125,13 @@ class _WeightedEnd(LoopEnd):
         places = np.flatnonzero(np.arange(positions) * width < lengths[:, None]).astype(np.int64)
         ids = Token().ids(visit.context, rows, positions).numpy().ravel()[places]
         is_change = np.array([kind in CHANGES for kind in kinds])
-        if is_change.any():
-            held = self.references.rows([*itertools.compress(self.keys_of(visit), is_change)])
-            for row in np.flatnonzero(~is_change):
-                held.insert(row, held[0][:0])
-            y = self.ref_format.read(held, (lengths * is_change).tolist(), positions * width)
-        else:
-            y = torch.empty(rows, positions * width)
-            for values, length in zip(y, visit.lengths, strict=True):
-                values[length:] = 0
+        is_handed_on = isinstance(self, LoopReceiver) or self.keeps or self.measuring
+        size = rows, positions * width
+        y = torch.empty(size) if is_handed_on else self._reused("y", *size)
+        for row, (key, length) in enumerate(zip(self.keys_of(visit), visit.lengths, strict=True)):
+            y[row, length:] = 0
+            if is_change[row]:
+                self.ref_format._read_row(self.references.rows([key])[0], y[row, :length])
         statistics = self._statistics(width)
         slots = statistics.slots_of(ids)
         prediction = Prediction(
@@ -144,11 +142,11 @@ class _WeightedEnd(LoopEnd):
         )
         return _Message(microbatch, visit, kinds, ids, slots, statistics, prediction, y)
 
-    def _room_for(self, message: _Message) -> Tensor:
-        """Return memory for the weighted differences, [tokens, width]."""
-        if len(self._memory) < message.visit.values:
-            self._memory = torch.empty(message.visit.values)
-        return self._memory[: message.visit.values].view(len(message.ids), -1)
+    def _reused(self, name: str, rows: int, width: int) -> Tensor:
+        """Return memory that the next message takes again, since new pages cost much time."""
+        if name not in self._memory or len(self._memory[name]) < rows * width:
+            self._memory[name] = torch.empty(rows * width)
+        return self._memory[name][: rows * width].view(rows, width)
 
     def _budgets(self, message: _Message) -> dict[Kind, int]:
         """Return the bits of the rows of each kind, in the order of the sections."""
@@ -182,12 +180,9 @@ class _WeightedEnd(LoopEnd):
             raise NonFiniteError("the payload holds values beyond float32")
         rows = [row for row, kind in enumerate(message.kinds) if kind != Kind.VALUE]
         if rows:
-            references = self.ref_format.keep(message.y, visit.valid)
-            self.references.put(
-                keys_at(self.keys_of(visit), rows),
-                [references[row] for row in rows],
-                [visit.lengths[row] for row in rows],
-            )
+            values = [message.y[row, : visit.lengths[row]] for row in rows]
+            references = [self.ref_format._keep_row(row) for row in values]
+            self.references.put(keys_at(self.keys_of(visit), rows), references, [*map(len, values)])
         if self.keeps:
             self.hold(message.number, message.y)
         new = np.flatnonzero(prediction.slots != REFERENCE)
@@ -234,7 +229,7 @@ class WeightedSender(_WeightedEnd, LoopSender):
         roles = _sensitivity.roles_of(target).ravel()[prediction.places]
         codes = sensitivity.token_codes(roles, message.slots)
 
-        z = self._room_for(message)
+        z = self._reused("z", len(codes), width)
         values = x.detach().to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
         references = message.y.view(-1, width)
         _weighting.weigh(
@@ -293,7 +288,7 @@ class WeightedReceiver(_WeightedEnd, LoopReceiver):
         stream = torch.cat([section.payload.cpu() for section in sections])
         weights, coded = stream.tensor_split([(len(message.ids) + 1) // 2])
         codes = _codes_in(weights, len(message.ids))
-        z = self._room_for(message)
+        z = self._reused("z", len(codes), shape[2])
         try:
             self._coder(message).decode(coded, z[None].shape, z.dtype, out=z[None])
             self._complete(message, z, codes, coded)
