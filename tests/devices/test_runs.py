@@ -32,7 +32,7 @@ from tests.forks import with_device
 from tests.images import idx_in
 from tests.machines import test_finetune
 from tests.models import saved
-from tests.train.pretrained import test_seq2seq
+from tests.train.pretrained import test_prefixes, test_seq2seq
 from tests.train.test_bad_steps import assert_skips_the_poison, poisoned
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.utils import devices
@@ -349,3 +349,13 @@ def test_memory_is_near_its_estimate_whatever_the_number_of_micro_batches(tmp_pa
         estimates = [sum(rank["estimate"].values()) for rank in summary["memory"]]
         assert peaks[-1] == pytest.approx(estimates, rel=0.3)
     assert peaks[1] == pytest.approx(peaks[0], rel=0.02)
+
+
+def test_chats_with_a_shared_prefix_have_the_losses_of_the_cpu(tmp_path):
+    test_prefixes.write_chats(tmp_path / "chats.jsonl", [60] * 8)
+    words = [*test_prefixes.options(tmp_path), "--lora.rank=2", "--steps=3", "--train.recompute"]
+    for device in ("cpu", KIND):
+        summary = document("train", *words, f"--device={device}", f"--out={device}", cwd=tmp_path)
+        assert summary["prefix_saving"] > 0.5
+    found, expected = (test_prefixes.losses(tmp_path / device) for device in (KIND, "cpu"))
+    assert found == pytest.approx(expected, abs=max(CLOSE, 1e-3))  # Codes may round otherwise.

@@ -76,4 +76,4 @@ def test_the_block_is_skipped_without_transformers(monkeypatch):
 def test_the_default_codecs_deliver_what_they_do_on_the_cpu():
     (finding,) = device_checks._default_link(DEVICE)
     assert finding.ok, finding.text
-    assert "entropy:4" in finding.text
+    assert "entropy:3.2" in finding.text

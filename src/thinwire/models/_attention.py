@@ -195,7 +195,11 @@ def _needs_repeats(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -
 
 def kernel_for(query: Tensor, key: Tensor, value: Tensor, is_masked: bool) -> Kernel | None:
     """Return the same as ``kernel_of``, for tensors [rows, heads, positions, features]."""
-    kind = query.device.type
-    dtype = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype
     heads = Heads(query.shape[1], key.shape[1], key.shape[3], value.shape[3])
-    return kernel_of(query.device, dtype, heads, is_masked)
+    return kernel_of(query.device, dtype_of(query), heads, is_masked)
+
+
+def dtype_of(query: Tensor) -> torch.dtype:
+    """Return the dtype in which attention computes with these queries."""
+    kind = query.device.type
+    return torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else query.dtype

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.models._attention import MATH, kernel_for
+from thinwire.models._attention import MATH, dtype_of, kernel_for
 from thinwire.models._transformers_internals import attention_of
 from thinwire.models.packing import masks_by_positions
 from thinwire.utils import devices
@@ -48,7 +48,7 @@ def arguments_for(
     config = config.get_text_config()
     window = getattr(config, "sliding_window", None)
     if window and window < prefix + max(texts):
-        near = visible & (positions > positions[:, None] - window)
+        near = (visible & (positions > positions[:, None] - window)).as_subclass(_PrefixMask)
         if config.model_type in _SLIDING_BY_LAYER:
             mask = {"full_attention": mask, "sliding_attention": near}
         elif config.model_type in _SLIDING:
@@ -59,7 +59,8 @@ def arguments_for(
 class _PrefixMask(Tensor):
     """A mask with which attention runs text by text wherever that is cheaper."""
 
-    sizes: Sequence[int]  # of the prefix, and then of each text
+    sizes: Sequence[int] = ()  # of the prefix and then of each text, unless there is a window
+    _bias: Tensor | None = None
 
     @classmethod
     def __torch_function__(
@@ -67,11 +68,21 @@ class _PrefixMask(Tensor):
     ) -> Any:
         kwargs = kwargs or {}
         mask = kwargs.get("attn_mask")
-        is_attention = func is functional.scaled_dot_product_attention and isinstance(mask, cls)
-        if is_attention and _goes_by_text(args, kwargs["attn_mask"].sizes):
-            return _by_text(args, kwargs["attn_mask"].sizes, kwargs)
         with as_plain_tensors():
-            return func(*args, **kwargs)
+            if func is not functional.scaled_dot_product_attention or not isinstance(mask, cls):
+                return func(*args, **kwargs)
+            if mask.sizes and _goes_by_text(args, mask.sizes):
+                return _by_text(args, mask.sizes, kwargs)
+            return func(*args, **kwargs | {"attn_mask": mask.bias(dtype_of(args[0]))})
+
+    def bias(self, dtype: torch.dtype) -> Tensor:
+        """Return the additive mask. Every layer would otherwise make and keep one of its own."""
+        if self._bias is None or self._bias.dtype != dtype:
+            size = self.shape[-1]
+            # CUDA's kernel copies a mask whose rows are not aligned.
+            rows = torch.zeros(1, 1, size, size + -size % 16, dtype=dtype, device=self.device)
+            self._bias = rows[..., :size].masked_fill_(~self, -torch.inf)
+        return self._bias
 
 
 def _goes_by_text(tensors: Sequence[Tensor], sizes: Sequence[int]) -> bool:

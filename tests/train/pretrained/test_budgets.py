@@ -3,6 +3,7 @@
 import pytest
 
 import thinwire as tw
+from tests.forks import done
 from tests.train import one_process
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
 from thinwire.cli.train import read_train
@@ -86,3 +87,11 @@ def test_a_run_keeps_its_budget_and_resumes_to_the_bit(epochs, forward, total, w
     assert losses(tmp_path / "parts") == losses(tmp_path / "whole")
     scores, _ = one_process.evaluate(tmp_path / "whole", f"--codec={AS_TRAINED}")
     assert scores["scores"][0]["loss"] == pytest.approx(summary["val_loss_codec"], abs=1e-6)
+
+
+@pytest.mark.long
+def test_three_processes_train_like_one(words, tmp_path):
+    words = [*words, "--pipeline.stages=3", "--threads=1"]
+    assert one_process.train(tmp_path / "one", words).how == "complete"
+    done("train", *words, "--link.transport=gloo", "--nproc=3", "--out=three", cwd=tmp_path)
+    assert losses(tmp_path / "three") == losses(tmp_path / "one")
