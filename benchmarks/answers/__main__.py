@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.answers import bookings
+from thinwire.planning.resolve import budgets
 from thinwire.tools.study.paired import Difference, paired
 
 RESULTS = Path(__file__).parents[1] / "results" / "answers.jsonl"
@@ -57,10 +58,16 @@ def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -
     return Case(f"predicted(entropy:{forward},by=mean)", f"tokenwise:{backward}", stages, 1, model)
 
 
+def default_plan(epochs: int) -> tuple[str, str]:
+    """Return the forward and backward schemes that a LoRA run in two stages takes by default."""
+    return budgets.pairs_for(2, caches=epochs > 1)[-1]
+
+
 #: The number of seeds of each case.
 CASES = {
     Case(epochs=0): 1,
     Case(): 3,
+    Case(*default_plan(1)): 3,
     _pair(4, 1.9): 3,
     _pair(3, 1.4): 3,
     _pair(1.5, 1): 1,
@@ -70,11 +77,15 @@ CASES = {
     _pair(2, 1, stages=4): 1,
     Case("tile", "int8", stages=4): 1,
     Case(epochs=3): 1,
+    Case(*default_plan(3), epochs=3): 1,
     Case("delta(entropy:2,first=entropy:4,by=mean)", "tokenwise:1.9", epochs=3): 1,
     Case("delta(int4)", "int8", epochs=3): 1,
     Case("delta(int4)", "int8", stages=4, epochs=3): 1,
     Case(model=GPT2): 1,
+    Case(*default_plan(1), model=GPT2): 1,
     _pair(4, 1.9, model=GPT2): 1,
+    Case(epochs=3, model=GPT2): 1,
+    Case(*default_plan(3), epochs=3, model=GPT2): 1,
     Case(is_hard=True): 3,
     _pair(2.5, 1.5)._replace(is_hard=True): 3,
 }

@@ -5,6 +5,7 @@ scheme. The harm is measured in two steps of each epoch, with the adapters of th
 exact backward message. The senders learn from gradients in ``tokenwise:1.9``.
 
 python -m benchmarks.fewer_bits.ranking SmolLM2
+python -m benchmarks.fewer_bits.ranking DistilGPT2 --epoch 64
 python -m benchmarks.fewer_bits.ranking DistilGPT2 --recording steps.pt --schemes int4 tile
 """
 
@@ -95,6 +96,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model", choices=training.MODELS)
     parser.add_argument("--schemes", nargs="+", default=SCHEMES)
+    parser.add_argument("--epoch", type=int, choices=(16, 32, 64), default=16, help="in steps")
     parser.add_argument("--recording", type=Path, help="a file that keeps the recorded steps")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -102,7 +104,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         file = options.recording or Path(scratch, "steps.pt")
         if not file.exists():
-            count = training.STEPS * training.BATCH // EPOCHS
+            count = options.epoch * training.BATCH
             chats.write(Path(scratch), count, training.HELD_OUT, has_template=False)
             torch.save(record(model, Path(scratch, "train.jsonl"), training.BATCH), file)
         found = harms(model, torch.load(file, weights_only=True), options.schemes)

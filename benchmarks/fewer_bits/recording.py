@@ -15,7 +15,7 @@ from torch.nn.utils.rnn import pad_sequence
 EPOCHS = 3
 IGNORED = -100
 _ROWS = 4  # of a message
-_KEPT_EVERY = 8  # steps between those whose adapters are kept
+_KEPT = 2  # steps of each epoch, whose adapters are kept
 
 #: The keys, lengths, tokens, targets, activations and gradients of a micro-batch.
 Message = dict[str, Any]
@@ -73,6 +73,7 @@ def record(model: Model, file: Path, batch: int) -> list[dict[str, Any]]:
     order = torch.cat([torch.randperm(len(rows)) for _ in range(EPOCHS)]).split(batch)
     optimizer = torch.optim.AdamW(model.adapters, 4e-4, weight_decay=0)
     schedule = transformers.get_cosine_schedule_with_warmup(optimizer, 3, len(order))
+    interval = len(order) // (EPOCHS * _KEPT)
     steps = []
     for number, samples in enumerate(order, 1):
         keys = sorted(samples.tolist(), key=lambda key: len(str(rows[key])))
@@ -84,7 +85,7 @@ def record(model: Model, file: Path, batch: int) -> list[dict[str, Any]]:
             model.second_stage(message)
             model.sent.backward(model.received.grad)
             message |= {"x": model.sent.detach(), "gradient": model.received.grad}
-        adapters = [p.detach().clone() for p in model.adapters if number % _KEPT_EVERY == 0]
+        adapters = [p.detach().clone() for p in model.adapters if number % interval == 0]
         steps.append({"messages": messages, "adapters": adapters})
         torch.nn.utils.clip_grad_norm_(model.adapters, 1.0)
         optimizer.step()

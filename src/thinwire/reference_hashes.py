@@ -73,6 +73,7 @@ SCHEMES = {
     "delta(topk:0.1,first=int6,ref=int4)": "4ca357c050eaad40",
     "delta(int8:symmetric,first=fp16)": "b5e04c45e8235f45",
     "delta(entropy:2,first=entropy:4)": "73670635e3b41763",
+    "delta(entropy:1.4,first=entropy:3.2,second=entropy:2,by=token,weighted)": "1dbbcd157bb83ad5",
 }
 
 
@@ -128,8 +129,9 @@ def scheme_digest(spec: str, device: torch.device | str = "cpu") -> str:
     """
     made_scheme, total = scheme(spec), hashlib.sha256()
     sender, receiver = made_scheme.sender(), made_scheme.receiver()
+    inputs_of = _step_of_tokens if "weighted" in spec else _step
     for step in range(6):
-        visits, inputs = _step(step)
+        visits, inputs = inputs_of(step)
         sender.begin_step(visits)
         receiver.begin_step(visits)
         for microbatch, (visit, x) in enumerate(zip(visits, inputs, strict=True)):
@@ -139,6 +141,9 @@ def scheme_digest(spec: str, device: torch.device | str = "cpu") -> str:
                 total.update(repr(facts).encode())
                 total.update(_bytes(section.payload))
             total.update(_bytes(receiver.decode(sections, microbatch, visit)))
+            sender._note_gradient(microbatch, x * x)  # Its magnitudes differ more than those of x.
+        sender.end_step()
+        receiver.end_step()
         total.update(f"{sender.digest():x} {receiver.digest():x}".encode())
     return total.hexdigest()[:16]
 
@@ -158,6 +163,19 @@ def _step(step: int) -> tuple[list[Visit], list[Tensor]]:
         visits.append(Visit(keys, lengths, seeds, padded=step > 3))
         inputs.append(x)
     return visits, inputs
+
+
+def _step_of_tokens(step: int) -> tuple[list[Visit], list[Tensor]]:
+    """Return the visit and the input of one micro-batch, whose rows have prompts and answers."""
+    rows, positions, width = 3, 12, 64  # The kernels take multiples of 32 channels.
+    x = bell(rows * positions, width, 50) * 2.0**-24
+    x = x + bell(rows * positions, width, 100 * (step + 1)) * 2.0**-27
+    tokens = integers(rows * positions, 0).view(rows, positions) % 7
+    target = tokens.masked_fill(torch.arange(positions) < 5, -100)
+    lengths = (positions * width, positions * width, 9 * width)
+    context = {"token": tokens, "target": target}
+    visit = Visit((0, 1 + step % 2, 3 + step), lengths, torch.arange(rows), True, context)
+    return [visit], [x.view(rows, positions, width)]
 
 
 def _bytes(x: Tensor) -> bytes:

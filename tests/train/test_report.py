@@ -176,6 +176,14 @@ def test_a_run_bound_by_compute_is_told_what_a_slower_link_would_show(
     assert "next try --link.rate 20mbit, to see where the link begins to bound." in sentence
 
 
+@pytest.mark.parametrize(
+    "spec", ["predicted(entropy:3,by=token)", "predicted(entropy:3,by=token,weighted)"]
+)
+def test_prediction_is_advised_against_only_where_it_can_be_switched_off(spec: str) -> None:
+    sentence = bound_sentence(costs(compute_ms=50), [{**LINKS[0], "codec": spec}], CONFIG)
+    assert ("by=off" in sentence) == ("weighted" not in spec)
+
+
 def test_costs_are_those_of_the_busiest_rank() -> None:
     ranks = [
         {"step_s": 1.0, "compute_s": 0.5, "codec_s": 0.1, "wait_s": 0.4, "link_s": 0.2},

@@ -20,6 +20,7 @@ from thinwire.tasks.batches import IGNORED, Batch, Extent
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.jobs.export import export
+from thinwire.train.report import details
 
 TEMPLATE = (
     "{% for m in messages %}{{ m.role }}: {% if m.role == 'assistant' %}{% generation %}"
@@ -97,6 +98,7 @@ def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path)
     assert computed == 4 * 400 + 16 * 99
     summary = one_process.summary_of(tmp_path / "run")
     assert summary["prefix_saving"] == pytest.approx(1 - computed / (16 * 499))
+    assert "saved about 60 % of the positions" in " ".join(details.sentences(summary))
     assert [link["values"] for link in summary["links"]] == [computed * config.hidden_size] * 2
 
 

@@ -122,7 +122,7 @@ def choices(
         f"memory: about {needs} beside the libraries, with {means}, which is {why}",
     ]
     if len(best.layout.order) > 1:
-        lines.append(f"codecs: {_sent(best)}, the finest with which the links cost no more time")
+        lines.append(f"codecs: {_sent(best)}, the finest of those that make the run fastest")
     return lines
 
 

@@ -16,8 +16,8 @@ from thinwire.utils.console.words import listed
 def sentences(summary: Mapping[str, Any]) -> list[str]:
     """Return the sentences that accompany the tables of a complete run."""
     links = summary["links"]
-    lines = [bits_sentence(summary), gains_sentence(links), summary["bound"]["sentence"]]
-    lines += [disk_sentence(summary), skipped_sentence(links)]
+    lines = [bits_sentence(summary), _prefix_sentence(summary), gains_sentence(links)]
+    lines += [summary["bound"]["sentence"], disk_sentence(summary), skipped_sentence(links)]
     if links:
         lines.append(compression_sentence(summary["cpu"]))
     return [line for line in lines if line]
@@ -31,6 +31,17 @@ def bits_sentence(summary: Mapping[str, Any]) -> str | None:
     text = "Over the whole run: " + ", ".join(f"{b:.2f} bits a value {d}" for d, b in bits.items())
     rates = [link["hit_rate"] for link in summary["links"] if link["hit_rate"]]
     return f"{text}; {100 * min(rates):.0f} % of visits hit the cache." if rates else f"{text}."
+
+
+def _prefix_sentence(summary: Mapping[str, Any]) -> str | None:
+    """Describe what a shared prefix has saved. Earlier releases did not record that."""
+    saving = summary.get("prefix_saving")
+    if not saving:
+        return None
+    text = f"A shared prefix saved about {100 * saving:.0f} % of the positions"
+    if summary["links"]:
+        text += " and of their traffic, on top of the compression"
+    return f"{text}."
 
 
 def gains_sentence(links: list[dict[str, Any]]) -> str | None:

@@ -96,7 +96,8 @@ def bound_sentence(costs: StepCosts, links: list[dict[str, Any]], config: Config
         averaging = f", and replicas took {costs.exchange_ms:.0f} ms of it to average"
         if costs.hidden_ms:
             averaging += f", and {costs.hidden_ms:.0f} ms beside it"
-    predicts = any(re.search(r"by=(?!mean\b)", link["codec"]) for link in links)
+    # Means cost little, and a weighted scheme can't do without its table.
+    predicts = any(re.search(r"by=(?!mean\b|token,weighted)", link["codec"]) for link in links)
     unpaid = _UNPAID if by != "link" and predicts else ""
     return (
         f"{name} bounds this run: of {costs.step_ms:.0f} ms a step, compute takes "
