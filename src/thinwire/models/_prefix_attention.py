@@ -31,6 +31,17 @@ def takes_prefixes(model: Any) -> bool:
     return masks_by_positions(model) and attention_of(model.config.get_text_config()) == "sdpa"
 
 
+def switches_frequencies(model: Any, context: int) -> bool:
+    """Return whether the rotary embedding of a prefix depends on the length of the text after it.
+
+    LongRoPE takes other frequencies for a whole pass once a position exceeds the original context.
+    """
+    rope = getattr(model.config.get_text_config(), "rope_parameters", None) or {}
+    if rope.get("rope_type") != "longrope":
+        return False
+    return bool(context > rope["original_max_position_embeddings"])
+
+
 def arguments_for(
     config: Any, prefix: int, texts: Sequence[int], device: torch.device
 ) -> dict[str, Any]:

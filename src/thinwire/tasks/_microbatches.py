@@ -85,17 +85,20 @@ class Rule(NamedTuple):
                 # smaller than its prefix would cost another copy of that, and be no faster.
                 limit = min(tokens, max(tokens // _FIRST_SHARE, before // 2, 2 * prefix))
             group = [sizes[other] for other in groups[-1]]
-            if group and not self._fit([*group, sizes[row]], limit):
+            if group and not self._fit([*group, sizes[row]], limit, prefix):
                 before += sum(map(sum, group))
                 groups.append([])
             groups[-1].append(row)
         return groups
 
-    def _fit(self, group: Sequence[Size], limit: int) -> bool:
-        """Return whether samples may share a micro-batch."""
+    def _fit(self, group: Sequence[Size], limit: int, prefix: int) -> bool:
+        """Return whether samples may share a micro-batch, beside a prefix of so many tokens."""
         by_input = list(zip(*group, strict=True))
+        if sum(map(sum, group)) > limit:
+            return False
         # The tensors between the stages have a row for each sample, even if a model packs them.
-        if len(group) * sum(map(max, by_input)) > limit:
+        # Their padding is neither computed nor sent, and is cheaper than another copy of a prefix.
+        if len(group) * sum(map(max, by_input)) > limit + prefix:
             return False
         return self.packs or all(
             len(group) * max(lengths) <= _MOST_POSITIONS * sum(lengths) for lengths in by_input

@@ -92,17 +92,19 @@ def split_off(
     ids = batch.sample_ids.tolist()
     spans = []  # the row of the batch, the first position, the length and the id of each new row
     counts = []
-    copies = collections.Counter[tuple[Prefix, int]]()
+    copies = collections.Counter[tuple[object, ...]]()
     for rows, prefix in zip(groups, prefixes, strict=True):
         size = len(prefix)
         count = _rows_for(size, [lengths[row] - size for row in rows])
         counts.append(count)
-        # A link updates a reference once in a step, so each copy of a prefix has its own ids.
-        copies[prefix, count] += 1
         for piece in range(count):
             start = size * piece // count
             stop = size * (piece + 1) // count
-            name = str((prefix[:stop], size, start, count, copies[prefix, count]))
+            # A link updates a reference once in a step, so each copy of a piece has its own id.
+            # Prefixes that begin alike can have equal pieces.
+            identity = prefix[:stop], size, start, count
+            copies[identity] += 1
+            name = str((*identity, copies[identity]))
             key = -1 - (xxhash.xxh3_64_intdigest(name.encode()) >> 1)  # No sample's is negative.
             spans.append((rows[0], start, stop - start, key))
         spans += [(row, size, lengths[row] - size, ids[row]) for row in rows]

@@ -155,6 +155,37 @@ def test_the_prompts_of_a_file_are_found(option, prompts, found, tmp_path):
     assert sorted(map(len, sharing.prefixes)) == found  # The template adds one token.
 
 
+@pytest.mark.long_except("75")
+@pytest.mark.parametrize("original", [75, 640])
+def test_longrope_shares_only_if_no_chat_can_switch_its_frequencies(original, tmp_path):
+    chats = write_chats(tmp_path / "chats.jsonl", [60] * 16)  # They have 69 to 83 tokens.
+    factors = {"short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "partial_rotary_factor": 1.0, **factors}
+    changes = {"rope_parameters": rope, "original_max_position_embeddings": original}
+    words = [*options(tmp_path, "Phi3ForCausalLM", **changes), *ONE_STEP]
+    # Like chats of thousands of tokens, two of these fit into a micro-batch only if they share.
+    words.append("--pipeline.microbatch-tokens=100")
+    assert one_process.train(tmp_path / "run", words).how == "complete"
+    assert bool(one_process.summary_of(tmp_path / "run")["prefix_saving"]) == (original == 640)
+    assert_is_the_step_of_transformers(tmp_path, chats)
+
+
+@pytest.mark.parametrize("batch", [4, 8, 16])
+def test_a_prompt_of_400_tokens_halves_chats_of_uneven_lengths_at_any_batch(batch):
+    lengths = tuple(400 + 20 + 160 * k // 255 for k in range(256))
+    extent = Extent(600, lengths=lengths, prefixes=((1,) * 400,) * 256)
+    assert Rule(4, 512, True, True).saving(extent, batch) > 0.5
+
+
+def test_prefixes_that_begin_alike_give_their_rows_different_ids():
+    prefixes = [(5,) * 300 + (own,) * 100 for own in (6, 7)]
+    inputs = torch.tensor([[*prefixes[k % 2], *[10 + k] * 100] for k in range(8)])
+    target = inputs.masked_fill(inputs < 10, IGNORED)
+    batch = Batch(inputs, target, torch.arange(8), torch.full((8,), 500))
+    rows, _ = arranged(batch, Rule(4, 512, True, True), prefixes)
+    assert len(set(rows.sample_ids.tolist())) == len(rows.inputs) == 16
+
+
 def test_a_run_of_an_earlier_release_goes_on_without_sharing(tmp_path):
     (tmp_path / "config.toml").write_text('[model]\nkind = "causal-lm"\npath = "model"\n')
     assert not resumed_settings.resumed(tmp_path, {}, None).pipeline.share_prefix

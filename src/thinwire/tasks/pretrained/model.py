@@ -30,7 +30,7 @@ from thinwire.config.resumed_settings import is_kept
 from thinwire.data._rules import switches
 from thinwire.models import _token_rows, adapter_of, split
 from thinwire.models._attention import prefer_fused_kernels
-from thinwire.models._prefix_attention import takes_prefixes
+from thinwire.models._prefix_attention import switches_frequencies, takes_prefixes
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
@@ -284,7 +284,8 @@ class Pretrained(Model):
         self.draws = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         # Each copy of a prefix would draw its own noise, and count in the load of the experts.
         is_exact = self._packs and not self.draws and self._stages[0].routers is None
-        self._shares_prefixes = config._may_share_prefixes and is_exact and takes_prefixes(model)
+        is_able = takes_prefixes(model) and not switches_frequencies(model, context)
+        self._shares_prefixes = config._may_share_prefixes and is_exact and is_able
         self._check_ties()
         self._sizes = {
             name: (t.numel(), t.requires_grad)
