@@ -67,7 +67,7 @@ def default_plan(epochs: int) -> tuple[str, str]:
 CASES = {
     Case(epochs=0): 1,
     Case(): 3,
-    Case(*default_plan(1)): 3,
+    Case(*default_plan(1)): 1,
     _pair(4, 1.9): 3,
     _pair(3, 1.4): 3,
     _pair(1.5, 1): 1,

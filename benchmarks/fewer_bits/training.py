@@ -47,10 +47,7 @@ class Case(NamedTuple):
         return Case(self.model, self.epochs)
 
 
-CASES = [
-    *(Case(model, epochs, *default_plan(epochs)) for model in MODELS for epochs in (1, 3)),
-    Case("DistilGPT2", 3, *default_plan(3), stages=4),
-]
+CASES = [Case(model, epochs, *default_plan(epochs)) for model in MODELS for epochs in (1, 3)]
 
 
 def measure(case: Case, seed: int) -> dict[str, Any]:

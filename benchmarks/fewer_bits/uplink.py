@@ -26,8 +26,11 @@ BITS_A_VALUE = 20e6 / (4096 * 2000)
 UNLIMITED = 1e10
 RUNS = {
     "default": "",
-    "unweighted": "--forward predicted(entropy:4,by=mean) --backward tokenwise:1.9",
-    # It would be faster on one machine, which the model that this one stands for does not fit.
+    # An arrangement would give these two to one machine, which a model of 8B does not fit.
+    "unweighted": (
+        "--forward predicted(entropy:4,by=mean) --backward tokenwise:1.9 --arrange none "
+        "--pipeline.microbatch-tokens 128"
+    ),
     "bf16": "--forward bf16 --backward bf16 --arrange none",
 }
 

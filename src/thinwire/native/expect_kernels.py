@@ -50,7 +50,7 @@ _SIGNATURES = {
 
 def expect(ids: Sequence[Tensor], tables: Sequence[Tensor]) -> Tensor:
     n, width = len(ids[0]), tables[0].shape[1]
-    y = torch.empty((n, width))
+    y = torch.empty((n, width), dtype=torch.float32)
     pointers, kept = _tables(ids, tables, n, width)
     _function("")(*pointers, n, width, y.data_ptr())
     del kept
@@ -72,7 +72,7 @@ def predict(
         ids if centres else [], centres, n, width
     )
     y = torch.empty_like(x) if own or linear else None
-    shown = torch.empty((-(-n // every), width)) if every else None
+    shown = torch.empty((-(-n // every), width), dtype=torch.float32) if every else None
     codes = exponents = None
     if linear is not None:
         if linear.codes.shape != (width, width) or linear.exponents.shape != (width,):
@@ -105,7 +105,7 @@ def add_scaled(base: Tensor | None, e: Tensor, gains: Tensor) -> Tensor:
 
 
 def largest(x: Tensor) -> Tensor:
-    x, out = x.contiguous(), torch.empty(x.shape[0])
+    x, out = x.contiguous(), torch.empty(x.shape[0], dtype=torch.float32)
     _function("_largest")(x.data_ptr(), *x.shape, out.data_ptr())
     return out
 
@@ -130,7 +130,7 @@ def learn(
     if not sums.is_cpu:
         raise ValueError("the table is on another device than the values that it learns")
     ids = ids.cpu().contiguous()
-    most = torch.empty(x.shape[0]) if rest else None
+    most = torch.empty(x.shape[0], dtype=torch.float32) if rest else None
     at = [t.data_ptr() for t in (sums, counts, values)]
     left = x if rest else None
     into = *x.shape, unit, _address(left), _address(most)

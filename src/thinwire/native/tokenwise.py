@@ -86,6 +86,6 @@ def decode(
     z = ((1 << kept[:, None]) - 1 - 2 * codes).float()
     for turn in (1, 0):
         z = hadamard.transform(z, 0) * _signs(seed, tokens, turn, width)
-    values = torch.zeros(y.shape)
+    values = torch.zeros(y.shape, dtype=torch.float32)
     values[tokens] = z * torch.from_numpy(scales.repeat(blocks(width), 1))
     store(values, y)

@@ -127,7 +127,7 @@ class _WeightedEnd(LoopEnd):
         is_change = np.array([kind in CHANGES for kind in kinds])
         is_handed_on = isinstance(self, LoopReceiver) or self.keeps or self.measuring
         size = rows, positions * width
-        y = torch.empty(size) if is_handed_on else self._reused("y", *size)
+        y = torch.empty(size, dtype=torch.float32) if is_handed_on else self._reused("y", *size)
         for row, (key, length) in enumerate(zip(self.keys_of(visit), visit.lengths, strict=True)):
             y[row, length:] = 0
             if is_change[row]:
@@ -145,7 +145,7 @@ class _WeightedEnd(LoopEnd):
     def _reused(self, name: str, rows: int, width: int) -> Tensor:
         """Return memory that the next message takes again, since new pages cost much time."""
         if name not in self._memory or len(self._memory[name]) < rows * width:
-            self._memory[name] = torch.empty(rows * width)
+            self._memory[name] = torch.empty(rows * width, dtype=torch.float32)
         return self._memory[name][: rows * width].view(rows, width)
 
     def _budgets(self, message: _Message) -> dict[Kind, int]:

@@ -74,7 +74,7 @@ class CenteringSender(_CenteringEnd, LoopSender):
         if not self._has_tokens(shape, visit):
             return super().encode(x, microbatch, visit, out)
         if len(self._memory) < x.numel() or self._memory.device != x.device:
-            self._memory = torch.empty(x.numel(), device=x.device)
+            self._memory = torch.empty(x.numel(), dtype=torch.float32, device=x.device)
         mean, centered = self.mean(shape), self._memory[: x.numel()].view(shape)
         if mean is None:
             centered.copy_(x.detach())

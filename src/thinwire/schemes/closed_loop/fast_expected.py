@@ -161,7 +161,7 @@ class FastExpected(FastMessage):
         y = follows
         if y is None:
             as_it_is = not change and group.scale == 1.0 and not end.keeps
-            y = observed if as_it_is else torch.empty((rows, width))
+            y = observed if as_it_is else torch.empty((rows, width), dtype=torch.float32)
         after = None
         if change:
             after = end.rows_like(self.form)

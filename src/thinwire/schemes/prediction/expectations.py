@@ -153,7 +153,8 @@ class Expectations:
         centred_map = self._of(change).map_for(rows * positions, width)
         if centred_map is not None and centred_map.every:
             prediction.every = centred_map.every
-            prediction.shown = torch.empty(-(-rows * positions // centred_map.every), width)
+            count = -(-rows * positions // centred_map.every)
+            prediction.shown = torch.empty(count, width, dtype=torch.float32)
         return prediction, centred_map
 
     @property

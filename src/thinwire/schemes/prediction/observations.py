@@ -32,7 +32,9 @@ class Observations:
         first, end = self._used, self._used + n
         memory = self._memory
         if end > memory.shape[0] or memory.shape[1] != width or memory.device != device:
-            more = torch.empty((max(2 * len(memory), end), width), device=device)
+            more = torch.empty(
+                (max(2 * len(memory), end), width), dtype=torch.float32, device=device
+            )
             if first:
                 more[:first] = memory[:first]
             self._memory = more

@@ -38,7 +38,7 @@ class Table:
         self._counts = torch.zeros(size, dtype=torch.int32, device=device)
         self._unit: int | None = None  # its exponent
         #: float32 [size, width]
-        self.values = torch.zeros((size, width), device=device)
+        self.values = torch.zeros((size, width), dtype=torch.float32, device=device)
 
     def learn(self, ids: Tensor, x: Tensor, largest: Tensor, rest: bool = False) -> Tensor | None:
         """Learn from vectors ``x`` [n, width] float32, finite and contiguous, observed with ``ids``
