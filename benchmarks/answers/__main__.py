@@ -159,13 +159,15 @@ def table() -> str:
             statistics.fmean(row["bits"][way] for row in rows) for way in ("forward", "backward")
         ]
         share = statistics.fmean(row["matches"] / row["prompts"] for row in rows)
+        is_default = (case.forward, case.backward) == default_plan(case.epochs)
         cells = (
             *(
                 _NAMES[case.model] + ", hard task" * case.is_hard,
                 case.epochs,
                 case.stages,
             ),
-            *(f"`{case.forward}`", f"`{case.backward}`", f"{bits[0]:.2f} + {bits[1]:.2f}"),
+            "**the default**" if is_default else f"`{case.forward}`",
+            *(f"`{case.backward}`", f"{bits[0]:.2f} + {bits[1]:.2f}"),
             *(len(rows), Difference(tuple(losses.values())).text(signed=False)),
             "" if case == case.baseline else paired(losses, baseline) or "",
             f"{100 * share:.1f} ± {100 * math.sqrt(share * (1 - share) / PROMPTS):.1f}",

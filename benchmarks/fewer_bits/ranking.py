@@ -4,9 +4,8 @@ Three epochs on chats of natural text are recorded once, and then sent through b
 scheme. The harm is measured in two steps of each epoch, with the adapters of those steps and an
 exact backward message. The senders learn from gradients in ``tokenwise:1.9``.
 
-python -m benchmarks.fewer_bits.ranking SmolLM2
 python -m benchmarks.fewer_bits.ranking DistilGPT2 --epoch 64
-python -m benchmarks.fewer_bits.ranking DistilGPT2 --recording steps.pt --schemes int4 tile
+python -m benchmarks.fewer_bits.ranking SmolLM2 --recording steps.pt --schemes int4 tile
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m benchmarks.fewer_bits.training             runs what is missing, 4 to 10 minutes each
     python -m benchmarks.fewer_bits.training --report    only prints the table
 
-All stages are in one process, and exchange real messages. Models are scored with the codec off.
+Both stages are in one process, and exchange real messages. Models are scored with the codec off.
 """
 
 from __future__ import annotations
@@ -39,11 +39,10 @@ class Case(NamedTuple):
     epochs: int
     forward: str = "raw"
     backward: str = "raw"
-    stages: int = 2
 
     @property
     def baseline(self) -> Case:
-        """The uncompressed run, whose result does not depend on the number of stages."""
+        """The same run without compression."""
         return Case(self.model, self.epochs)
 
 
@@ -60,7 +59,7 @@ def measure(case: Case, seed: int) -> dict[str, Any]:
         chats.write(data, STEPS * BATCH // case.epochs, HELD_OUT, has_template=model == SMOL)
         summary = thinwire(
             *("train", *TRAINING.split(), "--out", run, "--data.path", data / "train.jsonl"),
-            *("--model.path", model, "--pipeline.stages", case.stages),
+            *("--model.path", model, "--pipeline.stages", 2),
             *("--forward", case.forward, "--backward", case.backward),
             *("--train.batch", BATCH, "--train.seed", seed, "--steps", STEPS),
         )
@@ -86,7 +85,6 @@ def line(case: Case) -> str:
     cells = (
         case.model,
         case.epochs,
-        case.stages,
         " + ".join(f"{number:.2f}" for number in bits),
         f"{statistics.fmean(baseline.values()):.4f}",
         paired(losses(case), baseline),
@@ -108,8 +106,8 @@ def main() -> None:
         for case in CASES:
             run_missing(case.baseline)
             run_missing(case)
-    print("| Model | Epochs | Stages | Bits | Loss with `raw` | Above it |")
-    print("|---" * 6 + "|")
+    print("| Model | Epochs | Bits | Loss with `raw` | Above it |")
+    print("|---" * 5 + "|")
     print(*map(line, filter(stored, CASES)), sep="\n")
 
 
