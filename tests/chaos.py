@@ -224,11 +224,14 @@ def ending(folder, layout, fault=None, moment=None):
     # The best model is then the last one, of which no copy is made during training.
     words += ["--data.validation=chats.jsonl", "--train.lr=0.003"]
     words += [f"--pipeline.deadline={6 if fault == 'second gone' else 60}", "--address=127.0.0.1"]
+    temporary = folder / "temporary"
+    temporary.mkdir()
     with Cluster(folder) as cluster:
         cluster.proxy = cluster.enter_context(
             contextlib.closing(Proxy(("127.0.0.1", cluster.port)))
         )
-        machines = first, _ = cluster.typed("first", *words), cluster.join()
+        first = cluster.typed("first", *words, TMPDIR=str(temporary))
+        machines = first, cluster.join()
         if fault is not None:
             for name in MOMENTS[moment]:
                 cluster.until(functools.partial(_has_come, cluster.run / name, first), 100, 0.001)
@@ -245,6 +248,7 @@ def ending(folder, layout, fault=None, moment=None):
             # A run that was killed in its last instant has nothing left to do.
             assert not first.wait(100) or "its result is in" in cluster.shown(), cluster.shown()
         assert "Traceback" not in cluster.shown(), cluster.shown()
+    assert fault == "first killed" or not [*temporary.glob("thinwire-*")]
     assert "thinwire_step: 6" in (cluster.run / "adapter/README.md").read_text()
     return how, (cluster.run / "adapter/adapter_model.safetensors").read_bytes()
 

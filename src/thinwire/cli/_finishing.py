@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -68,8 +70,11 @@ def finish(
 
 
 @contextlib.contextmanager
-def told_if_unfinished(folder: Path, command: str) -> Iterator[None]:
-    """If an error or a signal ends the closing export, say that ``command`` resumes it."""
+def told_if_unfinished(folder: Path, command: str, scratch: Path | None = None) -> Iterator[None]:
+    """If an error or a signal ends the closing export, say that ``command`` resumes it.
+
+    A signal ends the process at once, after the command's temporary folder ``scratch`` is deleted.
+    """
     from thinwire.train.checkpoint.stop import handled
 
     phase = Phase("complete", folder)
@@ -78,8 +83,14 @@ def told_if_unfinished(folder: Path, command: str) -> Iterator[None]:
         return shell_line("thinwire", command, "--resume", str(folder))
 
     def end(number: int, frame: object) -> None:
-        say(aborted_line(number, phase, again))
-        raise SystemExit(128 + number)
+        try:
+            if scratch is not None:
+                shutil.rmtree(scratch, ignore_errors=True)
+            say(aborted_line(number, phase, again))
+            _outcome.print_failure(128 + number)
+        finally:
+            # This may run inside a finalizer, where Python would print SystemExit and discard it.
+            os._exit(128 + number)
 
     try:
         with handled(end):

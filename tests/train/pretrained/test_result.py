@@ -1,10 +1,13 @@
 """Exit code 0 means that the export has the run's result, and fits the run's base."""
 
 import errno
+import functools
 import json
 import os
 import shlex
 import shutil
+import signal
+import weakref
 
 import pytest
 import torch
@@ -18,6 +21,7 @@ from thinwire.cli.export import run as export
 from thinwire.config import resumed_settings, spelling
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained import _provenance
+from thinwire.train.jobs import publish
 
 
 @pytest.fixture(scope="module")
@@ -100,6 +104,32 @@ def test_an_export_to_a_full_disk_names_commands_that_deliver_it(
     assert error.endswith("finish it with: thinwire finetune --resume .")
     assert main(shlex.split(error.split("with: thinwire ")[1].partition(";")[0])) == 0
     assert step_in(run / "FOLDER", run) == 4
+
+
+def resume_until_signal(number):
+    """Resume, and receive a signal in a finalizer, where Python discards each exception."""
+    write_card = publish.write_card
+
+    def interrupted(*arguments):
+        weakref.finalize(torch.zeros(1), signal.raise_signal, number)
+        write_card(*arguments)
+
+    publish.write_card = interrupted
+    return main(["finetune", "--resume=.", "--json"])
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_ends_an_export_with_one_line_also_during_garbage_collection(number, run):
+    shutil.rmtree(run / "adapter")
+    settings = run / spelling.CONFIG_FILE
+    settings.write_text('export_to = "adapter"\n' + settings.read_text())
+    with forks.Fork(functools.partial(resume_until_signal, number), run) as process:
+        out, errors = process.communicate(100)
+    document = json.loads(out)
+    assert errors == f"thinwire: {document['error']}\n"
+    assert errors.endswith("finish it with: thinwire finetune --resume .\n")
+    assert process.returncode == document["exit_code"] == 128 + number
+    assert not [*run.glob("*adapter*")]
 
 
 @pytest.mark.long
