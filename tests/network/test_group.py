@@ -5,6 +5,7 @@ The three ranks are in this process, so a test starts a collective on each befor
 
 import contextlib
 import threading
+import time
 
 import pytest
 import torch
@@ -207,6 +208,21 @@ def test_a_barrier_ends_only_when_the_last_rank_has_come(groups):
     early = [group.barrier() for group in groups[:2]]
     assert not any(work.is_completed() for work in early)
     assert all(work.wait() for work in [groups[2].barrier(), *early])
+
+
+def test_the_future_of_a_collective_has_its_value_once_wait_returns(groups, monkeypatch):
+    """DDP's ``join()`` reads the value without waiting for the future."""
+    set_result = torch.futures.Future.set_result
+
+    def set_late(future, result):
+        time.sleep(0.1)
+        set_result(future, result)
+
+    monkeypatch.setattr(torch.futures.Future, "set_result", set_late)
+    works = [group.allreduce([torch.ones(1)]) for group in groups]
+    for work in works:
+        work.wait()
+        assert lists(work.get_future().value()) == [[3]]
 
 
 def test_tensors_of_different_sizes_are_an_error(groups):

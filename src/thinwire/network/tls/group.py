@@ -120,8 +120,11 @@ class _Work(dist.Work):
         return self._outputs
 
     def get_future(self) -> torch.futures.Future[list[Tensor]]:
-        # torch's C++ code sees an error only if a callback raises it.
         done = self._done
+        if done.done():
+            # The future completes a moment later, but DDP's join() reads it right after wait().
+            self._future.wait()
+        # torch's C++ code sees an error only if a callback raises it.
         return self._future.then(lambda future: done.result() or future.value())
 
 
