@@ -39,6 +39,14 @@ def run(trained, tmp_path):
     return shutil.copytree(trained / "run", tmp_path / "moved")
 
 
+@pytest.fixture
+def export_due(run):
+    """Put the run back to just before its closing export."""
+    shutil.rmtree(run / "adapter")
+    settings = run / spelling.CONFIG_FILE
+    settings.write_text('export_to = "adapter"\n' + settings.read_text())
+
+
 def step_in(adapter, run):
     """Return the step of the checkpoint that has the adapter's values, and that its card names."""
     step = ModelCard.load(adapter / "README.md").data["thinwire_step"]
@@ -83,15 +91,13 @@ def test_resuming_writes_a_missing_adapter_and_then_has_nothing_to_do(run):
 
 
 @pytest.mark.parametrize("is_foreseen", [True, False])
+@pytest.mark.usefixtures("export_due")
 def test_an_export_to_a_full_disk_names_commands_that_deliver_it(
     is_foreseen, run, monkeypatch, capsys
 ):
     def fill(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    shutil.rmtree(run / "adapter")
-    settings = run / spelling.CONFIG_FILE
-    settings.write_text('export_to = "adapter"\n' + settings.read_text())
     monkeypatch.chdir(run)
     with monkeypatch.context() as patch:
         if is_foreseen:
@@ -119,10 +125,8 @@ def resume_until_signal(number):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.usefixtures("export_due")
 def test_a_signal_ends_an_export_with_one_line_also_during_garbage_collection(number, run):
-    shutil.rmtree(run / "adapter")
-    settings = run / spelling.CONFIG_FILE
-    settings.write_text('export_to = "adapter"\n' + settings.read_text())
     with forks.Fork(functools.partial(resume_until_signal, number), run) as process:
         out, errors = process.communicate(100)
     document = json.loads(out)
