@@ -1,20 +1,43 @@
 """The scripts keep up with the product, and what they measure with is right."""
 
+import re
 import subprocess
+import sys
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
 import thinwire as tw
-from benchmarks import gradient_choices, replicas
+from benchmarks.data_parallel import adaptive_compression, replicated_pipeline
 from benchmarks.quality import drift, measure
 from benchmarks.quality.cases import Case
+from tests.blocks import ROOT
 from tests.forks import Fork
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
 from thinwire.planning.resolve import consistency, spec_checks
 from thinwire.tools.bench.pipeline import shaped
+
+SCRIPTS = sorted((ROOT / "benchmarks").rglob("*.py"))
+
+
+def test_every_benchmark_that_a_page_or_a_script_names_is_there() -> None:
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")]
+    text = "\n".join(path.read_text(encoding="utf-8") for path in [*pages, *SCRIPTS])
+    modules = set(re.findall(r"\bbenchmarks(?:\.\w+)+", text))
+    paths = [ROOT / module.replace(".", "/") for module in sorted(modules)]
+    assert len(paths) > 40
+    assert [
+        path for path in paths if not path.is_dir() and not path.with_suffix(".py").exists()
+    ] == []
+
+
+@pytest.mark.long
+def test_every_benchmark_can_be_imported() -> None:
+    modules = [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in SCRIPTS]
+    command = [sys.executable, "-c", f"import {', '.join(modules)}"]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=200)
 
 
 def train_and_watch() -> None:
@@ -54,27 +77,27 @@ def test_a_quality_run_that_diverges_reports_the_reason() -> None:
     assert "the loss is not finite" in found["failed"]
 
 
-@pytest.mark.parametrize("plan", replicas.PLANS)
+@pytest.mark.parametrize("plan", replicated_pipeline.PLANS)
 def test_the_product_takes_each_plan_of_replicas(plan: str) -> None:
-    words = [*replicas.COMMON.split(), *replicas.PLANS[plan].split()]
-    hosts = 1 if plan == replicas.ALONE else replicas.HOSTS
+    words = [*replicated_pipeline.COMMON.split(), *replicated_pipeline.PLANS[plan].split()]
+    hosts = 1 if plan == replicated_pipeline.ALONE else replicated_pipeline.HOSTS
     config = consistency.resolved(read_arguments(words), hosts)
     spec_checks.check_plan(config)
     assert config.nproc == hosts
 
 
 def test_real_gradients_take_fewer_bytes_and_sidco_keeps_the_share_that_was_asked_for() -> None:
-    before, after = gradient_choices.last_gradients(*gradient_choices.small_gpt(), steps=3)
-    assert all(row["bytes"] < 0.9 for row in gradient_choices.widths(before, after))
-    for row in gradient_choices.shares(after):
+    before, after = adaptive_compression.last_gradients(*adaptive_compression.small_gpt(), steps=3)
+    assert all(row["bytes"] < 0.9 for row in adaptive_compression.widths(before, after))
+    for row in adaptive_compression.shares(after):
         assert 0.8 < row["least"] <= row["most"] < 1.2
 
 
 def test_the_time_to_a_loss_lies_between_two_epochs() -> None:
     run = {"epoch_s": [10.0, 20.0, 30.0], "epoch_val_loss": [3.0, 2.0, 1.5]}
-    assert replicas.seconds_to(2.5, run) == 15
-    assert replicas.seconds_to(1.5, run) == 30
-    assert replicas.seconds_to(3.5, run) == 10
+    assert replicated_pipeline.seconds_to(2.5, run) == 15
+    assert replicated_pipeline.seconds_to(1.5, run) == 30
+    assert replicated_pipeline.seconds_to(3.5, run) == 10
 
 
 @pytest.mark.long

@@ -1,9 +1,9 @@
 """Three epochs of ``finetune`` on two hosts, over a link that stands for 20 Mbit/s beside two GPUs.
 
-The model and the chats are those of ``benchmarks.against_trl``, and all computing is real. The link
-is narrowed until it has as many bits for each value that the unlimited run computes as 20 Mbit/s
-have for a model of width 4,096 at 2,000 tokens a second. The hosts are network namespaces, and need
-root.
+The model and the chats are those of ``benchmarks.finetune.against_trl``, and all computing is real.
+The link is narrowed until it has as many bits for each value that the unlimited run computes as 20
+Mbit/s have for a model of width 4,096 at 2,000 tokens a second. The hosts are network namespaces,
+and need root.
 
 python -m benchmarks.fewer_bits.uplink
 """
@@ -17,8 +17,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from benchmarks import against_trl
-from benchmarks.runs import document, read_run
+from benchmarks.common.runs import document, read_run
+from benchmarks.finetune import against_trl
 from thinwire.network.tls.key import Key
 from thinwire.tools.bench.pipeline import shaped
 

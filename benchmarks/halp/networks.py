@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 import thinwire as tw
-from benchmarks.fashion import Batches, batches, scores
+from benchmarks.common.fashion_mnist import Batches, batches, scores
 from thinwire.config.config import DataConfig, ModelConfig
 from thinwire.tasks.gpt import text
 from thinwire.tasks.gpt.model import build_stage

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 
 import thinwire as tw
-from benchmarks.pca import with_gap
+from benchmarks.papers.pca_convergence import with_gap
 from thinwire.tools.check.ranks import together
 
 

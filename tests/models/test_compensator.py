@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from benchmarks.compensator import accuracies, images
+from benchmarks.papers.compensator_mlp import accuracies, images
 
 X = torch.arange(8 * 50.0).sin().view(8, 2, 5, 5)
 

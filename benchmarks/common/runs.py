@@ -1,0 +1,96 @@
+"""What results say of how they came about, and one `thinwire train` as a process of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+import os
+import platform
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from thinwire.tools.bench.hosts import limit
+from thinwire.tools.bench.machine import cpu
+from thinwire.tools.bench.pipeline.shaped import Port, python, shaped_hosts
+
+PORT = 29641
+
+
+def train(words: list[str]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """(summary, the records of its steps) of a run with these options, in a folder of its own."""
+    with tempfile.TemporaryDirectory() as scratch:
+        out = Path(scratch) / "run"
+        command = [sys.executable, "-m", "thinwire", "train", "--json", *words, "--out", str(out)]
+        subprocess.run(command, check=True, capture_output=True, text=True)
+        return read_run(out)
+
+
+def train_shaped(
+    words: list[str], count: int, mbit: float, latency: float = 0.0, every: bool = False
+) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Like ``train``, with a rank on each of ``count`` hosts of a shaped network. Needs root."""
+    with contextlib.ExitStack() as stack:
+        hosts = stack.enter_context(shaped_hosts(count, mbit * 1e6, "5kb", latency))
+        limit(hosts, mbit * 1e6)
+        out = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "run"
+        command = ["-m", "thinwire", "train", *words, "--out", str(out)]
+        processes = [
+            stack.enter_context(
+                python(command, host, env=place(rank, hosts), stdout=subprocess.DEVNULL)
+            )
+            for rank, host in enumerate(hosts)
+        ]
+        if any(process.wait() for process in processes):
+            raise SystemExit(1)
+        return read_run(out, every)
+
+
+def place(rank: int, hosts: Sequence[Port]) -> dict[str, str]:
+    """What torchrun tells a process that is the only one on its machine."""
+    return {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(len(hosts)),
+        "LOCAL_RANK": "0",
+        "LOCAL_WORLD_SIZE": "1",
+        "MASTER_ADDR": hosts[0].address,
+        "MASTER_PORT": str(PORT),
+    }
+
+
+def read_run(folder: Path, every: bool = False) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """(summary, the records of its steps or ``every`` record) of a complete run."""
+    records = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    steps = [record for record in records if every or "step_ms" in record]
+    return json.loads((folder / "summary.json").read_text()), steps
+
+
+def where_and_when(words: list[str], summary: dict[str, Any]) -> dict[str, Any]:
+    """What a committed result says of how it came about."""
+    return {
+        "command": "thinwire train " + " ".join(words),
+        "date": datetime.date.today().isoformat(),
+        "machine": f"{platform.machine()}, {os.cpu_count()} cores",
+        "versions": summary["versions"],
+    }
+
+
+def document(script: str, rows: list[dict[str, Any]]) -> dict[str, Any]:
+    """The results of the module ``benchmarks.<script>`` with how they came about."""
+    return {
+        "command": own_command(script),
+        "date": datetime.date.today().isoformat(),
+        "cpu": cpu(),
+        "cores": os.cpu_count(),
+        "rows": rows,
+    }
+
+
+def own_command(script: str) -> str:
+    """How this process was started, as ``benchmarks.<script>``."""
+    return shlex.join(["python", "-m", f"benchmarks.{script}", *sys.argv[1:]])

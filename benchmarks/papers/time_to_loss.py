@@ -1,0 +1,106 @@
+"""The time to equal loss over shaped links, for the papers that claim a speed-up.
+
+    sudo .venv/bin/python -m benchmarks.papers.time_to_loss gravac sidco aq-sgd    # ten minutes
+
+Each row is one `thinwire train` with real computing, a rank on each host. The target is the
+lowest validation loss that all plans of a comparison reach, and a plan's time is that of its
+training steps until then, between two validations on a straight line. Rows that the results have
+are not run again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+from pathlib import Path
+
+from benchmarks.common.runs import document, train_shaped
+from benchmarks.data_parallel.replicated_pipeline import seconds_to
+from thinwire.tools.bench.pipeline.shaped import heed_signals
+
+RESULTS = Path(__file__).parents[1] / "results" / "time_to_loss.json"
+COMMON = "--threads 1 --link.rate none --data.validation 0.02 --parallel.data 2"
+#: DGC has its own momentum, so all sparse plans use SGD: with momentum 0.9, or DGC with none. Its
+#: gradients then arrive ten times as large, and are clipped accordingly.
+SPARSE = "--parallel.pipeline 1 --pipeline.microbatches 1 --model.context 64 --train.batch 8"
+SPARSE += " --steps 240 --train.eval-steps 20 --train.lr 0.05 --train.optimizer sgd --gradients"
+STAGES = "--parallel.pipeline 2 --pipeline.microbatches 2 --model.layers 2 --model.dim 64"
+STAGES += " --train.samples 256 --train.batch 32 --train.epochs 6 --train.lr 3e-3"
+CHANGES = f"{STAGES} --forward delta(int4) --backward int8 --gradients"
+#: By comparison its hosts, its Mbit/s, and the options of each plan.
+COMPARISONS = {
+    "gravac": (
+        2,
+        30,
+        {
+            "10 times": f"{SPARSE} ef(topk:0.1)",
+            "100 times": f"{SPARSE} ef(topk:0.01)",
+            "1000 times": f"{SPARSE} ef(topk:0.001)",
+            "GraVAC": f"{SPARSE} gravac(ef(topk:0.1),every=10)",
+            "GraVAC, gain 0.1": f"{SPARSE} gravac(ef(topk:0.1),gain=0.1,every=30)",
+        },
+    ),
+    "sidco": (
+        2,
+        30,
+        {
+            "top-k": f"{SPARSE} ef(topk:0.01)",
+            "DGC": f"{SPARSE} dgc:0.01,warmup=0 --train.optimizer sgd(momentum=0) --train.clip 10",
+            "SIDCo": f"{SPARSE} sidco:0.01",
+        },
+    ),
+    "aq-sgd": (
+        4,
+        10,
+        {
+            "float32": f"{STAGES} --forward raw --backward raw --gradients raw",
+            "AQ-SGD": f"{CHANGES} raw",
+            "AQ-SGD, 4-bit gradients": f"{CHANGES} int4:symmetric,round=stochastic",
+        },
+    ),
+}
+
+
+def curve(options: str, hosts: int, mbit: float) -> dict[str, list[float]]:
+    """The seconds of training at each validation, and its loss."""
+    summary, records = train_shaped([*COMMON.split(), *options.split()], hosts, mbit, every=True)
+    totals = itertools.accumulate(record.get("step_ms", 0) / 1e3 for record in records)
+    points = [
+        (s, r["val_loss_codec"])
+        for s, r in zip(totals, records, strict=True)
+        if "val_loss_codec" in r
+    ]
+    points.append((sum(r.get("step_ms", 0) for r in records) / 1e3, summary["val_loss_codec"]))
+    return {
+        "epoch_s": [round(seconds, 2) for seconds, _ in points],
+        "epoch_val_loss": [round(loss, 4) for _, loss in points],
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+    parser.add_argument("comparisons", nargs="+", choices=list(COMPARISONS))
+    parser.add_argument("--json", type=Path, default=RESULTS)
+    args = parser.parse_args()
+    heed_signals()
+    rows = json.loads(args.json.read_text())["rows"] if args.json.exists() else []
+    for hosts, mbit, plans in map(COMPARISONS.get, args.comparisons):
+        for options in plans.values():
+            if not any(row["options"] == options for row in rows):
+                rows.append({"options": options, "rate_mbit": mbit, **curve(options, hosts, mbit)})
+                args.json.write_text(
+                    json.dumps(document("papers.time_to_loss", rows), indent=1) + "\n"
+                )
+        runs = {name: next(r for r in rows if r["options"] == o) for name, o in plans.items()}
+        target = max(min(run["epoch_val_loss"]) for run in runs.values())
+        for name, run in runs.items():
+            print(
+                f"{name:24} {seconds_to(target, run):5.1f} s to {target:.3f}; "
+                f"{run['epoch_val_loss'][-1]:.3f} after {run['epoch_s'][-1]:.1f} s",
+                flush=True,
+            )
+
+
+if __name__ == "__main__":
+    main()
