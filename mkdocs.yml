@@ -53,7 +53,15 @@ nav:
       - reference/README.md
       - reference/commands.md
       - reference/settings.md
-      - reference/api.md
+      - Python API:
+          - reference/api.md
+          - reference/api/training-scripts.md
+          - reference/api/pipelines.md
+          - reference/api/splitting.md
+          - reference/api/tensors.md
+          - reference/api/extending.md
+          - reference/api/exchanges.md
+          - reference/api/paper-methods.md
       - reference/combinations.md
       - reference/train.md
       - reference/fine-tuning.md

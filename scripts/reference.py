@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from scripts.api_pages import API_PAGES, ApiPage
 from thinwire import cli
 from thinwire.cli.arguments import help_of
 from thinwire.config import by_name
@@ -141,41 +142,95 @@ def _members(kind: type, public: set[int]) -> dict[str, Any]:
     }
 
 
-def api() -> Iterator[str]:
-    yield "# Python API"
-    yield "The manual imports the package by `import thinwire as tw`."
-    modules = {prefix: importlib.import_module(name) for name, prefix in MODULES.items()}
-    public = {id(getattr(module, name)) for module in modules.values() for name in module.__all__}
-    described: dict[int, str] = {}
+def public_names() -> dict[str, Any]:
+    """Return every public object by the name that the manual uses for it."""
+    names = {}
     for path, prefix in MODULES.items():
-        module = modules[prefix]
-        yield f"## `{path}`"  # The module's own name differs where it has moved.
+        module = importlib.import_module(path)
         for name in sorted(module.__all__, key=str.lower):
-            thing, title = getattr(module, name), f"{prefix}.{name}"
-            if inspect.ismodule(thing):
-                continue
-            yield f"### `{title}`"
-            if not callable(thing) or typing.get_origin(thing):
-                yield (
-                    f"`{thing!r}`"
-                    if isinstance(thing, tuple | str | int | dict)
-                    else "A type alias, for annotations."
-                )
-            elif described.setdefault(id(thing), title) != title:
-                yield f"This is `{described[id(thing)]}`."
-            else:
-                yield from _signature(title, thing)
-                yield from _docstring(thing)
-                for key, member in (
-                    _members(thing, public) if inspect.isclass(thing) else {}
-                ).items():
-                    yield f"#### `{name}.{key}`"
-                    yield from _signature(key, member)
-                    yield from _docstring(member)
+            if not inspect.ismodule(thing := getattr(module, name)):
+                names[f"{prefix}.{name}"] = thing
+    return names
+
+
+def _is_described(thing: Any) -> bool:
+    """Return whether this is a class or a function, and not a constant or a type alias."""
+    return callable(thing) and not typing.get_origin(thing)
+
+
+def aliases_by_name(names: dict[str, Any]) -> dict[str, list[str]]:
+    """Return the other public names of each object that ``API_PAGES`` lists.
+
+    Raises:
+        ValueError: if a public object has no page or several, or a page lists an unknown name.
+    """
+    listed = [name for page in API_PAGES for name in page.names()]
+    if unknown := [name for name in listed if name not in names]:
+        raise ValueError(f"API_PAGES lists names that are not public: {', '.join(unknown)}")
+    aliases: dict[str, list[str]] = {name: [] for name in listed}
+    for name, thing in names.items():
+        entries = [
+            other
+            for other in listed
+            if other == name or (names[other] is thing and _is_described(thing))
+        ]
+        if len(entries) != 1:
+            raise ValueError(
+                f"{name} stands on {len(entries)} pages; list it once in scripts/api_pages.py"
+            )
+        if entries != [name]:
+            aliases[entries[0]].append(name)
+    return aliases
+
+
+def _entry(title: str, thing: Any, aliases: list[str], public: set[int]) -> Iterator[str]:
+    yield f"### `{title}`"
+    if not _is_described(thing):
+        is_constant = isinstance(thing, tuple | str | int | dict)
+        yield f"`{thing!r}`" if is_constant else "A type alias, for annotations."
+        return
+    yield from _signature(title, thing)
+    yield from _docstring(thing)
+    if aliases:
+        yield f"It is also exported as {' and '.join(f'`{alias}`' for alias in aliases)}."
+    if inspect.isclass(thing):
+        for key, member in _members(thing, public).items():
+            yield f"#### `{title.rpartition('.')[2]}.{key}`"
+            yield from _signature(key, member)
+            yield from _docstring(member)
+
+
+def api_page(page: ApiPage, names: dict[str, Any]) -> Iterator[str]:
+    aliases = aliases_by_name(names)
+    public = {id(thing) for thing in names.values()}
+    yield f"# API: {page.title}"
+    yield f"{page.summary} The [index](../api.md) lists the other pages."
+    for heading, titles in page.sections.items():
+        yield f"## {heading}"
+        for title in titles.split():
+            yield from _entry(title, names[title], aliases[title], public)
+
+
+def api_index() -> Iterator[str]:
+    yield "# Python API"
+    yield (
+        "The manual imports the package by `import thinwire as tw`. The public modules are "
+        f"{', '.join(f'`{path}`' for path in MODULES)}. Each of their names is described on one of "
+        "these pages."
+    )
+    rows = (f"| [{page.title}](api/{page.file}) | {page.summary} |" for page in API_PAGES)
+    yield "\n".join(["| Page | Contents |", "|---|---|", *rows])
+
+
+def write_pages(folder: Path) -> None:
+    names = public_names()
+    aliases_by_name(names)  # fails before any page is written
+    pages = {"commands.md": commands(), "settings.md": settings(), "api.md": api_index()}
+    pages |= {f"api/{page.file}": api_page(page, names) for page in API_PAGES}
+    (folder / "api").mkdir(exist_ok=True)
+    for file, blocks in pages.items():
+        (folder / file).write_text("\n\n".join([*blocks, _NOTE]) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    folder = Path(sys.argv[1]) if sys.argv[1:] else FOLDER
-    for page in (commands, settings, api):
-        text = "\n\n".join([*page(), _NOTE]) + "\n"
-        (folder / f"{page.__name__}.md").write_text(text, encoding="utf-8")
+    write_pages(Path(sys.argv[1]) if sys.argv[1:] else FOLDER)

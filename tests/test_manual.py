@@ -165,16 +165,25 @@ def test_the_generated_pages_are_current(tmp_path: Path) -> None:
     # in a new process, since torch adds methods to the classes of optimizers that have been used
     command = [sys.executable, "-m", "scripts.reference", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True, timeout=200)
-    made = {page.name: page.read_bytes() for page in tmp_path.iterdir()}
-    assert len(made) == 3
+    made = {page.relative_to(tmp_path): page.read_bytes() for page in tmp_path.rglob("*.md")}
+    assert len(made) == 3 + len([*reference.FOLDER.glob("api/*.md")])
     stale = [page for page in made if made[page] != (reference.FOLDER / page).read_bytes()]
     assert stale == [], "run make docs"
 
 
-def test_every_public_name_and_setting_is_in_the_reference() -> None:
-    api, settings = ((reference.FOLDER / f"{x}.md").read_text("utf-8") for x in ("api", "settings"))
-    names = [*tw.__all__, *(f"optim.{name}" for name in tw.optim.__all__)]
-    assert [name for name in names if f"### `tw.{name}`" not in api] == ["optim"]
+def test_every_public_name_stands_on_one_page_of_the_reference() -> None:
+    text = "\n".join(page.read_text("utf-8") for page in reference.FOLDER.glob("api/*.md"))
+    entries = "\n".join(re.findall(r"^(?:### |It is also exported as ).+", text, re.M))
+    assert sorted(re.findall(r"`(.+?)`", entries)) == sorted(reference.public_names())
+
+
+def test_the_generator_refuses_a_public_name_without_a_page() -> None:
+    with pytest.raises(ValueError, match=r"tw\.novelty stands on 0 pages"):
+        reference.aliases_by_name(reference.public_names() | {"tw.novelty": lambda: None})
+
+
+def test_every_setting_is_in_the_reference() -> None:
+    settings = (reference.FOLDER / "settings.md").read_text("utf-8")
     assert [one.name for one in by_name.settings() if f"`--{one.name}`" not in settings] == []
 
 

@@ -244,7 +244,7 @@ def _choices(entry: Setting) -> str:
 
 
 def _default(entry: Setting) -> str:
-    if entry.default in (None, ()):
+    if entry.default in (None, (), "", "default"):  # the help says what these stand for
         return ""
     others = [
         f", with {_NAMES.get(task, task)} {typed(value)}" for task, value in entry.otherwise.items()

@@ -18,7 +18,6 @@ _EXAMPLES = """examples:
   thinwire eval runs/one --recalibrate            with re-estimated batch norm statistics
   thinwire eval runs/one --nproc 4                across processes, as it was trained
   thinwire eval runs/one --address office         across two machines: type it on both
-  thinwire recalibrate runs/one                   the same, and save them in the run's folder
 """
 _PROMPT_COUNT = 200
 

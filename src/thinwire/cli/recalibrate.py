@@ -6,11 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli._stored_run import SAMPLES, count_of, parser_of, run_of
-from thinwire.cli.eval import _EXAMPLES
 from thinwire.config.config import Config
 from thinwire.config.requests import OFF, EvalRequest
 from thinwire.launch.agent.mistakes import telling
 from thinwire.launch.local import launcher
+
+_EXAMPLES = """examples:
+  thinwire recalibrate runs/one                   for use without a codec
+  thinwire recalibrate runs/one --codec int4 --samples 512
+"""
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -18,7 +18,7 @@ from thinwire.utils.errors import DataError
 
 _EXAMPLES = """examples:
   thinwire train                                    the embedded text on two processes
-  thinwire train --quick                            the same in some seconds
+  thinwire train --quick                            the same on only 256 samples
   thinwire train --compare                          also uncompressed and in bf16
   thinwire train --model.path Qwen/Qwen2.5-0.5B --data.path chats.jsonl --lora.rank 8
   thinwire train run.toml --forward 'delta(int2)' --link.rate 30mbit
