@@ -24,6 +24,7 @@ GPT = [*runs.TINY, "--data.path=text.txt", "--model.dim=8", "--model.layers=2"]
 REPLICAS = [*GPT, "--parallel.data=2"]
 LORA = ["--model.path=base", "--data.path=chats.jsonl", "--data.loss=assistant", "--lora.rank=2"]
 LORA += ["--model.context=32", "--train.batch=2", "--pipeline.microbatches=2", "--train.lr=0.01"]
+WEIGHTED = "delta(entropy:1.4,first=entropy:3.2,second=entropy:2,by=token,weighted)"
 #: Runs of ``thinwire train``. Several have specs that are not typed as they are printed.
 TRAINED = {
     "delta": GPT,
@@ -38,15 +39,33 @@ TRAINED = {
         "--backward=ef(topk:0.50)",
     ],
     "nf4": [*LORA, "--model.dtype=nf4", "--steps=8", "--link.rate=none"],
+    # It stops in its second epoch, so the references are those of first and of second visits.
+    "weighted-prefix": [
+        *("--model.path=base", "--data.path=prompted.jsonl", "--data.loss=assistant"),
+        *("--lora.rank=2", "--model.context=64", "--data.pack=false", "--train.batch=6"),
+        *("--train.lr=0.01", "--steps=12", "--link.rate=none", "--pipeline.microbatch-tokens=128"),
+        *(f"--forward={WEIGHTED}", "--backward=tokenwise:1.9"),
+    ],
 }
-FINETUNE = ["base", "chats.jsonl", "--lora.rank=2", "--train.batch=6", "--train.lr=0.01"]
-FINETUNE += ["--steps=16", "--train.examples=0", "--threads=1", "--out=run"]
+FINETUNE = ["--lora.rank=2", "--train.batch=6", "--train.lr=0.01", "--steps=16"]
+FINETUNE += ["--train.examples=0", "--threads=1", "--out=run"]
 #: Runs of ``thinwire finetune``. Each has a folder with one folder for each of its machines.
 FINETUNED = {
-    "finetune": [],
-    "finetune-pipeline": ["--nodes=2", "--pipeline.cuts=2"],
-    "finetune-replicas": ["--nodes=2", "--parallel.data=2"],
+    "finetune": ["chats.jsonl"],
+    "finetune-pipeline": ["chats.jsonl", "--nodes=2", "--pipeline.cuts=2"],
+    "finetune-replicas": ["chats.jsonl", "--nodes=2", "--parallel.data=2"],
+    "finetune-prefix": ["prompted.jsonl", "--nodes=2", "--pipeline.cuts=2"],
 }
+
+
+def write_prompted_chats(source, target):
+    """Copy a file of chats, with the same long prompt before each question."""
+    prompt = " ".join(saved.texts(4))
+    rows = [json.loads(line) for line in source.read_text().splitlines()]
+    for row in rows:
+        question = row["messages"][0]
+        question["content"] = f"{prompt} {question['content']}"
+    target.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 def losses_of(run):
@@ -58,7 +77,7 @@ def losses_of(run):
 
 def finetune(cluster, case, *words):
     """Type ``thinwire finetune`` on the first machine, and ``join`` if the case has a second."""
-    if not FINETUNED[case]:
+    if "--nodes=2" not in FINETUNED[case]:
         return [cluster.typed("first", "finetune", *words)]
     return [
         cluster.typed("first", "finetune", *words, "--address=127.0.0.1"),
@@ -94,8 +113,8 @@ def begin(pool, folder, case):
 
     with Cluster(folder / case) as cluster:
         shutil.copytree(folder / "base", cluster.folder / "first" / "base")
-        shutil.copy(folder / "chats.jsonl", cluster.folder / "first")
-        machines = finetune(cluster, case, *FINETUNE, *FINETUNED[case])
+        shutil.copy(folder / FINETUNED[case][0], cluster.folder / "first")
+        machines = finetune(cluster, case, "base", *FINETUNED[case], *FINETUNE)
         cluster.until(lambda: len(cluster.losses()) >= 4)
         machines[0].send_signal(signal.SIGINT)
         assert {machine.wait(60) for machine in machines} == {130}, cluster.shown()
@@ -108,7 +127,8 @@ def main(out):
         folder.mkdir()
         runs.text_in(folder)
         saved.chats(folder / "chats.jsonl")
-        saved.save(folder / "base")
+        write_prompted_chats(folder / "chats.jsonl", folder / "prompted.jsonl")
+        saved.save(folder / "base", max_position_embeddings=64)
         losses = {}
         for case in (*TRAINED, *FINETUNED):
             if not begin(pool, folder, case):

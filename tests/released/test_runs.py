@@ -23,6 +23,7 @@ LOSSES = {
     "126108d-local-spec",
     "a89ab461-nf4",
     "a89ab461-finetune-pipeline",
+    "bea3ee4c-weighted-prefix",
 )
 @pytest.mark.parametrize(
     ("release", "case"), [(release, case) for release in LOSSES for case in LOSSES[release]]
@@ -33,3 +34,6 @@ def test_a_stored_run_resumes(release, case, pool, tmp_path):
     assert "resume: goes on after step" in shown
     assert not re.search("resume: .*(reset|dropped|from scratch)", shown), shown
     assert losses == pytest.approx(LOSSES[release][case], abs=1e-5)  # Other CPUs round otherwise.
+    if case.endswith("-prefix"):
+        summary = next((tmp_path / case).rglob("summary.json"))
+        assert json.loads(summary.read_text())["prefix_saving"] > 0.1
