@@ -16,6 +16,7 @@ from thinwire.cli.export import read_export
 from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.jobs import export, publish
+from thinwire.utils.signals import handled
 
 
 def trained_and_exported(rank, world_size, options, folders, out):
@@ -67,5 +68,5 @@ def test_a_signal_finds_no_half_written_folder(home, monkeypatch):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(publish, "write_card", lambda *_: signal.raise_signal(signal.SIGTERM))
-    with export.handled(leave), pytest.raises(KeyboardInterrupt):
+    with handled(leave), pytest.raises(KeyboardInterrupt):
         exported(home)

@@ -15,8 +15,8 @@ from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.train.test_launch import long_run, run
 from thinwire.launch.messages import Phase, aborted_line, resume_command, torchrun_command
-from thinwire.train.checkpoint import stop
-from thinwire.train.checkpoint.stop import Stop, heeded
+from thinwire.train.checkpoint.stop import Stop
+from thinwire.utils.signals import SIGNALS, heeded
 
 
 @pytest.mark.long
@@ -54,7 +54,7 @@ class Pipeline:
 @pytest.fixture
 def watched() -> Any:
     """A ``Stop`` that has this process's signals."""
-    before = {number: signal.getsignal(number) for number in stop.SIGNALS}
+    before = {number: signal.getsignal(number) for number in SIGNALS}
     watching = Stop()
     watching.watch()
     yield watching

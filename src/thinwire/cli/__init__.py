@@ -7,18 +7,18 @@ reads stdout any more, as behind ``| head``, a run goes on; all else ends with e
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import io
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
 from thinwire.utils.console import _outcome, _rows
 from thinwire.utils.console.streams import _erasing, drop
+from thinwire.utils.signals import handled
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -34,7 +34,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="replace")  # the user's texts may have letters that it lacks
     _outcome.expect(_asks_for_summary(words))
     code = 1  # of an exception that is not handled
-    with _leaving_at_once(), _erasing():
+    with handled(_leave, _SIGNALS), _erasing():
         try:
             code = _guarded(words)
         except SystemExit as end:
@@ -253,28 +253,15 @@ def _about(options: Sequence[str]) -> int:
     return 0
 
 
-@contextlib.contextmanager
-def _leaving_at_once() -> Iterator[None]:
-    """Until there is something to clean up, a signal ends the process where it stands.
-
-    An exception would come out as a traceback, or be lost, in the middle of an import.
-    """
-    try:
-        previous = {number: signal.signal(number, _leave) for number in _SIGNALS}
-    except ValueError:  # not the main thread, which alone sees signals
-        previous = {}
-    try:
-        yield
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
-
 _UNREAD = 141  # as a shell says of a process that SIGPIPE has ended
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def _leave(number: int, frame: FrameType | None) -> NoReturn:
+    """Until there is something to clean up, a signal ends the process where it stands.
+
+    An exception would come out as a traceback, or be lost, in the middle of an import.
+    """
     by = "" if number == signal.SIGINT else f" by {signal.Signals(number).name}"
     below = "\n" if os.isatty(2) else ""  # The cursor may stand in the transient line.
     os.write(2, f"{below}thinwire: stopped{by}\n".encode())

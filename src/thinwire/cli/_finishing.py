@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console import _outcome
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.words import shell_line
+from thinwire.utils.signals import handled, run_cleanups
 
 
 def finish(
@@ -70,13 +70,11 @@ def finish(
 
 
 @contextlib.contextmanager
-def told_if_unfinished(folder: Path, command: str, scratch: Path | None = None) -> Iterator[None]:
+def told_if_unfinished(folder: Path, command: str) -> Iterator[None]:
     """If an error or a signal ends the closing export, say that ``command`` resumes it.
 
-    A signal ends the process at once, after the command's temporary folder ``scratch`` is deleted.
+    A signal ends the process at once, after the command's temporary folder is deleted.
     """
-    from thinwire.train.checkpoint.stop import handled
-
     phase = Phase("complete", folder)
 
     def again(folder: Path) -> str:
@@ -84,8 +82,8 @@ def told_if_unfinished(folder: Path, command: str, scratch: Path | None = None) 
 
     def end(number: int, frame: object) -> None:
         try:
-            if scratch is not None:
-                shutil.rmtree(scratch, ignore_errors=True)
+            # Passing the signal on would print a second line, and lose the exit code of SIGHUP.
+            run_cleanups()
             say(aborted_line(number, phase, again))
             _outcome.print_failure(128 + number)
         finally:

@@ -262,7 +262,7 @@ def lead(
     with contextlib.nullcontext() if script else _watched(config.json, "starting", config.verbose):
         code, complete = meeting.start(config, request, functools.partial(_check, resume))
         if complete is not None:
-            _conclude(*complete, command, scratch)
+            _conclude(*complete, command)
     return code
 
 
@@ -345,13 +345,13 @@ def _unarranged(folder: Path, stored: Mapping[str, Any]) -> ArrangeRequest | Non
 
 
 @lasting()
-def _conclude(config: Config, folder: Path, command: str, scratch: Path | None) -> None:
+def _conclude(config: Config, folder: Path, command: str) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
     from thinwire.train.checkpoint.metrics import SUMMARY
     from thinwire.train.jobs import export
     from thinwire.train.report import overview
 
-    with told_if_unfinished(folder, command, scratch):
+    with told_if_unfinished(folder, command):
         summary = json.loads((folder / SUMMARY).read_bytes())
         screen = console(config.json)
         overview.write_report(folder, screen)

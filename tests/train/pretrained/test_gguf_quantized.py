@@ -17,8 +17,8 @@ from tests.train.pretrained.gguf_runs import Run, save_base
 from thinwire.cli.export import read_export
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
-from thinwire.train.checkpoint.stop import handled
 from thinwire.train.jobs import export
+from thinwire.utils.signals import handled
 
 MATRIX = torch.randn(8, 256, generator=torch.Generator().manual_seed(0))
 

@@ -23,10 +23,10 @@ from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
-from thinwire.train.checkpoint.stop import handled
 from thinwire.utils.console import _pulse
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import _Detail, full_disk_line, one_line, printable
+from thinwire.utils.signals import handled
 
 _CLOCK_S = 60.0
 _LAST_WORDS_S = 1.0

@@ -11,7 +11,7 @@ from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.coordinator.recovery import Recovery, Setup, _awaits_cause
 from thinwire.launch.messages import stopped_by
 from thinwire.launch.script._store import Entries
-from thinwire.train.checkpoint.stop import SIGNALS
+from thinwire.utils.signals import SIGNALS
 
 _GONE_S = 30.0  # without a connection, after which a machine ends a run that is not elastic
 _WITHOUT_RANK_0 = "the script has ended without rank 0, so nothing that only rank 0 saves is saved"

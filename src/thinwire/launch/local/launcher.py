@@ -24,11 +24,11 @@ from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Failure, Workers
 from thinwire.launch.messages import _watched, aborted_line, resume_command, resume_hint, say
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.train.checkpoint.stop import handled
 from thinwire.utils.console import _pulse
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import _Detail
+from thinwire.utils.signals import handled
 
 _GRACE_S = 8.0  # a dead peer is noticed in under a second, a silent one after its deadline
 _POLL_S = 0.05

@@ -24,11 +24,12 @@ from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, say
 from thinwire.train.checkpoint.metrics import write_json
-from thinwire.train.checkpoint.stop import SIGNALS, Stop, held
+from thinwire.train.checkpoint.stop import Stop, held
 from thinwire.utils.console import _outcome, _pulse
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import _Detail
 from thinwire.utils.disk import patiently
+from thinwire.utils.signals import SIGNALS
 
 #: Signals within so many seconds are one: timeout(1) signals a process and then its group.
 SAME_S = 0.25

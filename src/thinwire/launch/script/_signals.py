@@ -15,7 +15,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from thinwire.train.checkpoint.stop import SIGNALS, Stop
+from thinwire.train.checkpoint.stop import Stop
+from thinwire.utils.signals import SIGNALS
 
 #: This order is no signal. It says that the run has ended elsewhere.
 ABANDONED = 255

@@ -35,11 +35,12 @@ from thinwire.launch.script.wrapping import wrap
 from thinwire.network import TransportError
 from thinwire.network.tls.group import BACKEND, World, _hide_from_dynamo
 from thinwire.planning import threads
-from thinwire.train.checkpoint.stop import SIGNALS, Stop
+from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.place import Roster
 from thinwire.train.report.traffic import total_of
 from thinwire.utils._torch_internals import NEW_GROUP
 from thinwire.utils.errors import LinkError
+from thinwire.utils.signals import SIGNALS
 
 
 class ScriptError(ValueError):

@@ -22,9 +22,9 @@ from thinwire.config.spelling import to_toml
 from thinwire.tools.study.grid import StudyCase
 from thinwire.tools.study.results import Result, append, load, of_failure, of_run, scores, split_of
 from thinwire.train.checkpoint.metrics import SUMMARY
-from thinwire.train.checkpoint.stop import handled
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.signals import handled
 
 _POLL_S = 0.2
 #: Errors that the plan itself causes: the study reports them and continues.

@@ -15,11 +15,9 @@ from pathlib import Path
 from types import FrameType
 
 import thinwire as tw
+from thinwire.utils.signals import heeded
 
 _SAME_S = 2.0  # torchrun passes on to its workers what the terminal has sent them already
-SIGNALS = tuple(  # Windows has no SIGHUP
-    getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)
-)
 
 
 class Stopped(Exception):
@@ -96,22 +94,6 @@ class Stop:
             raise KeyboardInterrupt
         signal.signal(number, signal.SIG_DFL)  # torchrun says itself whom it stopped
         os.kill(os.getpid(), number)
-
-
-def heeded() -> list[signal.Signals]:
-    """Return the signals that stop a run; SIGHUP is left out if ``nohup`` ignores it."""
-    return [n for n in SIGNALS if n.name != "SIGHUP" or signal.getsignal(n) != signal.SIG_IGN]
-
-
-@contextlib.contextmanager
-def handled(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
-    """Pass the signals that stop a run to ``handler`` inside this context."""
-    before = {number: signal.signal(number, handler) for number in heeded()}
-    try:
-        yield
-    finally:
-        for number, earlier in before.items():
-            signal.signal(number, earlier)
 
 
 @contextlib.contextmanager

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import os
 import re
 import shlex
 import shutil
-import signal
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -32,7 +29,6 @@ from thinwire.train.checkpoint.latest import choose
 from thinwire.train.checkpoint.new_folder import writing
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.run_folder import read as read_facts
-from thinwire.train.checkpoint.stop import handled, heeded
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.train.jobs import _result, publish
 from thinwire.train.place import RankPlace
@@ -41,6 +37,7 @@ from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import _NoSpace
 from thinwire.utils.console.screen import _log, console, say, waiting
 from thinwire.utils.console.words import shell_line
+from thinwire.utils.signals import clean_up_on_signal
 
 _CHUNK_BYTES = 2**23  # of a file that one rank sends to another
 
@@ -217,7 +214,7 @@ def _write(
     replaces = functools.partial(is_among, patterns=publish._OF_MODELS)
     with (
         writing(out, replaces if _is_own(out, folder) else None) as temporary,
-        _removed_on_signal(temporary),
+        clean_up_on_signal(lambda: shutil.rmtree(temporary, ignore_errors=True)),
         waiting(screen, "writing the model …"),
     ):
         scratch = temporary / ".received"
@@ -276,21 +273,6 @@ def _for_ollama(form: str, folder: Path, out: Path) -> str:
     name = "-".join(re.findall(r"[a-z0-9]+", folder.resolve().name.lower()))[:80] or "tuned"
     command = shlex.join(["ollama", "create", name, "-f", str(out / gguf.MODELFILE)])
     return f"for Ollama, run: {command}"
-
-
-@contextlib.contextmanager
-def _removed_on_signal(folder: Path) -> Iterator[None]:
-    """Delete ``folder`` before a signal is handled, since that ends the process without cleanup."""
-    previous = {number.value: signal.getsignal(number) for number in heeded()}
-
-    def remove(number: int, frame: object) -> None:
-        shutil.rmtree(folder, ignore_errors=True)
-        signal.signal(number, previous[number])
-        signal.raise_signal(number)
-
-    sees_signals = threading.current_thread() is threading.main_thread()
-    with handled(remove) if sees_signals else contextlib.nullcontext():
-        yield
 
 
 def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:

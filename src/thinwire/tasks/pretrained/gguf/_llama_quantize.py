@@ -5,15 +5,14 @@ from __future__ import annotations
 import contextlib
 import re
 import shutil
-import signal
 import subprocess
-import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from thinwire.config.config import ConfigError
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.words import printable
+from thinwire.utils.signals import clean_up_on_signal
 
 _PROGRAM = "llama-quantize"
 _TENSOR = re.compile(r"\[ *\d+/ *(\d+)\]")  # It begins the line of each tensor: [  12/ 272]
@@ -87,26 +86,14 @@ def _failure(code: int, log: list[str]) -> str:
 @contextlib.contextmanager
 def _killed_if_interrupted(child: subprocess.Popen[str]) -> Iterator[None]:
     """Kill ``child`` on an exception, and before a signal ends this process without cleanup."""
-    previous = {}
-    if threading.current_thread() is threading.main_thread():
-        for name in ("SIGINT", "SIGTERM", "SIGHUP"):
-            number = getattr(signal, name, None)  # Windows has no SIGHUP, and nohup ignores it.
-            if number is not None and signal.getsignal(number) != signal.SIG_IGN:
-                previous[number] = signal.getsignal(number)
 
-    def kill(number: int, frame: object) -> None:
+    def kill_child() -> None:
         child.kill()
         child.wait()  # Windows can't delete the files while the program has them open.
-        signal.signal(number, previous[number])
-        signal.raise_signal(number)
 
     try:
-        for number in previous:
-            signal.signal(number, kill)
-        yield
+        with clean_up_on_signal(kill_child):
+            yield
     except BaseException:
         child.kill()
         raise
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
