@@ -271,6 +271,22 @@ def test_a_rank_is_started_again_three_times_for_each_checkpoint(run):
     assert desk.ending == laptop.ending == (1, line)
 
 
+@pytest.mark.parametrize(
+    ("why", "is_resumable", "remedy"),
+    [
+        ("nothing is left", False, ""),
+        ("no room to train longer", True, "; go on from step 4 on desk with: AGAIN"),
+    ],
+)
+def test_a_field_of_a_failure_decides_whether_resuming_is_suggested(run, why, is_resumable, remedy):
+    run.start()
+    desk, laptop = run.machines("desk", "laptop")
+    run_folder.note(run.folder, committed=4)
+    laptop.says("failed", failure=[2, why, False, False], is_resumable=is_resumable)
+    run.wait()
+    assert desk.ending == (2, f"error: laptop: {why}{remedy}")
+
+
 @pytest.mark.parametrize("kind", [recovery.Recovery, scripts.ScriptPolicy])
 def test_the_cause_of_a_failure_is_shown_though_its_consequence_is_reported_first(run, kind):
     run.start(kind=kind)
@@ -771,8 +787,8 @@ PRETRAINED = {"model.kind": "causal-lm", "model.path": "base", "lora.rank": 8}
 
 
 def runs_out(run, victim, machines, memory):
-    why = "rank 1: out of memory: there is no room. You can close other programs"
-    victim.says("failed", failure=[1, why, False, False], memory=memory)
+    why = "rank 1: no room. Close other programs"
+    victim.says("failed", failure=[1, why, False, False], memory=memory, cause="rank 1: no room")
     run.wait()
     for machine in machines:
         machine.says("ready", parts=[])
@@ -800,6 +816,6 @@ def test_a_replacement_that_is_too_small_is_turned_away_and_the_run_waits_on(run
     tiny = run.machine("tiny")
     runs_out(run, tiny, [desk, tiny], "pass")
     runs_out(run, tiny, [desk], "weights")
-    assert tiny.ending[1].endswith("that machine is too small for the run")
+    assert tiny.ending[1].endswith("tiny: rank 1: no room; that machine is too small for the run")
     assert desk.ending is None
     assert run.machine("large").heard("go")[-1]["relief"] == {}

@@ -75,7 +75,7 @@ def test_nothing_is_told_of_a_scheme_that_was_given() -> None:
 def opening(*words: str, steps: int = 8) -> str:
     made = config(*words)
     samples = batches.Split(Samples(bytes(128 * 64 + 1), 128), Samples(bytes(128 * 8 + 1), 128))
-    return overview.opening(made, TEXT, samples, Gpt(made), steps)
+    return "\n".join(overview.opening(made, TEXT, samples, Gpt(made), steps))
 
 
 def test_few_steps_are_warned_of_unless_they_were_asked_for() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from thinwire.config import by_name, spelling
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, aborted_line, resume_hint, say
+from thinwire.launch.messages import Phase, aborted_line, resume_hint, say_ending
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console import _outcome
 from thinwire.utils.console.screen import console, waiting
@@ -84,7 +84,7 @@ def told_if_unfinished(folder: Path, command: str) -> Iterator[None]:
         try:
             # Passing the signal on would print a second line, and lose the exit code of SIGHUP.
             run_cleanups()
-            say(aborted_line(number, phase, again))
+            say_ending(aborted_line(number, phase, again))
             _outcome.print_failure(128 + number)
         finally:
             # This may run inside a finalizer, where Python would print SystemExit and discard it.

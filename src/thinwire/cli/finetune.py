@@ -15,7 +15,7 @@ from thinwire.cli._finishing import finish
 from thinwire.cli.arguments import in_file, operands, read_settings
 from thinwire.config import _adapter_config, by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
-from thinwire.config.requests import ArrangeRequest
+from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.config.resumed_settings import KEPT
 from thinwire.data import files
 from thinwire.launch import preparing
@@ -94,7 +94,7 @@ def _begin(given: dict[str, Any], own: dict[str, str], nodes: int, scratch: Path
     is_arranged = start_join.arranges(own, given)
     values, lines, fewer_targets = _preset(given, is_arranged, scratch)
     if layout:
-        lines.append(f"arrangement: none, since --{layout} is given")
+        lines.append(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
     if nodes == 1:
         values.setdefault("link.rate", "none")
     request = None

@@ -23,6 +23,7 @@ from thinwire.launch import preparing
 from thinwire.launch.messages import _watched
 from thinwire.launch.script import _program
 from thinwire.utils.console import _outcome
+from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.streams import lasting
@@ -78,8 +79,8 @@ def start(arguments: Sequence[str]) -> int:
         path, values, own = read_settings(
             words, "start", described, _EXAMPLES, OPTIONS, common=_COMMON
         )
-    except ConfigError as error:
-        if script and not passed and str(error).startswith("unknown option"):
+    except UnknownOptionError as error:
+        if script and not passed:
             raise ConfigError(f"{error}; the script's own options follow after --") from None
         raise
     if script and _program.is_file(script[0]) and not Path(script[0]).is_file():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -57,6 +58,19 @@ class GenerateRequest:
 @dataclasses.dataclass(frozen=True)
 class DoctorRequest:
     """A request to measure the machines, links and stages of a run without training."""
+
+
+class Reason(enum.StrEnum):
+    """The labels of a preset's lines that only give reasons, which a calm screen leaves out.
+
+    ``run.json`` stores the lines as plain strings, so a label stands in for the mark of a detail.
+    """
+
+    METHOD = "method:"
+    DATA = "data:"
+    STEPS = "steps:"
+    RESULT = "result:"
+    ARRANGEMENT = "arrangement:"
 
 
 @dataclasses.dataclass(frozen=True)

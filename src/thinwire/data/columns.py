@@ -78,6 +78,13 @@ class Columns:
         return "it has numbers, which are no classes" if name == self.scores else "not used"
 
     @property
+    def is_usual(self) -> bool:
+        """Whether there are only conversations in the column ``messages``, as most data has."""
+        others = (self.answer, self.system, self.history, self.tools, self.label, self.part)
+        has_others = bool(self.good) or any(name is not None for name in others)
+        return self.kind == "messages" and [*self.text] == ["messages"] and not has_others
+
+    @property
     def described(self) -> str:
         """One line that lists the role of each column."""
         text = " and ".join(f"'{name}'" for name in self.text)

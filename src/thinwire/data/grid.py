@@ -67,6 +67,7 @@ class Header:
         ignored: The places of unnamed columns with row numbers.
         shape: The common shape of the rows.
         notes: Remarks on anything unusual.
+        has_names: Whether the table names its columns.
     """
 
     first: int
@@ -75,11 +76,7 @@ class Header:
     ignored: frozenset[int] = frozenset()
     shape: Shape = Shape()
     notes: tuple[str, ...] = ()
-
-    @property
-    def has_names(self) -> bool:
-        """Whether the table names its columns."""
-        return _NUMBERED not in self.notes
+    has_names: bool = True
 
     @property
     def width(self) -> int:
@@ -133,7 +130,8 @@ def find_header(rows: Sequence[Sequence[Any]]) -> Header | None:
     cells = [str(cell).strip() if has_value(cell) else "" for cell in rows[at]]
     below = [row for row, count in zip(rows[at + 1 :], filled[at + 1 :], strict=True) if count > 0]
     notes = [f"header in row {at + 1}"] if any(filled[:at]) else []
-    if _is_data(cells, below):
+    has_names = not _is_data(cells, below)
+    if not has_names:
         cells = [f"column {place}" for place in range(1, len(cells) + 1)]
         notes, at = [_NUMBERED], at - 1
     elif below and _are_numbered(below, len(cells)):
@@ -156,7 +154,13 @@ def find_header(rows: Sequence[Sequence[Any]]) -> Header | None:
         names[unique] = place
     shape = Shape.of(below, len(cells))
     return Header(
-        at + 1, tuple(names), tuple(names.values()), frozenset(ignored), shape, tuple(notes)
+        at + 1,
+        tuple(names),
+        tuple(names.values()),
+        frozenset(ignored),
+        shape,
+        tuple(notes),
+        has_names,
     )
 
 

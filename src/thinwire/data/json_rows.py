@@ -178,6 +178,7 @@ class _Text:
             except RecursionError:
                 raise DataError(f"{self._name} line {self.line} is nested too deep") from None
             except json.JSONDecodeError as error:
+                # The json module has one class for all errors, so only their texts tell them apart.
                 is_cut = error.msg.startswith("Unterminated")
                 if (is_cut or error.pos > len(self._buffer) - _MARGIN) and self._read_on():
                     continue

@@ -32,6 +32,7 @@ from thinwire.data.splits import PARTS
 from thinwire.data.stored import StoredRecords
 from thinwire.data.table import LeftOut
 from thinwire.utils import disk
+from thinwire.utils.console.words import find_details, mark_details
 from thinwire.utils.errors import DataError
 
 LARGE = 100_000_000  # bytes
@@ -144,7 +145,7 @@ def _opened(folder: Path) -> Records:
         tuple(about["columns"]),
         tuple(about["formats"]),
         tuple(LeftOut(**thing) for thing in about["left_out"]),
-        tuple(about["notes"]),
+        mark_details(about["notes"], about["details"]),
         unused=tuple(LeftOut(**thing) for thing in about["unused"]),
         fields=tuple(Field(**field) for field in about["fields"]),
         sources=frozenset(about["sources"]),
@@ -201,6 +202,7 @@ def _fill(folder: Path, request: Request) -> None:
         "formats": found.formats,
         "left_out": [dataclasses.asdict(thing) for thing in found.left_out],
         "notes": found.notes,
+        "details": find_details(found.notes),
         "unused": [dataclasses.asdict(thing) for thing in found.unused],
         "fields": [dataclasses.asdict(field) for field in found.fields],
         "sources": sorted(found.sources),

@@ -34,6 +34,7 @@ from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.splits import PARTS, Part, part_of, plain_part
 from thinwire.data.stored import StoredRecords, Writer
 from thinwire.data.table import Contents, Document, LeftOut, Span, Table, _united, by_reason
+from thinwire.utils.console.words import _Detail
 from thinwire.utils.errors import DataError
 
 _HEAD = 200  # rows by which columns are recognised
@@ -399,7 +400,8 @@ class _Reader:
         self._columns |= dict.fromkeys(sample.columns)
         if not self._wanted.exact and reader.columns not in self._described:
             self._described.append(reader.columns)
-            self._notes[f"{table.path}: {reader.columns.described}"] = None
+            note = f"{table.path}: {reader.columns.described}"
+            self._notes[_Detail(note) if reader.columns.is_usual else note] = None
         for why, count in (account.lacking + Counter(table.omitted.values())).items():
             self._lacking[table.path, why] += count
         self._unused += account.unused

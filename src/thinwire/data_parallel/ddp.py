@@ -193,7 +193,7 @@ def compress_ddp(
         ddp.register_comm_hook(state, CompressedDDP.hook)
     except RuntimeError as error:
         peers.close()
-        if "once" not in str(error):
+        if not _is_second_hook(error):
             raise
         raise ValueError(
             "this DistributedDataParallel has a communication hook already, and torch takes one; "
@@ -202,3 +202,8 @@ def compress_ddp(
     for _, parameter in parameters:
         parameter.register_post_accumulate_grad_hook(state.mark_used)
     return state
+
+
+def _is_second_hook(error: RuntimeError) -> bool:
+    # torch refuses a second communication hook with a plain RuntimeError.
+    return "once" in str(error)

@@ -39,9 +39,14 @@ def _watched(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]
 
 def say(line: str) -> None:
     """Show a line of thinwire on stderr at once."""
-    _outcome.note(line)
     if not (isinstance(line, _Detail) and _has_calm_screen()):
         _rows.to_stderr(f"thinwire: {line}")
+
+
+def say_ending(line: str) -> None:
+    """Show why the command ends, and keep that for the document of ``--json``."""
+    _outcome.note(line)
+    say(line)
 
 
 def _has_calm_screen() -> bool:

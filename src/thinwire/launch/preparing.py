@@ -23,7 +23,7 @@ from thinwire.planning.resolve import consistency, device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.utils.console.screen import console, waiting
-from thinwire.utils.errors import DataError
+from thinwire.utils.errors import DataError, is_caused_by
 
 if TYPE_CHECKING:
     from thinwire.tasks.base import Data
@@ -78,7 +78,7 @@ def with_plan(
         is_first: Whether this machine has the first ranks, and shows the choices.
         needs_weights: False before an arrangement, whose verdict needs the configuration alone.
     """
-    from thinwire.models.files import NO_WEIGHTS
+    from thinwire.models.files import NoWeights
     from thinwire.planning.estimate import memory
     from thinwire.planning.resolve.choosing import planned
     from thinwire.tasks.registry import task_of
@@ -99,7 +99,7 @@ def with_plan(
     except ConfigError as error:
         if resumed is not None:
             _check_not_moved(config)
-        if estimate and NO_WEIGHTS in str(error):
+        if estimate and is_caused_by(error, NoWeights):
             raise ConfigError(f"{error}; by its configuration, {estimate}") from None
         raise
     for line in lines:
@@ -163,5 +163,5 @@ def _loaded(
         if resumed or config.parallel.elastic:  # whose replicas have been counted
             raise
         config = as_replicas(config)
-        say(f"{str(error).partition(':')[0]}: each process has the whole model")
+        say(f"{error.cause}: each process has the whole model")
     return config, task_of(config).load(config, scratch)

@@ -23,7 +23,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest, Request
 from thinwire.launch.local import worker
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import say, torchrun_command
+from thinwire.launch.messages import say, say_ending, torchrun_command
 from thinwire.network import interfaces
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.choosing import planned
@@ -59,7 +59,7 @@ def run(config: Config, folder: Path | None, request: Request) -> int:
         dist.init_process_group("gloo", timeout=timeout, rank=rank, world_size=size, **options)
 
     def fail(failure: Failure) -> None:
-        say(f"error: {failure.why}")
+        say_ending(f"error: {failure.why}")
         _outcome.print_failure(failure.code)  # This process exits without returning.
         if others is not None:
             others.tell(failure.why, failure.code)

@@ -19,7 +19,6 @@ from thinwire.models.hub import HubError, fetch, has, nowhere
 
 WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers
-NO_WEIGHTS = "has no weights"
 _OTHERS = ("pytorch_model.bin", "pytorch_model.bin.index.json", "tf_model.h5", "flax_model.msgpack")
 PARTIAL = "thinwire-partial.json"
 
@@ -210,7 +209,7 @@ class Files:
                 f"{self.source} has its weights in {other}, which can't be read safely here; save "
                 "it again with transformers: from_pretrained, then save_pretrained"
             )
-        return NoWeights(f"{self.source} {NO_WEIGHTS}: there is neither {WHOLE} nor {INDEX}")
+        return NoWeights(f"{self.source} has no weights: there is neither {WHOLE} nor {INDEX}")
 
     def _has(self, name: str) -> bool:
         """Whether there is such a file, which is not fetched for that."""

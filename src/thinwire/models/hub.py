@@ -172,7 +172,7 @@ def _why(model: str, name: str, revision: str | None, error: BaseException) -> s
         return nowhere(model, name)
     if isinstance(error, errors.RevisionNotFoundError):
         return f"{model} has no revision '{revision}'; name a branch, tag or commit that it has"
-    if getattr(error, "errno", None) in FULL_DISK or "No space left" in str(error):
+    if _is_disk_full(error):
         return f"the disk is full: there is no room for {name} of {model} in {cache}; {_MAKE_ROOM}"
     if isinstance(error, PermissionError):
         return f"{cache} can't be written to; set HF_HOME to a folder that can"
@@ -203,3 +203,8 @@ def nowhere(model: str, name: str) -> str:
         f"there is no folder {model}, and no {name} for that id on {constants.ENDPOINT}{spelled}; "
         f"for a private model {_LOGIN}"
     )
+
+
+def _is_disk_full(error: BaseException) -> bool:
+    # An error from the hub's native code has no number, but it quotes the system's text.
+    return getattr(error, "errno", None) in FULL_DISK or "No space left" in str(error)

@@ -127,12 +127,12 @@ def configuration(source: str | Path, revision: str | None = None, **changes: An
             files.source, revision=files.revision, **changes
         )
     except ValueError as error:
-        if "does not recognize" in str(error):
+        if _is_unknown_architecture(error):
             raise ValueError(
                 f"{source} has an architecture that transformers {transformers.__version__} does "
                 "not know; pip install -U transformers, or use another model"
             ) from None
-        if "trust_remote_code" not in str(error):
+        if not _needs_custom_code(error):
             raise
         raise ValueError(
             f"{source} needs custom code, which is not run; use a model whose class is in the "
@@ -391,3 +391,13 @@ def _initial_value(name: str, tensor: Tensor, seed: int, spread: float) -> Tenso
         bound = spread * math.sqrt(3)
     draw(value, bound, seed, name)
     return value
+
+
+def _is_unknown_architecture(error: ValueError) -> bool:
+    # transformers raises a plain ValueError for this.
+    return "does not recognize" in str(error)
+
+
+def _needs_custom_code(error: ValueError) -> bool:
+    # transformers raises a plain ValueError, which names the argument that would allow the code.
+    return "trust_remote_code" in str(error)

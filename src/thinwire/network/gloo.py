@@ -241,6 +241,7 @@ def _explained(what: str, timeout: float = 0.0) -> Iterator[None]:
         lines = str(error).strip().splitlines()
         # without the location in gloo's source, and without its advice
         text = re.sub(r"^\[[^\]]*\] ", "", lines[0] if lines else "").split(". This is")[0]
+        # gloo has no class for a timeout, so only its text tells.
         if re.search("time(d )?out", text.lower()):  # which closes all connections of the group
             raise TransportError(f"{what} within {timeout:g} s") from error
         raise ConnectionLost(f"{what} (the connection is gone: {text})") from error

@@ -69,9 +69,14 @@ def origin_of(error: BaseException, rank: int) -> BaseException:
             return cause
         if isinstance(cause, TransportError):
             return LinkError(f"rank {rank}: {cause}")
-        if isinstance(cause, RuntimeError) and "gloo/transport" in str(cause):
+        if _is_from_gloo(cause):
             return LinkError(
                 f"rank {rank}: a neighbour behind an uncompressed edge is gone or silent"
             )
         cause = cause.__cause__
     return error
+
+
+def _is_from_gloo(error: BaseException) -> bool:
+    # gloo raises a plain RuntimeError, whose text names the source file.
+    return isinstance(error, RuntimeError) and "gloo/transport" in str(error)

@@ -368,7 +368,8 @@ class Pipeline:
                 )
             lines += sorted({reason for reason in tied_errors if reason})
             if not self._references.compare(self._control.gather_setup):
-                lines.append("references that differ at the two ends of a link are dropped")
+                line = "references that differ at the two ends of a link are dropped"
+                lines.append(state.DroppedReferences(line))
             self.transport.flush(self.deadline)
         return lines
 

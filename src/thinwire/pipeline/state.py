@@ -205,13 +205,22 @@ def load_tied(tied: TiedGradients, folder: Path, written: str | None) -> str | N
     return f"the error feedback of tied gradients is dropped ({reason})"
 
 
+class DroppedReferences(str):
+    """A line of ``Pipeline.restore`` that says that links start without their references."""
+
+    __slots__ = ()
+
+
 def without_references(reasons: Mapping[str, str]) -> list[str]:
     """Return a line for each reason why links start without references; ``reasons`` by link."""
     links_of: dict[str, list[str]] = {}
     for link, reason in sorted(reasons.items()):
         links_of.setdefault(reason, []).append(link)
     return [
-        f"references of {', '.join(links)} are dropped ({reason}): samples are sent as first visits"
+        DroppedReferences(
+            f"references of {', '.join(links)} are dropped ({reason}): samples are sent as first "
+            "visits"
+        )
         for reason, links in links_of.items()
     ]
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from thinwire.config.config import BY_REPLICAS, ConfigError
 from thinwire.tasks import cuts
+from thinwire.utils.console.words import printable
 
 _QUICK = 256, 64  # samples to train, and to validate and test on, with --quick
 
@@ -35,7 +36,15 @@ def limits(config: Config) -> tuple[int | None, int | None]:
 
 
 class Undivided(ConfigError):
-    """Raised for a model that can't be cut, but may run whole in each process."""
+    """Raised for a model that can't be cut, but may run whole in each process.
+
+    Attributes:
+        cause: The message without the ``options`` that follow it.
+    """
+
+    def __init__(self, cause: str, options: str) -> None:
+        super().__init__(f"{cause}: {options}")
+        self.cause = printable(cause)
 
 
 class Data(ABC):

@@ -43,9 +43,8 @@ class _NotFinite(tw.NonFiniteError):
         """Return the end of the message, with the launcher's command that resumes the run."""
         if not self.options:
             return ""
-        command, mark, comment = resume_command(self.folder).partition("  # ")
         start = f"go on from step {self.step}" if self.step else "begin again"
-        return f"; {start} with: {command} {shell_line(*self.options)}{mark}{comment}"
+        return f"; {start} with: {resume_command(self.folder)} {shell_line(*self.options)}"
 
 
 class _BadSteps:

@@ -23,6 +23,7 @@ from thinwire.train.report import _machines
 from thinwire.train.report._opening import show_choices
 from thinwire.train.report.overview import few_rounds, few_steps, opening
 from thinwire.utils.console.screen import _is_calm, _log, say, waiting
+from thinwire.utils.console.words import _Detail
 
 _RECORDED = 200  # interruptions
 
@@ -92,18 +93,16 @@ def _show_opening(run: Run, screen: Console, is_resumed: bool) -> None:
     config = run.config
     logged = opening(config, run.data, run.samples, run.model, run.steps)
     if run._sharing.prefixes:
-        logged += f"\nprefix: {run._sharing}"
+        logged.append(_Detail(f"prefix: {run._sharing}"))
     if _is_calm(screen):
         show_choices(screen, run, logged)
     else:
-        say(screen, logged)
+        say(screen, "\n".join(logged))
     for warning in (few_steps(config, run.samples, run.steps), few_rounds(config, run.steps)):
         if warning and not is_resumed:
             say(screen, warning)
     if run.remembered is not None:
-        # References matter to the user where they wear a disk, or lack room.
-        is_usual = "only with a checkpoint" in run.remembered and "room for" not in run.remembered
-        _log(screen, run.remembered, "" if is_usual else run.remembered)
+        say(screen, run.remembered)
 
 
 def _note_interruption(

@@ -47,7 +47,7 @@ from thinwire.train.replicas import Groups, Replicas, groups_of
 from thinwire.train.report._machines import _Machines
 from thinwire.train.slices import Slices
 from thinwire.utils import devices
-from thinwire.utils.console.words import counted
+from thinwire.utils.console.words import _Detail, counted
 
 _LOOKED_AT = 256  # samples at a time, in the search for one with a target
 
@@ -337,6 +337,9 @@ def build(
     kept_on = pipeline.references_device
     storage.check_device(need, kept, kept_on)
     lines = [storage.sentence(config, model, need, kept, stages, place.device, kept_on), tables]
+    remembered = "\n".join(filter(None, lines))
+    if isinstance(lines[0], _Detail):  # Prediction tables are shown only with their references.
+        remembered = _Detail(remembered)
     return Run(
         config=config,
         place=place,
@@ -350,7 +353,7 @@ def build(
         replicas=replicas,
         groups=groups,
         busy_s=busy_s,
-        remembered="\n".join(filter(None, lines)) or None,
+        remembered=remembered or None,
         scale=precision.Scale(config.train.precision == "fp16"),
         slices=slices,
         need=estimate,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -13,20 +14,29 @@ from torch import Tensor, nn
 from thinwire.config.config import KINDS, PRETRAINED, TEXTS, Config, ConfigError
 from thinwire.pipeline.ahead_schedule import AHEAD
 from thinwire.utils import devices
+from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import listed
 from thinwire.utils.units import bytes_text
 
+#: torch's allocator for RAM raises a plain RuntimeError, so only its text tells.
 _IN_RAM = re.compile("DefaultCPUAllocator")
 #: MPS, CUDA's driver and its libraries raise a plain RuntimeError.
 _ON_DEVICE = re.compile("backend out of memory|error: out of memory|STATUS_ALLOC_FAILED")
 _AMOUNT = re.compile(r"allocate ([\d.]+) (bytes|[KMG]i?B)")
 _SHIFTS = {"b": 0, "K": 10, "M": 20, "G": 30}
-_NOTE = "memory: "
-_LOADING = "for the weights of this process's stages"
+_ACCOUNT = "thinwire_account"  # the attribute of a failed allocation that holds its _Account
 _MANY_TOKENS = 512
 #: The results of ``lacking``.
 WEIGHTS = "weights"
 PASS = "pass"
+
+
+@dataclasses.dataclass(frozen=True)
+class _Account:
+    """The holders of the memory when an allocation failed, and whether weights were loading."""
+
+    holders: str
+    is_loading: bool
 
 
 def failed_allocation(error: BaseException | None) -> BaseException | None:
@@ -61,7 +71,9 @@ def accounted(
     except Exception as error:
         failed = failed_allocation(error)
         if failed is not None and _is_in_ram(failed) == (device.type == "cpu"):
-            failed.add_note(_NOTE + _holders(device, stages, optimizer))
+            account = _Account(_holders(device, stages, optimizer), is_loading=not stages)
+            failed.add_note(f"memory: {account.holders}")
+            vars(failed).setdefault(_ACCOUNT, account)  # The innermost block knows best.
         raise
 
 
@@ -74,7 +86,7 @@ def _holders(
         where += f" ({bytes_text(memory.total)})"
     if not stages:
         taken = "" if memory is None else f", of which {bytes_text(memory.used)} were loaded"
-        return f"{where} {_LOADING}{taken}"
+        return f"{where} for the weights of this process's stages{taken}"
     together = nn.ModuleList(stages)
     states = [] if optimizer is None else [*optimizer.state.values()]
     sizes = {
@@ -175,9 +187,9 @@ def relief(config: Config) -> dict[str, Any]:
     return {}
 
 
-def relieved_line(why: str, changes: Mapping[str, Any]) -> str:
-    """Say that a run goes on with the ``changes`` of ``relief``, after the failure ``why``."""
-    return f"{cause(why)}; the run goes back to its last checkpoint, with {_options(changes)}"
+def relieved_line(cause: str, changes: Mapping[str, Any]) -> str:
+    """Say that a run goes on with the ``changes`` of ``relief``, after a failure's ``cause``."""
+    return f"{cause}; the run goes back to its last checkpoint, with {_options(changes)}"
 
 
 def _interruption(host: str, changes: Mapping[str, Any]) -> str:
@@ -190,18 +202,20 @@ def _options(changes: Mapping[str, Any]) -> str:
     return " ".join(f"--{name}" if x is True else f"--{name} {x}" for name, x in given.items())
 
 
-def cause(why: str) -> str:
-    """Return the line of a failure for lack of memory, without its advice."""
-    return re.split(r"\. You can |; ", why)[0]
+def cause(error: BaseException) -> str:
+    """Return the line of a failure for lack of memory without its advice, or else ""."""
+    if isinstance(error, DoesNotFitError):
+        return error.cause
+    return _described(error) or ""
 
 
 def lacking(error: BaseException) -> str:
     """Return whether memory was lacking for the ``WEIGHTS`` or in a ``PASS``, or else ""."""
     failed = failed_allocation(error)
     if failed is None:
-        is_refused = isinstance(error, ConfigError) and "the run does not fit" in str(error)
-        return WEIGHTS if is_refused else ""
-    return WEIGHTS if any(_LOADING in note for note in getattr(failed, "__notes__", ())) else PASS
+        return WEIGHTS if isinstance(error, DoesNotFitError) else ""
+    account = getattr(failed, _ACCOUNT, None)
+    return WEIGHTS if account and account.is_loading else PASS
 
 
 @contextlib.contextmanager
@@ -224,9 +238,9 @@ def _described(error: BaseException) -> str | None:
     if match := _AMOUNT.search(str(failed)):
         nbytes = float(match[1]) * (1 << _SHIFTS[match[2][0]])
         amount = f"{nbytes / 1e9:,.1f} GB more" if nbytes >= 1e9 else f"{bytes_text(nbytes)} more"
-    notes = [n.removeprefix(_NOTE) for n in getattr(failed, "__notes__", ()) if n.startswith(_NOTE)]
-    if notes:
-        where = notes[0]
+    account = getattr(failed, _ACCOUNT, None)
+    if account:
+        where = account.holders
     elif _is_in_ram(failed):
         where = "in RAM"
     else:

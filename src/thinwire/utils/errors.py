@@ -50,6 +50,13 @@ class DataError(ValueError):
     """A file that the user can correct, or a choice to be made about it; the text is one line."""
 
 
+def is_caused_by(error: BaseException | None, kind: type[BaseException]) -> bool:
+    """Return whether ``error`` is of this kind, or was raised while such an error was handled."""
+    while error is not None and not isinstance(error, kind):
+        error = error.__context__
+    return error is not None
+
+
 def reason_of(error: BaseException, rank: int) -> tuple[str, str]:
     """Return (kind, text) of an error for the other ranks: ours unchanged, others by their first
     cause."""

@@ -311,15 +311,21 @@ def simplest(name: str) -> str:
     return f"{name}({','.join(given)})" if entry.takes_specs else f"{name}:{','.join(given)}"
 
 
+def find_closest(word: str, known: Iterable[str]) -> str | None:
+    """Return the known word of which ``word`` may be a misspelling, if there is one."""
+    matches = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=0.5)
+    return matches[0] if matches else None
+
+
 def nearest(word: str, known: Iterable[str]) -> str:
     """``"; did you mean 'x'?"`` for the closest known word, else the list of known ones.
 
     A list that is too long for an error's line ends with the number of the others.
     """
     known = sorted(known)
-    close = difflib.get_close_matches(word.lower(), known, n=1, cutoff=0.5)
+    close = find_closest(word, known)
     if close:
-        return f"; did you mean '{close[0]}'?"
+        return f"; did you mean '{close}'?"
     count = len(known) if len(", ".join(known)) <= _LISTED else 12
     others = f" and {len(known) - count} more" if known[count:] else ""
     return f"; known: {', '.join(known[:count])}{others}" if known else ""
@@ -417,8 +423,9 @@ class _Reader:
         entry = _REGISTRY.get(_key(name, kind))
         if entry is None:
             known = (n for n, e in _REGISTRY.items() if (e.kind == "optimizer") == bool(kind))
-            close = nearest(name, (n.removeprefix(_OF_OPTIMIZERS) for n in known))
-            own = "" if close.startswith("; did") else "; the command finds others by --plugin FILE"
+            names = [n.removeprefix(_OF_OPTIMIZERS) for n in known]
+            close = nearest(name, names)
+            own = "" if find_closest(name, names) else "; the command finds others by --plugin FILE"
             if name == "merge":  # which --forward takes, though it changes the model, not a link
                 close, own = "", "; in a program, call merge_tokens(count) on each stage"
             raise self.error(f"unknown {what} {name!r}{close}{own}")

@@ -64,7 +64,7 @@ def test_the_default_scheme_follows_from_the_visits_of_a_variant(
 def test_what_is_trained_on_is_told_with_what_is_kept_apart(tmp_path: Path) -> None:
     words = ["--data.augment=crop-flip", "--train.frozen=1", "--forward=tile"]
     config, data, samples, model = made(tmp_path, *words)
-    shown = overview.opening(config, data, samples, model, 9)
+    shown = "\n".join(overview.opening(config, data, samples, model, 9))
     assert "model: 77,299 parameters in 2 stages" in shown
     assert "images, 8×8 in 1 channel and 3 classes, 48 samples to train, " in shown
     assert "2 to validate and 8 to test, sha256 " in shown
@@ -72,7 +72,7 @@ def test_what_is_trained_on_is_told_with_what_is_kept_apart(tmp_path: Path) -> N
     assert "note" not in shown  # nothing recurs, so nothing could rest
     config, *_ = made(tmp_path, "--data.augment=crop-flip", "--forward=delta(int4)")
     note = "note: delta(int4) sees no sample twice, since each epoch has new variants of all; "
-    assert note in overview.opening(config, data, samples, model, 9)
+    assert note in "\n".join(overview.opening(config, data, samples, model, 9))
 
 
 def test_an_end_of_a_link_remembers_every_variant_of_what_crosses_it(tmp_path: Path) -> None:

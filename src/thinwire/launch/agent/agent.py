@@ -17,13 +17,13 @@ import thinwire
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import SAME_S, Failure, Workers
-from thinwire.launch.messages import Phase, aborted_line, say
+from thinwire.launch.messages import Phase, aborted_line, resume_hint, say, stopped_by
 from thinwire.launch.protocol.conversation import TICK_S, Conversation
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import _outcome, _pulse
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import _Detail, full_disk_line, one_line, printable
 from thinwire.utils.signals import handled
@@ -152,19 +152,25 @@ class Agent(Conversation, ABC):
         refusals = (RunEnded,) if self._caller.has_relay else (ConnectionRefusedError, WrongKey)
         return bool(self.link.ended) or isinstance(self._caller.error, refusals)
 
-    def _leave(self, code: int, why: str, is_mismatch: bool = False) -> None:
+    def _leave(self, code: int, why: str, is_mismatch: bool = False, hint: str = "") -> None:
+        """Leave the run. Only this machine shows the ``hint``, at the end of its line."""
         if self._code is None:
-            self.tell(
-                "leaving", code=code, why=why.partition("; go on")[0], is_mismatch=is_mismatch
-            )
-            self.on_end(code, why if code > 128 else f"error: {why}")
+            self.tell("leaving", code=code, why=why, is_mismatch=is_mismatch)
+            line = why + hint
+            self.on_end(code, line if code > 128 else f"error: {line}")
 
     def _interrupt(self, number: int) -> None:
         if not self._stops_all(number) and self._code is None:
             phase = self._phase()
             if self._workers is not None:
                 self._workers.kill()  # before a half-written export is deleted
-            self._leave(128 + number, aborted_line(number, phase, self._command))
+            if phase is not None and phase.name == "training":
+                # The coordinator tells the others itself how to resume.
+                self._leave(
+                    128 + number, stopped_by(number), hint=resume_hint(phase, self._command)
+                )
+            else:
+                self._leave(128 + number, aborted_line(number, phase, self._command))
 
     def _stops_all(self, number: int) -> bool:
         """Return whether a signal makes the run save a checkpoint and stop."""
@@ -204,6 +210,8 @@ class Agent(Conversation, ABC):
         self._shown = activity, alert
 
     def on_end(self, code: int, line: str) -> None:
+        if line and code and self._code is None:
+            _outcome.note(printable(line))
         if line:
             self.on_say(line)
         if self._code is None:
@@ -236,7 +244,13 @@ class Agent(Conversation, ABC):
             if phase is not None and phase.name == "complete":
                 self._completion = phase
         if isinstance(self._result, Failure):
-            self.tell("failed", failure=self._result[:4], memory=self._result.memory)
+            self.tell(
+                "failed",
+                failure=self._result[:4],
+                memory=self._result.memory,
+                cause=self._result.cause,
+                is_resumable=self._result.is_resumable,
+            )
         else:
             self.arranged = workers.arranged
             self.tell("ended", code=self._result)

@@ -118,7 +118,7 @@ class Policy(ABC):
     async def conclude(self, result: MachineRecord) -> None:  # noqa: B027  It is optional.
         """Do what is left after the ranks have ended."""
 
-    def remedy(self, code: int, why: str) -> str:
+    def remedy(self, code: int) -> str:
         """Return the end of the line with which a failure ends the run."""
         return ""
 
@@ -280,9 +280,10 @@ class Coordinator:
         for machine in self.slots.values() if machines is None else machines:
             machine.tell("say", line=line, is_detail=isinstance(line, _Detail))
 
-    def fail(self, code: int, why: str) -> NoReturn:
-        """End the run on all machines."""
-        raise Over(code, f"error: {why}{self.policy.remedy(code, why)}")
+    def fail(self, code: int, why: str, is_resumable: bool = True) -> NoReturn:
+        """End the run on all machines, and say how to resume it if that can succeed."""
+        remedy = self.policy.remedy(code) if is_resumable else ""
+        raise Over(code, f"error: {why}{remedy}")
 
     def dismiss(self, machine: MachineRecord, code: int, why: str) -> None:
         """End the command of one machine."""

@@ -158,11 +158,21 @@ class MachineRecord(Conversation):
             self.since = time.monotonic()
             self.code = int(code)
 
-    def on_failed(self, failure: list[Any], memory: str = "") -> None:
+    def on_failed(
+        self, failure: list[Any], memory: str = "", cause: str = "", is_resumable: bool = True
+    ) -> None:
         code, why, killed, consequence = failure
         if self.state is State.RUNNING:
             why = str(why)[:_LONGEST]
-            self.failure = Failure(int(code), why, killed, consequence, memory=str(memory))
+            self.failure = Failure(
+                int(code),
+                why,
+                killed,
+                consequence,
+                memory=str(memory),
+                cause=str(cause)[:_LONGEST],
+                is_resumable=bool(is_resumable),
+            )
             self.since = time.monotonic()
 
     def on_leaving(self, code: int, why: str, is_mismatch: bool) -> None:

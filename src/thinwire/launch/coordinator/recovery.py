@@ -38,6 +38,7 @@ from thinwire.launch.transfer import inputs
 from thinwire.launch.transfer.sending import Sender
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint import run_folder
+from thinwire.utils.console import _outcome
 from thinwire.utils.console.words import _Detail, counted
 
 _TRIES = 3  # to start killed ranks again without a new checkpoint
@@ -147,10 +148,9 @@ class Recovery(Policy):
             self._interruption = cause
         self.run.say(_Detail(line) if self.alerts else line)
 
-    def remedy(self, code: int, why: str) -> str:
+    def remedy(self, code: int) -> str:
         step = self._collector.saved()
-        # The same command would be refused again for a run that is complete.
-        if not step or "to train longer" in why:
+        if not step:
             return ""
         return f"; go on from step {step} on {self.run.host} with: {self._offer.again}"
 
@@ -224,10 +224,11 @@ class Recovery(Policy):
             self._interrupt(f"{why}; it is started again{count}", why)
             self._halt(slot)
         else:
-            self._give_up(slot, failure.code, why)
+            self._give_up(slot, failure.code, why, failure.is_resumable)
 
     def _lack_memory(self, slot: int, failure: Failure, why: str) -> None:
         """Go on with settings that need less memory, or without a newcomer that is too small."""
+        shortage = f"{self.run.slots[slot].host}: {failure.cause}"
         changes = {}
         if failure.memory == out_of_memory.PASS:
             changes = out_of_memory.relief(self.run.config)
@@ -235,11 +236,11 @@ class Recovery(Policy):
         if changes:
             self._relieve(self._relief | changes)
             cause = out_of_memory._interruption(self.run.slots[slot].host, self._relief)
-            self._interrupt(out_of_memory.relieved_line(why, changes), cause)
+            self._interrupt(out_of_memory.relieved_line(shortage, changes), cause)
             self._halt(slot)
         elif step == self._collector.saved():  # It has not trained up to a checkpoint.
             self._relieve(earlier_relief)
-            self._vacate(slot, f"{out_of_memory.cause(why)}; that machine is too small for the run")
+            self._vacate(slot, f"{shortage}; that machine is too small for the run")
         else:
             self._give_up(slot, failure.code, why)
 
@@ -247,9 +248,9 @@ class Recovery(Policy):
         self._relief = relief
         self.run.config = by_name.build({**self._offer.settings, **relief})
 
-    def _give_up(self, slot: int, code: int, why: str) -> None:
+    def _give_up(self, slot: int, code: int, why: str, is_resumable: bool = True) -> None:
         if not self._is_dispensable(slot):
-            self.run.fail(code, why)
+            self.run.fail(code, why, is_resumable)
         self._vacate(slot, why)
 
     def _vacate(self, slot: int, why: str, is_plain: bool = False) -> None:
@@ -533,7 +534,9 @@ class Recovery(Policy):
         own = self.run.own
         if result.code:
             where = f"the last checkpoint is on {result.host}, which has to join again"
-            own.on_say(f"stopped; {where}; go on with: {self._offer.again}")
+            line = f"stopped; {where}; go on with: {self._offer.again}"
+            _outcome.note(line)
+            own.on_say(line)
             return
         if self._setup.folder is not None:  # The checkpoints here must not pass for the result.
             run_folder.note(self._setup.folder, result_on=result.host)

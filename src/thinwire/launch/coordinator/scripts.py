@@ -114,7 +114,7 @@ class ScriptPolicy(Recovery):
             return f"waiting up to {min(self._config.pipeline.deadline, _GONE_S):g} s for it"
         return super().outlook(slot, is_machine=False)
 
-    def remedy(self, code: int, why: str) -> str:
+    def remedy(self, code: int) -> str:
         if code != 1 or not self.run.attempt or self._error:
             return ""
         return _AGAIN

@@ -22,7 +22,14 @@ from thinwire.launch import preparing
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Failure, Workers
-from thinwire.launch.messages import _watched, aborted_line, resume_command, resume_hint, say
+from thinwire.launch.messages import (
+    _watched,
+    aborted_line,
+    resume_command,
+    resume_hint,
+    say,
+    say_ending,
+)
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.console import _pulse
 from thinwire.utils.console.screen import console, waiting
@@ -140,7 +147,7 @@ def _run_job(
     relief: dict[str, Any] = {}
     while changes := _relief(workers, job, result):
         assert isinstance(result, Failure)
-        say(_Detail(out_of_memory.relieved_line(result.why, changes)))
+        say(_Detail(out_of_memory.relieved_line(result.cause, changes)))
         relief |= changes
         job = dataclasses.replace(
             job,
@@ -190,7 +197,7 @@ def _supervise(workers: Workers, job: Job) -> int | Failure:
                 workers.stop()
         except _Aborted as aborted:
             workers.stop()
-            say(aborted_line(aborted.args[0], workers.phase, resume_command))
+            say_ending(aborted_line(aborted.args[0], workers.phase, resume_command))
             return int(128 + aborted.args[0])
     return result
 
@@ -198,6 +205,6 @@ def _supervise(workers: Workers, job: Job) -> int | Failure:
 def _exit_code(workers: Workers, result: int | Failure) -> int:
     """Return the exit code of a job, and show its failure."""
     if isinstance(result, Failure):
-        say(f"error: {result.why}{resume_hint(workers.phase, resume_command)}")
+        say_ending(f"error: {result.why}{resume_hint(workers.phase, resume_command)}")
         return result.code
     return 128 + workers.signal if workers.signal and result else result

@@ -22,7 +22,7 @@ from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, Request
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import Command, Phase, aborted_line, say, stopped_line
+from thinwire.launch.messages import Command, Phase, aborted_line, say_ending, stopped_line
 from thinwire.network import TransportError
 from thinwire.planning import threads
 from thinwire.planning.resolve.device import chosen
@@ -39,6 +39,7 @@ from thinwire.train.jobs.start import _Process
 from thinwire.train.place import Coordinator, RankPlace
 from thinwire.utils import devices
 from thinwire.utils.console import _outcome, _pulse
+from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import _set_verbose, console
 from thinwire.utils.console.words import full_disk_line, one_line
 
@@ -74,11 +75,13 @@ def guarded(start: Start, run: Callable[[], None]) -> int:
     except Stopped as stopped:
         number = stop.number or signal.SIGINT  # another rank was asked
         if stop.speaks and stop.folder is not None:
-            say(stopped_line(number, stopped, start.resume_command(stop.folder)))
+            say_ending(stopped_line(number, stopped, start.resume_command(stop.folder)))
         return 128 + number
     except KeyboardInterrupt:
         phase = Phase(stop.phase, stop.folder) if stop.phase and stop.folder else None
-        say(aborted_line(signal.SIGINT, phase if stop.speaks else None, start.resume_command))
+        say_ending(
+            aborted_line(signal.SIGINT, phase if stop.speaks else None, start.resume_command)
+        )
         os._exit(130)
     except (Exception, SystemExit) as error:  # noqa: BLE001  every failure ends it, with a reason
         failure = _failure(error, start.rank, start.to_lower, stop.folder, start.config)
@@ -110,11 +113,17 @@ def _failure(
     if memory_line is not None:
         expected = True
         text = memory_line
+    cause = out_of_memory.cause(error)
     if isinstance(error, ConfigError):
-        return Failure(2, text, time=time.time(), memory=memory)
+        is_resumable = not isinstance(error, RunCompleteError)
+        return Failure(
+            2, text, time=time.time(), memory=memory, cause=cause, is_resumable=is_resumable
+        )
     kind = "" if expected else f"{type(error).__name__}: "
     why = f"rank {rank}: {kind}{text}"
-    return Failure(1, why, False, is_lost_link, expected, time.time(), memory)
+    if cause:
+        cause = f"rank {rank}: {cause}"
+    return Failure(1, why, False, is_lost_link, expected, time.time(), memory, cause)
 
 
 def _is_saved(folder: Path | None) -> bool:

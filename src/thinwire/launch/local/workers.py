@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from thinwire.config.config import Config
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, say
+from thinwire.launch.messages import Phase, say, say_ending
 from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, held
 from thinwire.utils.console import _outcome, _pulse
@@ -59,6 +59,8 @@ class Failure(NamedTuple):
         expected: Whether ``why`` says it all, so that no traceback is shown.
         time: When it happened, in seconds since the epoch.
         memory: If memory has run out, whether for the "weights" or in a "pass".
+        cause: If memory has run out, ``why`` without its advice.
+        is_resumable: False if the command that resumes the run would only fail again.
     """
 
     code: int
@@ -68,6 +70,8 @@ class Failure(NamedTuple):
     expected: bool = True
     time: float = 0.0
     memory: str = ""
+    cause: str = ""
+    is_resumable: bool = True
 
 
 class Workers(contextlib.AbstractContextManager["Workers"]):
@@ -340,6 +344,6 @@ def failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
             with path.open("r+", encoding="utf-8") as file:
                 file.write(json.dumps(failure))
         except OSError:
-            say(f"error: {failure.why}")
+            say_ending(f"error: {failure.why}")
 
     return write

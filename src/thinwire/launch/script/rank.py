@@ -240,12 +240,18 @@ def _showing_errors(program: str, world: World) -> Iterator[None]:
     except Exception as error:
         if isinstance(error, ConfigError | LinkError | TransportError):
             raise
-        # An error that has passed through torch's C++ code keeps its class only in its text.
-        if lost := re.search(r"(?:ConnectionLost|LinkError|TransportError): (.*)", str(error)):
-            raise LinkError(lost[1]) from None
+        link_error = _recover_link_error(error)
+        if link_error is not None:
+            raise link_error from None
         # The frames of thinwire come before the script's, and are left out.
         frames = error.__traceback__
         while frames and Path(frames.tb_frame.f_code.co_filename).parent == Path(__file__).parent:
             frames = frames.tb_next
         sys.excepthook(type(error), error.with_traceback(frames), frames)
         raise ScriptError(f"{type(error).__name__}: {error}") from None
+
+
+def _recover_link_error(error: Exception) -> LinkError | None:
+    # An error that has passed through torch's C++ code keeps its class only in its text.
+    lost = re.search(r"(?:ConnectionLost|LinkError|TransportError): (.*)", str(error))
+    return LinkError(lost[1]) if lost else None

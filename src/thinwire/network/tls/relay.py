@@ -76,7 +76,7 @@ class Relay(Port):
             return
         self._runs[name] = run = _Run(tickets.masked(ticket.name, self._token, name), hub)
         self._ended = [other for other in self._ended[-_REMEMBERED:] if other != name]
-        why = "has left"
+        is_silent = False
         try:
             hub.send(Reply.YES)
             self._say(f"{label} has come from {hub.getpeername()[0].removeprefix('::ffff:')}")
@@ -84,10 +84,10 @@ class Relay(Port):
             while await asyncio.wait_for(loop.sock_recv(hub, 64), 2 * ANSWER_S):
                 hub.send(bytes(NAME_BYTES))
         except TimeoutError:
-            why = "has fallen silent"
+            is_silent = True
         finally:
             if self._runs.get(name) is run:
                 del self._runs[name]
-                if why == "has left":
+                if not is_silent:
                     self._ended.append(name)
-                self._say(f"{label} {why}")
+                self._say(f"{label} has fallen silent" if is_silent else f"{label} has left")

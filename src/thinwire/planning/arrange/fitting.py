@@ -23,6 +23,7 @@ from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import _caching_pays, planned
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.registry import task_of
+from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import _microbatches_text, counted, listed
 from thinwire.utils.units import bytes_text
 
@@ -121,7 +122,7 @@ def fitted(
     more = f"more machines (--nodes {len(sites.machines) + 1})"
     if found.config.lora.rank:
         more += " or fewer --lora.targets"
-    raise ConfigError(
+    raise DoesNotFitError(
         f"the run does not fit: {bytes_text(closest.missing)} of memory is missing. With "
         f"{listed(how)}, it needs {listed(devices)}. It would fit "
         + ", or ".join(_remedies(found, data, sites, fixed, closest))

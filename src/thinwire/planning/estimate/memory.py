@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire import optim
-from thinwire.config.config import Config, ConfigError
+from thinwire.config.config import Config
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.estimate import _activations
 from thinwire.planning.resolve.device import precision_on
@@ -24,6 +24,7 @@ from thinwire.tasks.base import Activations, Load, Model
 from thinwire.tasks.batches import Extent, Samples
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
+from thinwire.utils.console.errors import DoesNotFitError
 from thinwire.utils.console.words import _Detail, listed
 from thinwire.utils.ram import physical_memory, resident_memory
 from thinwire.utils.units import bytes_text
@@ -37,7 +38,6 @@ _MOST_UNUSED = 2e9
 #: Without expandable segments, gaps that CUDA's allocator can't give back take this share of the
 #: activations again. It is an assumption; the rest of its cache is freed when memory is short.
 _GAPS = 0.3
-_MAY_NOT_FIT = "it may not fit"
 _ADAM = 8  # bytes of state for a parameter
 
 
@@ -228,11 +228,11 @@ def _checked(
         surely_needed = need.total - need.runtime - (1 - _SURE) * need.activations
         if config.train.check_memory and capacity and surely_needed > capacity:
             stages = sorted(s for rank in own for s in _stages(config, _position(config, rank)))
-            raise ConfigError(
+            raise DoesNotFitError(
                 f"the run does not fit: {_named(stages)} of {config.model.path} would take "
                 f"{'about' if extent.longest else 'at least'} {need} {_where(device)}, which has "
-                f"{bytes_text(capacity)}; {_advice(config, need, capacity)} (to try it anyway: "
-                "--train.check-memory false)"
+                f"{bytes_text(capacity)}",
+                f"{_advice(config, need, capacity)} (to try it anyway: --train.check-memory false)",
             )
     return needs
 
@@ -307,8 +307,8 @@ def _line(config: Config, rank: int, local_rank: int, need: Need) -> str:
     if capacity:
         line += f", which has {bytes_text(capacity)}"
     if capacity and need.total > capacity:
-        line += f" ({_MAY_NOT_FIT}; {_advice(config, need, capacity)})"
-    return line
+        return f"{line} (it may not fit; {_advice(config, need, capacity)})"
+    return _Detail(line)
 
 
 def announced(
@@ -340,10 +340,11 @@ def announced(
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
     line = _line(config, rank, ranks.index(rank), need)
+    is_detail = isinstance(line, _Detail)  # Neither a longer line nor JSON keeps the mark.
     if kept:
         line += f"; {bytes_text(kept)} of references in RAM"
-    for text in dict.fromkeys(gather_json(line)):
-        say(text if _MAY_NOT_FIT in text else _Detail(text))
+    for text, is_marked in dict(gather_json([line, is_detail])).items():
+        say(_Detail(text) if is_marked else text)
     return need
 
 

@@ -31,7 +31,7 @@ from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.utils import devices
-from thinwire.utils.console.words import counted
+from thinwire.utils.console.words import _Detail, counted
 from thinwire.utils.ram import available_memory
 from thinwire.utils.units import bytes_text as bytes_text
 
@@ -304,7 +304,9 @@ def sentence(
     limit = "" if room >= 1 else f"; there is room for {100 * room:.0f} % of the samples"
     is_spilled = _spilled_share(need, storage) > 0
     if not is_spilled and not config.checkpoint.every:
-        return f"{text}{limit}. They are {memory}; they go to disk only with a checkpoint"
+        text += f"{limit}. They are {memory}; they go to disk only with a checkpoint"
+        # References matter to the user where they wear a disk, or lack room.
+        return _Detail(text) if room >= 1 else text
     location = _location(config, storage, is_spilled, memory)
     step_s = step_time.least_step_s(config, model, room, stages, device)
     bytes_per_day = written_a_step(config, need, storage) * _DAY / step_s

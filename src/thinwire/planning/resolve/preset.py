@@ -13,6 +13,7 @@ import numpy as np
 
 from thinwire.config import by_name
 from thinwire.config.config import CAUSAL, KINDS, PRETRAINED, Config, ConfigError
+from thinwire.config.requests import Reason
 from thinwire.data.conversations import ASSISTANT, completion
 from thinwire.data.record import Record
 from thinwire.data.stored import StoredRecords
@@ -100,11 +101,11 @@ def preset(
     steps_line = _of_steps(count, given, values)
     values["export_to"] = str(Path(given["out"], "adapter" if rank else "export"))
     return values, [
-        f"method: {method}",
-        f"data: {data_line}",
+        f"{Reason.METHOD} {method}",
+        f"{Reason.DATA} {data_line}",
         *token_lines,
-        f"steps: {steps_line}",
-        f"result: {_result({**values, **given})}",
+        f"{Reason.STEPS} {steps_line}",
+        f"{Reason.RESULT} {_result({**values, **given})}",
     ]
 
 

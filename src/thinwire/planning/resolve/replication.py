@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.config.config import AUTO, BY_REPLICAS, Config, ConfigError, ParallelConfig
 from thinwire.utils.console.words import counted, one_line
-from thinwire.utils.spec import Named, nearest
+from thinwire.utils.spec import Named, find_closest
 
 if TYPE_CHECKING:
     from thinwire.data_parallel.exchanges import Local
@@ -81,9 +81,8 @@ def _check_tied(config: Config, setting: str) -> None:
 def refused(setting: str, spec: str, error: Exception) -> ConfigError:
     """The error for a ``spec`` that can't be read; it may have been meant to be ``auto``, which is
     none."""
-    close = nearest(spec.partition(":")[0], (AUTO,))
-    if close.startswith("; did"):
-        return ConfigError(f"--{setting}: unknown '{spec}'{close}")
+    if find_closest(spec.partition(":")[0], (AUTO,)):
+        return ConfigError(f"--{setting}: unknown '{spec}'; did you mean '{AUTO}'?")
     return ConfigError(f"--{setting}: {one_line(error)}")
 
 

@@ -52,7 +52,7 @@ from thinwire.tasks.pretrained import footprint
 from thinwire.tasks.pretrained.adapters import adapted
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
-from thinwire.utils.console.words import counted, one_line
+from thinwire.utils.console.words import _Detail, counted, one_line
 
 
 def configured(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
@@ -158,8 +158,9 @@ def cuttable(config: Config) -> Any:
     blocks = adapter_of(model).pieces(model)
     if blocks == 1 < config.num_stages:
         raise Undivided(
-            f"{config.model.path} can't be cut{adapter_of(model).limit}: --nproc 1, or replicas by "
-            f"--parallel.data {config.processes} --nproc {config.processes}"
+            f"{config.model.path} can't be cut{adapter_of(model).limit}",
+            f"--nproc 1, or replicas by --parallel.data {config.processes} "
+            f"--nproc {config.processes}",
         )
     if config.num_stages > blocks:
         raise ConfigError(
@@ -389,10 +390,11 @@ class Pretrained(Model):
         if self.towers:
             notes.append("only the language model is trained; an export keeps the vision tower")
         if routers := self._stages[0].routers:
-            notes.append(
+            note = (
                 f"the routers' load-balancing loss is added with a weight of "
                 f"{routers.coefficient:g}, and logged separately as aux_loss"
             )
+            notes.append(_Detail(note))
         return notes
 
     @property

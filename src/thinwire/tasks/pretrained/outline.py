@@ -19,6 +19,7 @@ from thinwire.models.tensor_files import noted
 from thinwire.tasks.pretrained.parts import Part
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokens
+from thinwire.utils.console.words import find_details, mark_details
 
 _SPLITS = ("train", "validation", "test")
 _METADATA = (
@@ -41,6 +42,7 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
             found["places"] = part.places if with_tokens else None
             tensors |= {f"{name}.{key}": t for key, t in found.items() if t is not None}
     metadata = {name: getattr(texts, name) for name in _METADATA}
+    metadata["details"] = find_details(texts.notes)
     metadata |= {} if with_tokens else {"prompts": (), "system": ""}
     return save(tensors, metadata={"texts": json.dumps(metadata, default=vars)})
 
@@ -51,6 +53,7 @@ def from_bytes(data: bytes) -> Texts:
     tensors = load(data)
     splits: list[Any] = [_split(tensors, name) for name in _SPLITS]
     metadata["classes"] = tuple(metadata["classes"])
+    metadata["notes"] = mark_details(metadata["notes"], metadata.pop("details"))
     metadata["left_out"] = [LeftOut(**one) for one in metadata["left_out"]]
     return Texts(**dict(zip(_SPLITS, splits, strict=True)), **metadata)
 

@@ -95,7 +95,7 @@ def _finding(folder: Path, dtype: str, device: torch.device) -> Finding:
     try:
         return _measured(_model(folder, dtype), device)
     except Exception as error:  # noqa: BLE001  the other dtypes may work all the same
-        if "out of memory" in str(error):  # MPS has no class for this error.
+        if _is_out_of_memory(error):
             return Finding("block", True, f"{dtype}: skipped, since the device ran out of memory")
         return Finding("block", False, f"{dtype}: {type(error).__name__}: {one_line(error)}")
 
@@ -198,3 +198,8 @@ def _kernel(model: Pretrained, device: torch.device, dtype: str, is_masked: bool
     if kernel is None:
         return "unknown"
     return f"{kernel.name} (repeated keys)" if kernel.repeats else kernel.name
+
+
+def _is_out_of_memory(error: Exception) -> bool:
+    # MPS has no class for this error.
+    return "out of memory" in str(error)

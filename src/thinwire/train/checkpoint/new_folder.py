@@ -61,12 +61,16 @@ def writing(out: Path, is_outdated: Callable[[str], bool] | None = None) -> Iter
             patiently(temporary.rename, out)
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or str(error)
-        # The errors of safetensors have no number, but they quote the system's text.
-        if any(os.strerror(number) in reason for number in FULL_DISK):
+        if _is_disk_full(reason):
             raise _NoSpace(f"--out {out}: {reason}") from None
         raise ConfigError(f"--out {out}: {reason}") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+
+
+def _is_disk_full(reason: str) -> bool:
+    # The errors of safetensors have no number, but they quote the system's text.
+    return any(os.strerror(number) in reason for number in FULL_DISK)
 
 
 def _replace(out: Path, new: Path, is_outdated: Callable[[str], bool]) -> None:

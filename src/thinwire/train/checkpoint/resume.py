@@ -27,7 +27,8 @@ from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.models.files import open_any_size
-from thinwire.pipeline.state import fresh
+from thinwire.pipeline.expectations import DroppedPredictions
+from thinwire.pipeline.state import DroppedReferences, fresh
 from thinwire.planning.estimate import storage
 from thinwire.planning.resolve.replication import expanded
 from thinwire.train.checkpoint import checkpoint_part, metrics, weights
@@ -36,6 +37,7 @@ from thinwire.train.checkpoint.checkpoints import PROGRESS_FILE
 from thinwire.train.checkpoint.latest import LatestCheckpoint, choose, replica_size
 from thinwire.train.checkpoint.manifest import versions
 from thinwire.train.checkpoint.run_folder import RunFolder
+from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import _log, say
 from thinwire.utils.console.words import counted
 from thinwire.utils.devices import set_generator_states
@@ -164,13 +166,13 @@ def _check(
             "only train longer"
         )
     if facts["complete"] and step == run.steps:
-        raise ConfigError(
+        raise RunCompleteError(
             f"{prefix} is complete: all {step} steps are done; raise --train.epochs or "
             "--train.steps to train longer"
         )
     stale = facts["journal"].get("best", {}).get("stale", 0)
     if facts["complete"] and stale >= (run.config.train.early_stopping_patience or math.inf):
-        raise ConfigError(
+        raise RunCompleteError(
             f"{prefix} has stopped early, after step {step}; raise "
             f"--train.early-stopping-patience above {stale} to train longer"
         )
@@ -323,9 +325,9 @@ def _restore_by_name(
     stages, processes = facts["were"]
     effects = "the links' counters are reset"
     dropped = run.pipeline.restore(Path(), fresh(facts["pipeline_step"]))
-    if any(line.startswith("references") for line in dropped):
+    if any(isinstance(line, DroppedReferences) for line in dropped):
         effects += " and their references are dropped: samples are sent as first visits"
-    if any(line.startswith("link") for line in dropped):
+    if any(isinstance(line, DroppedPredictions) for line in dropped):
         effects += "; the links' predictors are trained from scratch"
     if run.replicas.several:
         effects += "; replicas drop their state from earlier gradients"

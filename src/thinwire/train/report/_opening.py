@@ -11,6 +11,7 @@ from rich.console import Console
 
 from thinwire.config.plans import forward_text
 from thinwire.config.quantities import link_rate
+from thinwire.config.requests import Reason
 from thinwire.network.tls.group import SealedGroup
 from thinwire.planning.resolve.budgets import _in_words
 from thinwire.utils.console import _rows
@@ -20,27 +21,21 @@ from thinwire.utils.console.words import counted, printable
 if TYPE_CHECKING:
     from thinwire.train.build import Run
 
-#: The lines of finetune's defaults that give the reasons for what ``show_choices`` states.
-_REASONS = ("method:", "data:", "steps:", "result:", "arrangement:")
-#: The lines of ``overview.opening`` that a calm screen keeps, unless they only say the usual.
-_REMARKS = ("note:", "left out:", "tensor:")
-_USUAL = ("conversations in 'messages'", "logged separately as aux_loss")
 _LABEL = 9  # columns
 
 
 def show_preset(screen: Console, lines: Sequence[str]) -> None:
     """Show the defaults that ``finetune`` has chosen."""
     for line in "\n".join(lines).splitlines():
-        _log(screen, line, "" if line.startswith(_REASONS) else line)
+        _log(screen, line, "" if line.startswith(tuple(Reason)) else line)
 
 
-def show_choices(screen: Console, run: Run, logged: str) -> None:
-    """Show what is trained and how, and the remarks among the ``logged`` lines."""
+def show_choices(screen: Console, run: Run, logged: Sequence[str]) -> None:
+    """Show what is trained and how, and the ``logged`` lines that are no details."""
     for label, text in _choices(run):
         labelled(screen, label.ljust(_LABEL), text)
-    for line in logged.splitlines():
-        if line.startswith(_REMARKS) and not line.endswith(_USUAL):
-            say(screen, line)
+    for line in logged:
+        say(screen, line)
 
 
 def labelled(screen: Console, label: str, text: str) -> None:

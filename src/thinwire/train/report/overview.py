@@ -34,7 +34,7 @@ from thinwire.utils import devices
 from thinwire.utils.console.screen import _VERBOSE, _is_calm, _log, say, small_table
 from thinwire.utils.console.screen import LiveLine as LiveLine
 from thinwire.utils.console.screen import console as console
-from thinwire.utils.console.words import _microbatches_text, counted, listed, shell_line
+from thinwire.utils.console.words import _Detail, _microbatches_text, counted, listed, shell_line
 from thinwire.utils.units import bytes_text
 
 _MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
@@ -59,7 +59,10 @@ def note(config: Config, quiet: bool = False) -> Callable[[str], None]:
 
 def _on_inputs(model: Model, data: Data) -> list[str]:
     """Return notes on how the model and the data are read, and on data that is left out."""
-    lines = [f"note: {note}" for note in (*model.notes, *data.notes[:_NOTES])]
+    lines: list[str] = []
+    for text in (*model.notes, *data.notes[:_NOTES]):
+        line = f"note: {text}"
+        lines.append(_Detail(line) if isinstance(text, _Detail) else line)
     others = len(data.notes) - _NOTES
     if others > 0:
         lines.append(f"note: {others:,} more on how files were read: thinwire data {data.source}")
@@ -73,8 +76,11 @@ def _on_inputs(model: Model, data: Data) -> list[str]:
     return lines
 
 
-def opening(config: Config, data: Data, samples: Split, model: Model, steps: int) -> str:
-    """Return the first lines of a run, which describe its model, data and links."""
+def opening(config: Config, data: Data, samples: Split, model: Model, steps: int) -> list[str]:
+    """Return the first lines of a run, which describe its model, data and links.
+
+    Those are details which a calm screen has in its own words, or which only say the usual.
+    """
     pipeline = config.pipeline
     link = config.link
     task = task_of(config)
@@ -90,37 +96,45 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
     schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
     carrier = "encrypted" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
-    shown = (
-        f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}\n"
-        f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}\n"
-        f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}\n"
-        f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
-        f"{devices.kind_of('auto') if config.device == 'auto' else config.device}"
-    )
+    shown: list[str] = [
+        _Detail(f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}"),
+        _Detail(f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}"),
+        _Detail(f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}"),
+        _Detail(
+            f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
+            f"{devices.kind_of('auto') if config.device == 'auto' else config.device}"
+        ),
+    ]
     if config.parallel.data > 1:
-        shown += f"\n{replicas_text(config)}"
+        shown.append(_Detail(replicas_text(config)))
     if config.parallel.tensor > 1:
-        shown += f"\n{_tensor_text(config)}"
+        shown.append(_tensor_text(config))
     if config.train.frozen:
-        shown += f"; {model.frozen} frozen"
+        line = f"{shown[-1]}; {model.frozen} frozen"
+        shown[-1] = _Detail(line) if isinstance(shown[-1], _Detail) else line
         variants = samples.training.variants
         recurs = 0 < variants * training_samples < steps * config.train.batch
         if recurs and may_rest(config, model) and not remembers(config.plan.forward):
-            shown += f"\nnote: no frozen stage is skipped: {config.plan.forward} caches no samples"
+            shown.append(
+                f"note: no frozen stage is skipped: {config.plan.forward} caches no samples"
+            )
     if not samples.training.variants and remembers(config.plan.forward):
-        shown += (
-            f"\nnote: {config.plan.forward} sees no sample twice, since each epoch has new "
+        shown.append(
+            f"note: {config.plan.forward} sees no sample twice, since each epoch has new "
             "variants of all; set --data.variants, as 4, or --forward tile"
         )
     if config.train.eval_steps and not len(samples.validation):
-        shown += "\nnote: --train.eval-steps has no effect, since nothing is held out"
-    shown += "".join(f"\n{line}" for line in _on_inputs(model, data))
+        shown.append("note: --train.eval-steps has no effect, since nothing is held out")
+    shown += _on_inputs(model, data)
     if left_out:
-        shown += (
-            f"\nnote: each epoch leaves out {counted(left_out, 'sample')}, too few for "
+        shown.append(
+            f"note: each epoch leaves out {counted(left_out, 'sample')}, too few for "
             f"{counted(pipeline.microbatches, 'micro-batch')}, but not always the same"
         )
-    return shown + _idle_note(config, samples.training, model)
+    idle_note = _idle_note(config, samples.training, model)
+    if idle_note:
+        shown.append(idle_note)
+    return shown
 
 
 def _tensor_text(config: Config) -> str:
@@ -207,7 +221,7 @@ def _idle_note(config: Config, samples: Samples, model: Model) -> str:
     else:
         remedy = "raise --train.batch, or lower --pipeline.microbatch-tokens"
     return (
-        f"\nnote: with {counted(len(tokens), 'micro-batch')} in a step, the stages are idle for "
+        f"note: with {counted(len(tokens), 'micro-batch')} in a step, the stages are idle for "
         f"about {100 * (1 - busy):.0f} % of the time on any link; {remedy}"
     )
 

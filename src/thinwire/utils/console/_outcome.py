@@ -31,9 +31,8 @@ def expect(is_expected: bool) -> None:
 
 
 def note(line: str) -> None:
-    """Keep a line of stderr for the document, if it says why the command ends."""
-    if line.startswith(("error: ", "stopped")):
-        _STATE.error = line.removeprefix("error: ")
+    """Keep the line that says why the command ends; the document's key replaces its label."""
+    _STATE.error = line.removeprefix("error: ")
 
 
 def print_result(document: object) -> None:

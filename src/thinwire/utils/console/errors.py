@@ -17,5 +17,25 @@ class ConfigError(ValueError):
         super().__init__(line)
 
 
+class DoesNotFitError(ConfigError):
+    """Raised before a run begins, if its memory is known not to suffice.
+
+    Attributes:
+        cause: The message without the ``advice`` that follows it.
+    """
+
+    def __init__(self, cause: str, advice: str = "") -> None:
+        super().__init__(f"{cause}; {advice}" if advice else cause)
+        self.cause = printable(cause)
+
+
+class RunCompleteError(ConfigError):
+    """Raised for resuming a run that has no steps left, so that the same command can't succeed."""
+
+
+class UnknownOptionError(ConfigError):
+    """Raised for an option that a command does not have, unless it is a misspelled setting."""
+
+
 class _NoSpace(ConfigError):
     """Raised when the disk has no room for an export."""

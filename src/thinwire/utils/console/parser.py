@@ -9,9 +9,9 @@ import textwrap
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
-from thinwire.utils.console.errors import ConfigError
+from thinwire.utils.console.errors import ConfigError, UnknownOptionError
 from thinwire.utils.console.suggestions import meant
-from thinwire.utils.spec import nearest
+from thinwire.utils.spec import find_closest, nearest
 
 _WIDTH, _LINES = 80, 60  # of --help
 _COLUMN = 26  # at which the help of an option begins
@@ -45,7 +45,7 @@ class Parser(argparse.ArgumentParser):
             raise
         self._check_options(arguments)
         if unknown and unknown[0].startswith("-"):
-            raise ConfigError(self.unknown_option(unknown[0].partition("=")[0]))
+            raise self.unknown_option(unknown[0].partition("=")[0])
         if unknown:
             raise ConfigError(f"unexpected argument '{unknown[0]}'; {self._usage()}")
         return options
@@ -53,31 +53,36 @@ class Parser(argparse.ArgumentParser):
     def _check_options(self, arguments: Sequence[str]) -> None:
         for word in itertools.takewhile("--".__ne__, arguments):
             if (found := _OPTION.match(word)) and found[0] not in self._option_string_actions:
-                raise ConfigError(self.unknown_option(found[0]))
+                raise self.unknown_option(found[0])
 
-    def unknown_option(self, option: str) -> str:
-        """Return the message for an option that this command does not have."""
+    def unknown_option(self, option: str) -> ConfigError:
+        """Return the error for an option that this command does not have."""
         flags = [flag for flag in self._option_string_actions if flag.startswith("--")]
         if found := meant(option, flags):
-            return f"unknown option {option}; did you mean {' or '.join(map(repr, found))}?"
+            return UnknownOptionError(
+                f"unknown option {option}; did you mean {' or '.join(map(repr, found))}?"
+            )
         if self.is_needless(option):
-            return f"unknown option {option}; it has no counterpart here, so leave it out"
+            return UnknownOptionError(
+                f"unknown option {option}; it has no counterpart here, so leave it out"
+            )
         section, dot, field = option[2:].rpartition(".")
         names = [flag[2:].rpartition(".") for flag in flags if "." in flag]
         if not (dot and names):
-            return f"unknown option {option}{self._known(flags)}"
+            return UnknownOptionError(f"unknown option {option}{self._known(flags)}")
         if fields := [last for first, _, last in names if first == section]:
-            return f"unknown field '{field}' in {option}{self._nearest(field, fields)}"
+            return ConfigError(f"unknown field '{field}' in {option}{self._nearest(field, fields)}")
         sections = {first for first, _, _ in names}
-        return f"unknown section '{section}' in {option}{self._nearest(section, [*sections])}"
+        return ConfigError(
+            f"unknown section '{section}' in {option}{self._nearest(section, [*sections])}"
+        )
 
     def is_needless(self, option: str) -> bool:
         """Return whether an unknown option is another tool's, and can be left out."""
         return False
 
     def _nearest(self, word: str, names: Sequence[str]) -> str:
-        close = nearest(word, names)
-        return close if close.endswith("?") else self._known(names)
+        return nearest(word, names) if find_closest(word, names) else self._known(names)
 
     def _known(self, names: Sequence[str]) -> str:
         if len(names) > _LISTED:

@@ -18,6 +18,16 @@ class _Detail(str):
     __slots__ = ()
 
 
+def find_details(lines: Sequence[str]) -> list[int]:
+    """Return the indices of the lines that are details, since JSON does not keep that mark."""
+    return [index for index, line in enumerate(lines) if isinstance(line, _Detail)]
+
+
+def mark_details(lines: Sequence[str], indices: Sequence[int]) -> tuple[str, ...]:
+    """Return the lines with the marks that ``find_details`` has found."""
+    return tuple(_Detail(line) if index in indices else line for index, line in enumerate(lines))
+
+
 def typed(value: Any) -> str:
     """Format a setting's value as it is typed on the command line: ``true``, ``none``."""
     return str(value).lower() if isinstance(value, bool | None) else str(value)
