@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from thinwire.tasks._microbatches import Microbatching
 from thinwire.tasks.pretrained.samples import Samples
 from thinwire.tasks.pretrained.tokens import joined
 from thinwire.train.evaluation import evaluate
@@ -25,8 +26,9 @@ def scored(*inputs, target, **options):
 
 def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     """Return the run of one replica. ``others`` are the sums that the other replicas report."""
-    run = Mock(slices=None, _arranged=lambda batch, samples: (batch, None))
-    run.config.configure_mock(shares=shares, microbatches_of=lambda shard: 2, _has_own_widths=False)
+    microbatching = Microbatching(shares[shard], sum(shares), 2, None, 1, 1, has_own_widths=False)
+    run = Mock(slices=None, microbatching=microbatching)
+    run.config.shares = shares
     run.config.data.own = own
     run.config.parallel.is_tolerant = is_tolerant
     run.place.shard = shard

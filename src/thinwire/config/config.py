@@ -793,10 +793,6 @@ class Config:
         # A run may be resumed or evaluated on other processes than the numbers were meant for.
         return counts[rank] if len(counts) == self.processes else min(counts)
 
-    def rows_of(self, replica: int) -> int:
-        """Return the samples of a replica's largest micro-batch."""
-        return -(-self.shares[replica] // self.microbatches_of(replica))
-
     @property
     def microbatch_rows(self) -> int:
         """The samples of the largest micro-batch."""

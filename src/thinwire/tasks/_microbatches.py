@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -32,26 +32,139 @@ _FIRST_SHARE = 4  # The micro-batches that fill a pipeline may have this fractio
 _LEAST_SAVING = 0.1  # of the positions of a step, from which prefixes are shared
 
 
-class Rule(NamedTuple):
-    """How the samples of a step are grouped into micro-batches.
+class Sharing(NamedTuple):
+    """The prefixes that a run shares, and the share of the positions that this saves."""
+
+    prefixes: frozenset[Prefix] = frozenset()
+    saving: float = 0.0
+
+    def __str__(self) -> str:
+        shared = f"{max(map(len, self.prefixes)):,} shared tokens"
+        if len(self.prefixes) > 1:
+            shared = f"up to {shared}"
+        return f"{shared} run once a micro-batch, {100 * self.saving:.0f} % less work"
+
+
+class Microbatching(NamedTuple):
+    """How a replica divides its samples of a step into micro-batches.
 
     Attributes:
+        share: The replica's samples in a step, and ``batch`` those of all replicas.
         number: The number of micro-batches, unless they are made by ``tokens``.
         tokens: The positions up to which samples share a micro-batch, beside their prefix.
+        ranks: The processes of the replica's pipeline, and ``stages`` its stages.
         packs: Whether the model computes no padding, however unlike the rows are.
-        is_pipeline: Whether there are several stages, which wait while they fill and drain.
+        has_own_widths: Whether each micro-batch is only as wide as its longest text.
+        declared_rows: The rows of a micro-batch with which the stages are declared.
+        padded_rows: The size to which each batch is padded, if some edges are left to torch.
     """
 
+    share: int
+    batch: int
     number: int
     tokens: int | None
-    packs: bool
-    is_pipeline: bool
+    ranks: int
+    stages: int
+    packs: bool = False
+    has_own_widths: bool = True
+    declared_rows: int = 1
+    padded_rows: int | None = None
+    sharing: Sharing = Sharing()
 
     @classmethod
-    def of(cls, config: Config, model: Model, replica: int = 0) -> Rule:
-        """Return the rule of a replica in a run."""
-        count = config.microbatches_of(replica)
-        return cls(count, config.pipeline.microbatch_tokens, model._packs, config.num_stages > 1)
+    def from_config(
+        cls,
+        config: Config,
+        model: Model | None = None,
+        replica: int | None = None,
+        training: Samples | None = None,
+    ) -> Microbatching:
+        """Return the micro-batching of a replica, by default of the one with the most samples.
+
+        Only grouping samples needs the ``model``, and sharing prefixes also the ``training`` data.
+        """
+        if replica is None:
+            replica = config.shares.index(config.replica_batch)
+        pipeline = config.pipeline
+        sharing = Sharing()
+        if training is not None and model is not None and model._shares_prefixes:
+            # The largest replica decides, so that all share the same prefixes.
+            extent = extent_of(config, training, model)
+            saving = cls.from_config(config, model).estimate_saving(extent)
+            if saving:
+                sharing = Sharing(frozenset(filter(None, extent.prefixes)), saving)
+        return cls(
+            share=config.shares[replica],
+            batch=config.train.batch,
+            number=config.microbatches_of(replica),
+            tokens=pipeline.microbatch_tokens,
+            ranks=config.ranks,
+            stages=config.num_stages,
+            packs=model is not None and model._packs,
+            has_own_widths=config._has_own_widths,
+            declared_rows=1 if pipeline.microbatch_tokens else config.microbatch_rows,
+            padded_rows=config.microbatch_rows * pipeline.microbatches if config._pads else None,
+            sharing=sharing,
+        )
+
+    @property
+    def least_samples(self) -> int:
+        """The fewest samples that a batch must have, since even micro-batches can't be empty."""
+        return 1 if self.has_own_widths else self.number
+
+    @property
+    def most_samples(self) -> int:
+        """The most samples that the replica may get of a step."""
+        if self.tokens is None:  # More samples would make micro-batches larger.
+            return self.share
+        return min(2 * self.share, self.batch)
+
+    @property
+    def most_microbatches(self) -> int:
+        """The most micro-batches of a step. By tokens, each sample may need its own."""
+        return self.number if self.tokens is None else self.most_samples
+
+    def count_slots(self, filled: int) -> int:
+        """Return the micro-batches of a schedule that has room for ``filled`` ones."""
+        return self.number if self.tokens is None else slots(filled, self.ranks, self.stages)
+
+    @property
+    def declared_microbatches(self) -> int:
+        """The micro-batches of the replica's schedule."""
+        return self.count_slots(self.most_microbatches)
+
+    def split_batch(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
+        """Return a batch of ``samples`` as it enters the pipeline, and its ``microbatch_shapes``.
+
+        Its rows are in the order of the micro-batches, each of which holds a prefix only once.
+        """
+        if self.padded_rows is not None:  # torch's edges take one shape only, that of a full batch.
+            return samples.filled(batch, self.padded_rows), None
+        if not self.has_own_widths:
+            return batch, None
+        if self.sharing.prefixes:
+            return self._split_with_prefixes(batch)
+        sizes = sizes_of(batch)
+        groups = self.groups(sizes)
+        shapes = []
+        for rows in groups:
+            by_input = zip(*(sizes[row] for row in rows), strict=True)
+            shapes.append((len(rows), *map(max, by_input)))
+        order = torch.tensor([*itertools.chain(*groups)])
+        tensors = {name: x[order] for name, x in vars(batch).items() if x is not None}
+        return dataclasses.replace(batch, **tensors), shapes
+
+    def _split_with_prefixes(self, batch: Batch) -> tuple[Batch, list[Shape]]:
+        prefixes = _prefixes.longest_prefixes(_prefixes.beginnings(batch), self.sharing.prefixes)
+        groups = self.groups(sizes_of(batch), prefixes)
+        shared = [_prefix_of(rows, prefixes) for rows in groups]
+        batch, counts = _prefixes.split_off(batch, groups, shared)
+        assert batch.lengths is not None
+        parts = batch.lengths.split([n + len(rows) for n, rows in zip(counts, groups, strict=True)])
+        return batch, [
+            _SharedShape(len(lengths), int(lengths.max()), prefix_rows)
+            for lengths, prefix_rows in zip(parts, counts, strict=True)
+        ]
 
     def groups(self, sizes: Sequence[Size], prefixes: Sequence[Prefix] = ()) -> list[list[int]]:
         """Return the rows of each micro-batch, with the shortest ones first and last.
@@ -79,7 +192,7 @@ class Rule(NamedTuple):
         before = 0  # the tokens of the groups that are complete
         for row in ascending:
             limit = tokens
-            if self.is_pipeline:
+            if self.stages > 1:
                 # Half of the earlier groups run before this one, and keep the next stage busy
                 # meanwhile. The other half does the same at the end of the step. A group much
                 # smaller than its prefix would cost another copy of that, and be no faster.
@@ -104,21 +217,21 @@ class Rule(NamedTuple):
             len(group) * max(lengths) <= _MOST_POSITIONS * sum(lengths) for lengths in by_input
         )
 
-    def typical(self, extent: Extent, samples: int) -> list[int]:
-        """Return the tokens of each micro-batch in a typical step of so many samples."""
+    def estimate_step_tokens(self, extent: Extent) -> list[int]:
+        """Return the tokens of each micro-batch in a typical step."""
         known = extent.lengths or (extent.usual or 1,)
-        spread = [(2 * k + 1) * len(known) // (2 * samples) for k in range(samples)]
+        spread = [(2 * k + 1) * len(known) // (2 * self.share) for k in range(self.share)]
         mixed = [*itertools.chain(*(spread[k :: self.number] for k in range(self.number)))]
-        shares = self.saving(extent, samples) > 0
+        shares = self.estimate_saving(extent) > 0
         prefixes = [extent.prefixes[k] if shares else () for k in mixed]
         return self._step([known[k] for k in mixed], prefixes)
 
-    def saving(self, extent: Extent, samples: int) -> float:
+    def estimate_saving(self, extent: Extent) -> float:
         """Return the share of the positions that shared prefixes save; 0 if it is too small."""
         if not extent.prefixes:
             return 0.0
         computed = 0
-        for part in epoch_order(len(extent.lengths), 0, 0).split(samples):
+        for part in epoch_order(len(extent.lengths), 0, 0).split(self.share):
             step = part.tolist()
             lengths = [extent.lengths[k] for k in step]
             computed += sum(self._step(lengths, [extent.prefixes[k] for k in step]))
@@ -128,6 +241,27 @@ class Rule(NamedTuple):
     def _step(self, lengths: Sequence[int], prefixes: Sequence[Prefix]) -> list[int]:
         sizes = [(length,) for length in lengths]
         return [_positions(rows, sizes, prefixes) for rows in self.groups(sizes, prefixes)]
+
+    def bound_rows(self, extent: Extent, held: int, available: int | None = None) -> list[float]:
+        """Return upper bounds for the ``held`` largest micro-batches of any step.
+
+        They count rows of the longest sample. A step has at most the ``available`` samples.
+        """
+        samples = min(self.most_samples, available or self.batch)
+        rows = min(samples, -(-self.share // self.number))
+        if not extent.longest:
+            return [rows] * held
+        known = [min(length, extent.longest) / extent.longest for length in extent.largest] or [1.0]
+        lengths = known + known[-1:] * max(samples, held * rows)
+        if self.tokens is None:
+            return [rows * lengths[number * rows] for number in range(held)]
+        tokens = self.tokens + extent._longest_prefix
+        sizes: list[float] = []
+        left = sum(lengths[:samples])
+        while len(sizes) < held and left > 1e-9:
+            sizes.append(min(left, max(tokens / extent.longest, lengths[len(sizes)])))
+            left -= sizes[-1]
+        return sizes
 
 
 def _prefix_of(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
@@ -151,38 +285,6 @@ def sizes_of(batch: Batch) -> list[Size]:
     return list(zip(*columns, strict=True))
 
 
-def arranged(
-    batch: Batch, rule: Rule, prefixes: Collection[Prefix] = ()
-) -> tuple[Batch, list[Shape]]:
-    """Return a batch with its rows in the order of its micro-batches, and their shapes.
-
-    A micro-batch whose samples begin with one of the ``prefixes`` holds that only once.
-    """
-    if prefixes:
-        return _sharing(batch, rule, prefixes)
-    sizes = sizes_of(batch)
-    groups = rule.groups(sizes)
-    shapes = []
-    for rows in groups:
-        by_input = zip(*(sizes[row] for row in rows), strict=True)
-        shapes.append((len(rows), *map(max, by_input)))
-    order = torch.tensor([*itertools.chain(*groups)])
-    tensors = {name: x[order] for name, x in vars(batch).items() if x is not None}
-    return dataclasses.replace(batch, **tensors), shapes
-
-
-def _sharing(batch: Batch, rule: Rule, known: Collection[Prefix]) -> tuple[Batch, list[Shape]]:
-    prefixes = _prefixes.longest_prefixes(_prefixes.beginnings(batch), known)
-    groups = rule.groups(sizes_of(batch), prefixes)
-    batch, counts = _prefixes.split_off(batch, groups, [_prefix_of(x, prefixes) for x in groups])
-    assert batch.lengths is not None
-    parts = batch.lengths.split([n + len(rows) for n, rows in zip(counts, groups, strict=True)])
-    return batch, [
-        _SharedShape(len(lengths), int(lengths.max()), prefix_rows)
-        for lengths, prefix_rows in zip(parts, counts, strict=True)
-    ]
-
-
 def filler(samples: Samples) -> Batch:
     """Return a batch without a target, for a replica that gets none of an epoch's last samples."""
     batch = samples.batch(torch.tensor([0]))
@@ -196,21 +298,13 @@ def filler(samples: Samples) -> Batch:
     )
 
 
-def most_samples(config: Config, replica: int) -> int:
-    """Return the most samples that a replica may get of a step."""
-    share = config.shares[replica]
-    if config.pipeline.microbatch_tokens is None:  # More samples would make micro-batches larger.
-        return share
-    return min(2 * share, config.train.batch)
-
-
 def divided(config: Config, samples: Samples, numbers: Tensor) -> list[Tensor]:
     """Divide the samples of a step among the replicas, with tokens in proportion to their shares.
 
     Each sample, from the longest on, goes to the replica that would be done with it first.
     """
     shares = config.shares
-    limits = [most_samples(config, replica) for replica in range(len(shares))]
+    limits = [Microbatching.from_config(config, replica=k).most_samples for k in range(len(shares))]
     tokens = [sum(size) for size in sizes_of(samples.batch(numbers))]
     loads = [0] * len(shares)
     taken: list[list[int]] = [[] for _ in shares]
@@ -228,14 +322,6 @@ def divided(config: Config, samples: Samples, numbers: Tensor) -> list[Tensor]:
 def slots(count: int, ranks: int, stages: int) -> int:
     """Return a number of micro-batches, at least ``count``, that every schedule can run."""
     return -(-max(count, stages) // ranks) * ranks
-
-
-def declared(config: Config, replica: int) -> tuple[int, int]:
-    """Return the micro-batches of a replica's schedule, and the rows that each is declared with."""
-    if config.pipeline.microbatch_tokens is None:
-        return config.microbatches_of(replica), config.microbatch_rows
-    # Each sample may need its own.
-    return slots(most_samples(config, replica), config.ranks, config.num_stages), 1
 
 
 def extent_of(config: Config, samples: Samples, model: Model | None = None) -> Extent:
@@ -269,43 +355,14 @@ def extent_of(config: Config, samples: Samples, model: Model | None = None) -> E
     )
 
 
-def typical_step(config: Config, model: Model, samples: Samples) -> list[int]:
-    """Return the tokens of each micro-batch in a typical step of the largest replica."""
-    replica = config.shares.index(config.replica_batch)
-    extent = extent_of(config, samples, model)
-    return Rule.of(config, model, replica).typical(extent, config.replica_batch)
-
-
-class Sharing(NamedTuple):
-    """The prefixes that a run shares, and the share of the positions that this saves."""
-
-    prefixes: frozenset[Prefix] = frozenset()
-    saving: float = 0.0
-
-    @classmethod
-    def of(cls, config: Config, model: Model, samples: Samples) -> Sharing:
-        """Return the choice for a run that trains on these samples."""
-        if not model._shares_prefixes:
-            return cls()
-        extent = extent_of(config, samples, model)
-        rule = Rule.of(config, model, config.shares.index(config.replica_batch))
-        saving = rule.saving(extent, config.replica_batch)
-        return cls(frozenset(filter(None, extent.prefixes)), saving) if saving else cls()
-
-    def __str__(self) -> str:
-        shared = f"{max(map(len, self.prefixes)):,} shared tokens"
-        if len(self.prefixes) > 1:
-            shared = f"up to {shared}"
-        return f"{shared} run once a micro-batch, {100 * self.saving:.0f} % less work"
-
-
 def typical(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:
     """Return settings and a model whose equal micro-batches stand for those of a typical step."""
-    if config.pipeline.microbatch_tokens is not None:
-        count = len(Rule.of(config, model).typical(extent, config.replica_batch))
+    microbatching = Microbatching.from_config(config, model)
+    if microbatching.tokens is not None:
+        count = len(microbatching.estimate_step_tokens(extent))
         # Whole samples are timed, so the number must suit them and the schedule.
         rows = max(1, config.replica_batch // count)
-        count = slots(-(-config.replica_batch // rows), config.ranks, config.num_stages)
+        count = microbatching.count_slots(-(-config.replica_batch // rows))
         pipeline = dataclasses.replace(config.pipeline, microbatches=count)
         config = dataclasses.replace(config.draft(), pipeline=pipeline)
     return config, model.shortened(extent.usual)

@@ -92,8 +92,8 @@ def _show_opening(run: Run, screen: Console, is_resumed: bool) -> None:
     """Print the overview of a run. A new run that is too short also gets a warning."""
     config = run.config
     logged = opening(config, run.data, run.samples, run.model, run.steps)
-    if run._sharing.prefixes:
-        logged.append(_Detail(f"prefix: {run._sharing}"))
+    if run.microbatching.sharing.prefixes:
+        logged.append(_Detail(f"prefix: {run.microbatching.sharing}"))
     if _is_calm(screen):
         show_choices(screen, run, logged)
     else:

@@ -8,10 +8,9 @@ from collections.abc import Sequence
 import torch
 
 from thinwire.config.config import Config
-from thinwire.planning.estimate._activations import largest_rows
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure.compute import stage_seconds
-from thinwire.tasks._microbatches import extent_of, most_samples
+from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples, Split
 from thinwire.tasks.stage import BuiltInStage
@@ -46,9 +45,8 @@ def _pass(
     config: Config, model: Model, stage: BuiltInStage, samples: Samples, place: RankPlace
 ) -> None:
     extent = extent_of(config, samples, model)
-    count = min(len(samples), most_samples(config, place.shard))
-    rows = min(count, config.rows_of(place.shard))
-    (size,) = largest_rows(extent, config.pipeline.microbatch_tokens, rows, count, held=1)
+    microbatching = Microbatching.from_config(config, model, place.shard)
+    (size,) = microbatching.bound_rows(extent, held=1, available=len(samples))
     # The size counts rows of the longest sample, and is spread over whole rows.
     rows = math.ceil(size)
     width = max(1, round(size * extent.longest) // rows)

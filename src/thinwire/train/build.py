@@ -26,14 +26,7 @@ from thinwire.optim.registry import OptimizerSpec
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import sampler_of
-from thinwire.tasks._microbatches import (
-    Rule,
-    Shape,
-    Sharing,
-    arranged,
-    declared,
-    divided,
-)
+from thinwire.tasks._microbatches import Microbatching, divided
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
 from thinwire.tasks.registry import task_of
@@ -76,6 +69,7 @@ class Run:
     data: Data
     samples: Split
     model: Model
+    microbatching: Microbatching
     stages: list[BuiltInStage]
     pipeline: tw.Pipeline
     optimizer: torch.optim.Optimizer
@@ -143,7 +137,7 @@ class Run:
             return False
         # A link that caches samples needs to see the same ones again.
         stays = parallel.shards == "fixed" and self.pipeline._schemes.needs_keys
-        return config._has_own_widths and not stays
+        return self.microbatching.has_own_widths and not stays
 
     @property
     def steps_per_epoch(self) -> int:
@@ -184,27 +178,6 @@ class Run:
         round_steps = self.config.parallel.sync_every or 1
         ends_round = step % round_steps == 0
         return ends_round and step // interval > (step - round_steps) // interval
-
-    def sized(self, batch: Batch, samples: Samples) -> Batch:
-        """Return ``batch``, padded to its full size if some edges are left to torch.
-
-        Those edges take one shape only, that of a full batch in equal micro-batches.
-        """
-        if not self.config._pads:
-            return batch
-        parts = self.config.pipeline.microbatches
-        return samples.filled(batch, self.config.microbatch_rows * parts)
-
-    def _arranged(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
-        """Return ``batch`` as it goes into the pipeline, and its ``microbatch_shapes``."""
-        if not self.config._has_own_widths:
-            return self.sized(batch, samples), None
-        rule = Rule.of(self.config, self.model, self.place.shard)
-        return arranged(batch, rule, self._sharing.prefixes)
-
-    @functools.cached_property
-    def _sharing(self) -> Sharing:
-        return Sharing.of(self.config, self.model, self.samples.training)
 
     def context_of(self, batch: Batch) -> dict[str, Tensor] | None:
         """Return the tensors from which both ends of a link predict ``batch``, if any does."""
@@ -295,6 +268,7 @@ def build(
     samples = task.split(config, data)
     model = task.model(config, data)
     _check_samples(config, data, samples)
+    microbatching = Microbatching.from_config(config, model, place.shard, samples.training)
     count = len(samples.training)
     variants = samples.training.variants
     sampler = sampler_of(config, task, samples.training)
@@ -328,7 +302,7 @@ def build(
     )
     replicas = Replicas(config, model.named_tensors(stages), among, optimizer, groups, place.shard)
     pipeline = build_pipeline(
-        config, place, task, model, stages, transport, kept, replicas, groups, slices
+        config, place, task, model, microbatching, stages, transport, kept, replicas, groups, slices
     )
     if not optim.optimizer(config.train.optimizer).takes_closures:  # They can't skip a pass.
         pipeline._drop_bad_steps()
@@ -347,6 +321,7 @@ def build(
         data=data,
         samples=samples,
         model=model,
+        microbatching=microbatching,
         stages=stages,
         pipeline=pipeline,
         optimizer=optimizer,
@@ -420,6 +395,7 @@ def build_pipeline(
     place: RankPlace,
     task: Task,
     model: Model,
+    microbatching: Microbatching,
     stages: list[BuiltInStage],
     transport: tw.Transport,
     references: tw.Storage,
@@ -428,7 +404,7 @@ def build_pipeline(
     slices: Slices | None = None,
 ) -> tw.Pipeline:
     """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
-    count, rows = declared(config, place.shard)
+    rows = microbatching.declared_rows
     wrapped = []
     edge_groups = fast_edges.groups(config, place.pipeline_ranks, place.device)
     for stage in stages:
@@ -448,7 +424,7 @@ def build_pipeline(
     schedule = tw.build_schedule(
         config.pipeline.schedule,
         wrapped,
-        count,
+        microbatching.declared_microbatches,
         task.loss(model),
         config.pipeline.ahead,
     )

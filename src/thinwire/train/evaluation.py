@@ -42,13 +42,13 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     sizes = config.shares
     before = sum(sizes[:shard]) if is_divided else 0
     after = sum(sizes[shard + 1 :]) if is_divided else 0
-    least = 1 if config._has_own_widths else config.microbatches_of(shard)
+    least = run.microbatching.least_samples
     batches = evaluation_batches(samples, sizes[shard], least, before, after)
 
     # The loss and its targets. Labelled samples add the correct ones, and the counts for F1.
     sums: list[float] = [0.0, 0]
     for batch in tracked("validating", batches, len(samples) / (before + sizes[shard] + after)):
-        part, shapes = run._arranged(batch, samples)
+        part, shapes = run.microbatching.split_batch(batch, samples)
         result = run.pipeline.eval(
             *part.entering(),
             target=part.target,

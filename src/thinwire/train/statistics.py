@@ -58,7 +58,7 @@ def estimate(run: Run, codec: bool, samples: int) -> None:
         count = 0
         while count < min(samples, len(training)):
             epoch, numbers, _ = next(upcoming)
-            part, shapes = run._arranged(training.batch(numbers, epoch), training)
+            part, shapes = run.microbatching.split_batch(training.batch(numbers, epoch), training)
             run.pipeline.eval(
                 *part.entering(),
                 target=part.target,

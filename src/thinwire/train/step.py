@@ -77,7 +77,7 @@ def _batch_of(run: Run, part: ReplicaBatch) -> tuple[Batch, list[Shape] | None]:
     """Return a step's batch as it goes into the pipeline, and its ``microbatch_shapes``."""
     training = run.samples.training
     batch = training.batch(part.numbers, part.epoch) if len(part.numbers) else filler(training)
-    return run._arranged(batch, training)
+    return run.microbatching.split_batch(batch, training)
 
 
 def _loss_of(run: Run, step: int) -> float:
@@ -111,7 +111,8 @@ def _passes(
     next_sample_ids = None
     if following is not None:
         next_sample_ids = training.ids(following.numbers, following.epoch)
-        if run._sharing.prefixes and run.pipeline._schemes.needs_keys:  # Prefixes have ids too.
+        # Prefixes have ids too.
+        if run.microbatching.sharing.prefixes and run.pipeline._schemes.needs_keys:
             next_sample_ids = _batch_of(run, following)[0].sample_ids
     return run.pipeline.step(
         *samples.entering(),

@@ -16,10 +16,9 @@ from tests.train.pretrained.test_seq2seq import model as seq2seq_model
 from thinwire.cli.train import read_train
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import ConfigError
-from thinwire.planning.estimate._activations import largest_rows
 from thinwire.planning.resolve.choosing import sampler_of
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks._microbatches import Rule, divided
+from thinwire.tasks._microbatches import Microbatching, divided
 from thinwire.tasks.batches import BatchSampler, Extent
 from thinwire.tasks.pretrained.samples import Samples
 from thinwire.tasks.pretrained.tokens import joined
@@ -93,13 +92,17 @@ def assert_trains_like_transformers(folder, words, steps):
         assert record["grad_norm"] == pytest.approx(norm.item(), rel=1e-4)
 
 
+def microbatching(number, tokens, packs=True, stages=2, batch=16):
+    return Microbatching(batch, batch, number, tokens, stages, stages, packs)
+
+
 @pytest.mark.parametrize("packs", [False, True])
-@pytest.mark.parametrize("is_pipeline", [False, True])
-def test_groups_have_each_sample_once_within_their_limits(packs, is_pipeline):
+@pytest.mark.parametrize("stages", [1, 2])
+def test_groups_have_each_sample_once_within_their_limits(packs, stages):
     for seed in range(30):
         sizes = [*zip(drawn(seed), drawn(-seed - 1), strict=True)]
         sizes = sizes if seed % 2 else [size[:1] for size in sizes]
-        groups = Rule(8, 512, packs, is_pipeline).groups(sizes)
+        groups = microbatching(8, 512, packs, stages).groups(sizes)
         assert sorted(row for rows in groups for row in rows) == [*range(16)]
         for rows in groups:
             by_input = [*zip(*(sizes[row] for row in rows), strict=True)]
@@ -111,14 +114,14 @@ def test_groups_have_each_sample_once_within_their_limits(packs, is_pipeline):
 
 def test_a_pipeline_fills_with_small_micro_batches_and_one_stage_needs_none():
     sizes = [(64,)] * 16
-    assert [*map(len, Rule(8, 512, True, False).groups(sizes))] == [8, 8]
-    assert [*map(len, Rule(8, 512, True, True).groups(sizes))] == [2, 2, 3, 4, 3, 2]
+    assert [*map(len, microbatching(8, 512, stages=1).groups(sizes))] == [8, 8]
+    assert [*map(len, microbatching(8, 512, stages=2).groups(sizes))] == [2, 2, 3, 4, 3, 2]
 
 
 @pytest.mark.parametrize("packs", [False, True])
 @pytest.mark.parametrize(("count", "rows"), [(3, [5, 5, 6]), (16, [1] * 16), (20, [1] * 16)])
 def test_a_given_number_of_micro_batches_divides_the_samples_evenly(packs, count, rows):
-    groups = Rule(count, None, packs, True).groups([(length,) for length in drawn(0)])
+    groups = microbatching(count, None, packs).groups([(length,) for length in drawn(0)])
     assert sorted(map(len, groups)) == rows
 
 
@@ -126,17 +129,19 @@ def test_a_given_number_of_micro_batches_divides_the_samples_evenly(packs, count
 def test_no_step_holds_more_tokens_than_the_estimate_counts(count, tokens):
     data = drawn(0, 40)
     extent = Extent(max(data), largest=tuple(sorted(data, reverse=True)))
-    bound = sum(largest_rows(extent, tokens, 16 // count, 16, 3)) * max(data)
+    bound = sum(microbatching(count, tokens).bound_rows(extent, 3)) * max(data)
     for seed in range(50):
         lengths = random.Random(seed).sample(data, 16)
-        groups = Rule(count, tokens, True, True).groups([(length,) for length in lengths])
+        groups = microbatching(count, tokens).groups([(length,) for length in lengths])
         held = sorted(sum(lengths[row] for row in rows) for rows in groups)[-3:]
         assert sum(held) <= bound + 1e-6
 
 
 @pytest.mark.parametrize(("shares", "part"), [("8,8", 1 / 2), ("12,4", 3 / 4)])
 def test_replicas_get_tokens_in_proportion_to_their_shares(shares, part):
-    config = by_name.build(TEXTS | {"parallel.data": 2, "parallel.shares": shares})
+    config = by_name.build(
+        TEXTS | {"parallel.data": 2, "parallel.shares": shares, "pipeline.stages": 1}
+    )
     for seed in range(10):
         lengths = torch.tensor(drawn(seed))
         samples = Samples(joined([[5] * n for n in lengths]), 1024, 0, apart=True)

@@ -12,9 +12,8 @@ from tests.train import one_process
 from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
 from thinwire.cli.train import read_train
 from thinwire.config import resumed_settings
-from thinwire.planning.estimate._activations import largest_rows
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks._microbatches import Rule, Sharing, arranged
+from thinwire.tasks._microbatches import Microbatching, Sharing
 from thinwire.tasks._prefixes import common_prefixes, longest_prefixes
 from thinwire.tasks.batches import IGNORED, Batch, Extent
 from thinwire.tasks.registry import task_of
@@ -151,7 +150,8 @@ def test_the_prompts_of_a_file_are_found(option, prompts, found, tmp_path):
     config = resolve(read_train([*options(tmp_path), option])[0])
     task = task_of(config)
     data = task.load(config)
-    sharing = Sharing.of(config, task.model(config, data), task.split(config, data).training)
+    training = task.split(config, data).training
+    sharing = Microbatching.from_config(config, task.model(config, data), 0, training).sharing
     assert sorted(map(len, sharing.prefixes)) == found  # The template adds one token.
 
 
@@ -170,11 +170,16 @@ def test_longrope_shares_only_if_no_chat_can_switch_its_frequencies(original, tm
     assert_is_the_step_of_transformers(tmp_path, chats)
 
 
+def by_tokens(tokens, batch, prefixes=()):
+    sharing = Sharing(frozenset(prefixes))
+    return Microbatching(batch, batch, 4, tokens, ranks=2, stages=2, packs=True, sharing=sharing)
+
+
 @pytest.mark.parametrize("batch", [4, 8, 16])
 def test_a_prompt_of_400_tokens_halves_chats_of_uneven_lengths_at_any_batch(batch):
     lengths = tuple(400 + 20 + 160 * k // 255 for k in range(256))
     extent = Extent(600, lengths=lengths, prefixes=((1,) * 400,) * 256)
-    assert Rule(4, 512, True, True).saving(extent, batch) > 0.5
+    assert by_tokens(512, batch).estimate_saving(extent) > 0.5
 
 
 def test_prefixes_that_begin_alike_give_their_rows_different_ids():
@@ -182,7 +187,7 @@ def test_prefixes_that_begin_alike_give_their_rows_different_ids():
     inputs = torch.tensor([[*prefixes[k % 2], *[10 + k] * 100] for k in range(8)])
     target = inputs.masked_fill(inputs < 10, IGNORED)
     batch = Batch(inputs, target, torch.arange(8), torch.full((8,), 500))
-    rows, _ = arranged(batch, Rule(4, 512, True, True), prefixes)
+    rows, _ = by_tokens(512, 8, prefixes).split_batch(batch, None)
     assert len(set(rows.sample_ids.tolist())) == len(rows.inputs) == 16
 
 
@@ -206,11 +211,11 @@ def test_the_rows_of_a_step_give_back_its_samples_within_the_estimated_memory(se
     inputs = torch.nn.utils.rnn.pad_sequence([*map(torch.tensor, texts)], batch_first=True)
     lengths = torch.tensor([*map(len, texts)])
     batch = Batch(inputs, inputs.masked_fill(inputs < 10, IGNORED), torch.arange(16), lengths)
-    rows, shapes = arranged(batch, Rule(8, 256, True, True), prefixes)
+    rows, shapes = by_tokens(256, 16, prefixes).split_batch(batch, None)
     assert len(set(rows.sample_ids.tolist())) == len(rows.inputs)
     assert (rows.target != IGNORED).sum() == (inputs >= 10).sum()
     extent = Extent(inputs.shape[1], prefixes=tuple(prefixes))
-    (most,) = largest_rows(extent, 256, 2, 16, held=1)
+    (most,) = by_tokens(256, 16).bound_rows(extent, held=1)
     found = {}
     parts = torch.arange(len(rows.inputs)).split([shape[0] for shape in shapes])
     for shape, part in zip(shapes, parts, strict=True):

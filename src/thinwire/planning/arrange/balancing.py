@@ -20,7 +20,7 @@ from thinwire.planning.estimate.work import Work
 from thinwire.planning.resolve.placement import V
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.planning.simulation import Compute
-from thinwire.tasks._microbatches import Rule, slots
+from thinwire.tasks._microbatches import Microbatching, slots
 from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.cuts import even, span
 
@@ -56,7 +56,7 @@ class Balancer:
         self._of_blocks = functools.cache(lambda load: [b.activations(load) for b in work.blocks])
         self._in_flight = functools.cache(self._stage_in_flight)
         self._typical = functools.cache(self._typical_step)
-        self._saving = functools.cache(lambda rule, samples: rule.saving(work.extent, samples))
+        self._saving = functools.cache(lambda batching: batching.estimate_saving(work.extent))
         self._sums = [_summed_times(site, len(work.blocks)) for site in self.sites]
 
     def compute(self, site: int, rows: float, blocks: range, recompute: float) -> Compute:
@@ -89,9 +89,9 @@ class Balancer:
         return Activations(sum(x.held for x in own), own[-1].boundary, max(x.passing for x in own))
 
     def _stage_in_flight(
-        self, load: Load, blocks: range, sizes: tuple[int | None, int, int, int], kept: int | None
+        self, load: Load, blocks: range, microbatching: Microbatching, held: int, kept: int | None
     ) -> tuple[Activations, int]:
-        rows = _activations.largest_rows(self.work.extent, *sizes)
+        rows = microbatching.bound_rows(self.work.extent, held)
         return _activations.in_flight(lambda one: self._activations(one, blocks), load, rows, kept)
 
     @staticmethod
@@ -107,13 +107,16 @@ class Balancer:
         needs = []
         for rank, site in enumerate(self.sites[k] for k in layout.order):
             replica, position = divmod(rank, layout.ranks)
-            count = candidate.microbatches_of(replica)
             stages = self.stages(candidate, position)
             spans = [span(candidate.stops, stage) for stage in stages]
-            samples = candidate.shares[replica]
-            rows = -(-samples // count)
-            if candidate.tokens is not None:  # as in ``most_samples``
-                count = samples = min(2 * samples, work.batch)
+            microbatching = Microbatching(
+                candidate.shares[replica],
+                work.batch,
+                candidate.microbatches_of(replica),
+                candidate.tokens,
+                layout.ranks,
+                len(candidate.stops),
+            )
             load = Load(
                 1,
                 work.extent.longest,
@@ -122,12 +125,13 @@ class Balancer:
                 is_on_cpu=site.device == "cpu",
                 math_attention=site.math_attention,
             )
-            shape = layout.ranks, len(candidate.stops), count
+            shape = layout.ranks, len(candidate.stops), microbatching.most_microbatches
             held = []
             for stage, blocks in zip(stages, spans, strict=True):
                 most = memory.held_at_once(candidate.schedule, candidate.ahead, stage, *shape)
-                sizes = candidate.tokens, rows, samples, most
-                held.append(self._in_flight(load, blocks, sizes, candidate._kept_tokens(rank)))
+                held.append(
+                    self._in_flight(load, blocks, microbatching, most, candidate._kept_tokens(rank))
+                )
             weights = sum(
                 self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans
             )
@@ -190,9 +194,9 @@ class Balancer:
         for shares, count, tokens in self._batches(layout):
             if has_fit and tokens is None and count > _MOST_MICROBATCHES:
                 return
-            rule = Rule(count, tokens, work.packs, layout.ranks > 1)
-            sizes = self._typical(rule, max(shares))
-            saving = self._saving(rule, max(shares))
+            microbatching = self._build_microbatching(layout, max(shares), count, tokens)
+            sizes = self._typical(microbatching)
+            saving = self._saving(microbatching)
             for schedule, stages, number in self._schedules(layout, count, tokens is not None):
                 depths: Sequence[int | None] = [None]
                 if schedule == AHEAD and stages == layout.ranks:
@@ -257,9 +261,17 @@ class Balancer:
             step //= 2
         return replace(candidate, kept=tuple(kept) if any(kept) else ())
 
-    def _typical_step(self, rule: Rule, samples: int) -> tuple[int, ...]:
+    def _build_microbatching(
+        self, layout: Layout, share: int, count: int, tokens: int | None
+    ) -> Microbatching:
+        # Before a schedule is chosen, it only matters whether there are several stages.
+        work = self.work
+        stages = layout.ranks
+        return Microbatching(share, work.batch, count, tokens, layout.ranks, stages, work.packs)
+
+    def _typical_step(self, microbatching: Microbatching) -> tuple[int, ...]:
         extent = self.work.extent
-        return tuple(rule.typical(extent, samples)) if extent.lengths else ()
+        return tuple(microbatching.estimate_step_tokens(extent)) if extent.lengths else ()
 
     def _batches(self, layout: Layout) -> Iterator[tuple[tuple[int, ...], int, int | None]]:
         """Yield the shares of the replicas, with the number and the tokens of micro-batches."""
@@ -272,7 +284,7 @@ class Balancer:
         seen = set()
         for tokens in [self.fixed.tokens] if self.fixed.tokens else self._tokens(layout):
             shares = self._shares(layout, 1, max(1, tokens / work.extent.usual))
-            sizes = self._typical(Rule(1, tokens, work.packs, layout.ranks > 1), max(shares))
+            sizes = self._typical(self._build_microbatching(layout, max(shares), 1, tokens))
             if (shares, sizes) not in seen:
                 seen.add((shares, sizes))
                 yield shares, len(sizes), tokens

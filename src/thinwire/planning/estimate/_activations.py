@@ -5,34 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from thinwire.tasks.base import Activations, Load
-from thinwire.tasks.batches import Extent
-
-
-def largest_rows(
-    extent: Extent, tokens: int | None, rows: int, samples: int, held: int
-) -> list[float]:
-    """Return upper bounds for the ``held`` largest micro-batches of any step.
-
-    Args:
-        extent: The size of the samples. The results count rows of its longest sample.
-        tokens: The tokens up to which samples share a micro-batch, if that decides their size.
-        rows: Otherwise, the samples in a micro-batch.
-        samples: The samples of a step.
-        held: The number of micro-batches that a stage holds at once.
-    """
-    if not extent.longest:
-        return [rows] * held
-    known = [min(length, extent.longest) / extent.longest for length in extent.largest] or [1.0]
-    lengths = known + known[-1:] * max(samples, held * rows)
-    if tokens is None:
-        return [rows * lengths[number * rows] for number in range(held)]
-    tokens += extent._longest_prefix
-    sizes: list[float] = []
-    left = sum(lengths[:samples])
-    while len(sizes) < held and left > 1e-9:
-        sizes.append(min(left, max(tokens / extent.longest, lengths[len(sizes)])))
-        left -= sizes[-1]
-    return sizes
 
 
 def in_flight(

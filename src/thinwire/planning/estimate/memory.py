@@ -19,7 +19,7 @@ from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.estimate import _activations
 from thinwire.planning.resolve.device import precision_on
 from thinwire.ranks import gather_json
-from thinwire.tasks._microbatches import extent_of, most_samples
+from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Activations, Load, Model
 from thinwire.tasks.batches import Extent, Samples
 from thinwire.tasks.registry import task_of
@@ -109,16 +109,13 @@ def _need(
         is_on_cpu=device.type == "cpu",
         math_attention=math_attention,
     )
-    samples = most_samples(config, replica)
-    count = samples if pipeline.microbatch_tokens else config.microbatches_of(replica)
+    microbatching = Microbatching.from_config(config, model, replica)
     kept = config._kept_tokens(replica * config.ranks + position)
     found = []
     for stage in stages if extent.longest else ():
-        shape = config.ranks, config.num_stages, count
+        shape = config.ranks, config.num_stages, microbatching.most_microbatches
         held = held_at_once(pipeline.schedule, pipeline.ahead, stage, *shape)
-        rows = _activations.largest_rows(
-            extent, pipeline.microbatch_tokens, config.rows_of(replica), samples, held
-        )
+        rows = microbatching.bound_rows(extent, held)
         of_stage = functools.partial(model.activations, stage)
         found.append(_activations.in_flight(of_stage, load, rows, kept))
     state = state_bytes(config)

@@ -28,7 +28,7 @@ from thinwire.planning.simulation import (
 )
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
-from thinwire.tasks._microbatches import slots
+from thinwire.tasks._microbatches import Microbatching
 from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 
@@ -89,32 +89,29 @@ def _busy_share(config: Config, tokens: Sequence[int]) -> float:
     """
     stages = config.num_stages
     edges = [Edge(_NOTHING, _NOTHING)] * (stages - 1)
-    job = job_of(config, [Compute(0.5, 0.5)] * stages, edges, _network(config, math.inf, 0.0))
-    job = _uneven(config, job, tokens)
+    network = _network(config, math.inf, 0.0)
+    job = job_of(config, [Compute(0.5, 0.5)] * stages, edges, network, tokens)
     if job.ahead is None:
         job = with_depth(job)
     return job.microbatches * stages / config.ranks / simulate(job).seconds
 
 
-def _uneven(config: Config, job: Job, tokens: Sequence[int]) -> Job:
-    """Return a job with micro-batches of so many ``tokens``; its costs are those of their mean."""
-    if config.pipeline.microbatch_tokens is not None:
-        count = slots(len(tokens), config.ranks, config.num_stages)
-        job = dataclasses.replace(job, microbatches=count)
-    return job._with_tokens(tokens)
-
-
 def job_of(
-    config: Config, compute: Sequence[Compute], edges: Sequence[Edge], network: Network
+    config: Config,
+    compute: Sequence[Compute],
+    edges: Sequence[Edge],
+    network: Network,
+    tokens: Sequence[int] = (),
 ) -> Job:
-    """Build the simulated step of one replica."""
-    count = config.pipeline.microbatches
-    if config.pipeline.microbatch_tokens is not None:
-        count = slots(count, config.ranks, config.num_stages)
-    return Job(
+    """Build the simulated step of one replica.
+
+    If its micro-batches differ in their ``tokens``, the costs are those of their mean.
+    """
+    microbatching = Microbatching.from_config(config)
+    job = Job(
         config.pipeline.schedule,
         config.ranks,
-        count,
+        microbatching.count_slots(len(tokens) or microbatching.number),
         compute,
         edges,
         network,
@@ -122,6 +119,7 @@ def job_of(
         in_memory=config.link.transport == "memory",
         ahead=config.pipeline.ahead,
     )
+    return job._with_tokens(tokens) if tokens else job
 
 
 def _network(config: Config, rate: float, latency: float) -> Network:

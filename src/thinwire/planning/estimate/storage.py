@@ -26,7 +26,7 @@ from thinwire.schemes import Delta
 from thinwire.schemes.prediction import form_of
 from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
-from thinwire.tasks._microbatches import Sharing, declared, extent_of
+from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples
 from thinwire.tasks.stage import BuiltInStage
@@ -108,7 +108,8 @@ def need_of(
 
 def _step_rows(config: Config) -> int:
     """Return the rows for which a pipeline makes room in a step."""
-    return math.prod(declared(config, config.shares.index(config.replica_batch)))
+    microbatching = Microbatching.from_config(config)
+    return microbatching.declared_microbatches * microbatching.declared_rows
 
 
 def _need_at(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
@@ -124,7 +125,7 @@ def _trimmed(need: StorageNeed, config: Config, model: Model, samples: Samples) 
         return need
     extent = extent_of(config, samples, model)
     tokens: float = extent.usual
-    if Sharing.of(config, model, samples).saving:
+    if Microbatching.from_config(config, model).estimate_saving(extent):
         # A prefix is stored for each micro-batch that has it, and may be cut in several ways.
         copies = min(1.0, 2 * config.replica_batch / need.samples)
         tokens -= (1 - copies) * statistics.fmean(map(len, extent.prefixes))

@@ -16,10 +16,10 @@ import torch
 from thinwire import ranks
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
-from thinwire.planning.estimate.step_time import _uneven, job_of
+from thinwire.planning.estimate.step_time import job_of
 from thinwire.planning.measure.link import glance_at_link
 from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, with_depth
-from thinwire.tasks._microbatches import typical_step
+from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.train.build import Run
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices
@@ -44,7 +44,7 @@ class Depth:
         # The pipelines of tensor-parallel shards wait for each other within a pass.
         is_open = is_open and run.slices is None
         # A stage also has to run ahead of a long micro-batch, on any link.
-        may_wait = is_slow or config._has_own_widths
+        may_wait = is_slow or run.microbatching.has_own_widths
         self._chooses = may_wait and is_open and 1 < config.ranks == config.num_stages
         self._steps = 0
         self._sent: dict[str, int] = {}
@@ -82,10 +82,11 @@ class Depth:
         """Return the depth for a step that costs the stages as much as the last one."""
         run = self._run
         routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
-        job = job_of(run.config, [], [], Network.of_links(len(stages), routes))
-        if run.config._has_own_widths:
-            tokens = typical_step(run.config, run.model, run.samples.training)
-            job = _uneven(run.config, job, tokens)
+        tokens = []
+        if run.microbatching.has_own_widths:
+            extent = extent_of(run.config, run.samples.training, run.model)
+            tokens = Microbatching.from_config(run.config, run.model).estimate_step_tokens(extent)
+        job = job_of(run.config, [], [], Network.of_links(len(stages), routes), tokens)
         parts = job.microbatches
         compute = [Compute(1 / 3, 2 / 3).scaled(stage["seconds"] / parts) for stage in stages]
         edges = [
@@ -127,7 +128,7 @@ class Depth:
         stages = self._run.config.num_stages
         held = in_flight(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)
         now, peak, free = self._memory()
-        if self._run.need is not None and self._run.config._has_own_widths:
+        if self._run.need is not None and self._run.microbatching.has_own_widths:
             # The longest samples may be still to come.
             peak = max(peak, now + self._run.need.activations)
         spare = _SPARE * max(free - (peak - now), 0)

@@ -50,8 +50,8 @@ def _choices(run: Run) -> Iterator[tuple[str, str]]:
     config = run.config
     yield "model", _model(run)
     yield "data", _data(run)
-    if run._sharing.prefixes:
-        yield "prefix", str(run._sharing)
+    if run.microbatching.sharing.prefixes:
+        yield "prefix", str(run.microbatching.sharing)
     epochs = f"{run.steps / run.steps_per_epoch:.3g}"
     length = f"{run.steps:,} ({epochs} {'epoch' if epochs == '1' else 'epochs'})"
     yield "steps", f"{length}, batch size {config.train.batch:,}, learning rate {config.train.lr:g}"

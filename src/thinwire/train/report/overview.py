@@ -21,7 +21,7 @@ from thinwire.planning.estimate.step_time import _busy_share
 from thinwire.planning.estimate.storage import no_room, remembers, slow_disk
 from thinwire.planning.resolve.choosing import may_rest, sampler_of
 from thinwire.planning.resolve.traffic import tensor_codecs
-from thinwire.tasks._microbatches import Sharing, typical_step
+from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples, Split
 from thinwire.tasks.registry import task_of
@@ -207,16 +207,18 @@ def _idle_note(config: Config, samples: Samples, model: Model) -> str:
     """Return a line if the stages of a pipeline would mostly wait for each other."""
     if config.ranks == 1:
         return ""
-    tokens = typical_step(config, model, samples)
+    microbatching = Microbatching.from_config(config, model)
+    extent = extent_of(config, samples, model)
+    tokens = microbatching.estimate_step_tokens(extent)
     if len(tokens) >= _FILLING * config.num_stages:
         return ""
     busy = _busy_share(config, tokens)
     if busy >= _IDLE:
         return ""
     # Each further micro-batch would need its own copy of a shared prefix.
-    if len(tokens) == config.replica_batch or Sharing.of(config, model, samples).saving:
+    if len(tokens) == config.replica_batch or microbatching.estimate_saving(extent):
         remedy = "raise --train.batch"
-    elif config.pipeline.microbatch_tokens is None:
+    elif microbatching.tokens is None:
         remedy = "raise --pipeline.microbatches"
     else:
         remedy = "raise --train.batch, or lower --pipeline.microbatch-tokens"

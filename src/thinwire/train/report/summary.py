@@ -76,7 +76,7 @@ def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str
             "notes": [*data.notes],
             **data.facts,
         },
-        "prefix_saving": run._sharing.saving,
+        "prefix_saving": run.microbatching.sharing.saving,
         "parameters": run.model.parameters,
         "seed": config.train.seed,
         "threads": torch.get_num_threads(),
