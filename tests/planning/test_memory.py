@@ -9,10 +9,14 @@ import transformers
 from tests.models import saved
 from tests.train.pretrained.test_memory import CPU, settings
 from thinwire.models._attention import Heads, heads_of
+from thinwire.planning.arrange.balancing import Balancer
+from thinwire.planning.arrange.candidates import Candidate, Fixed, Layout
+from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import example_inputs
+from thinwire.planning.estimate.work import example_inputs, in_blocks, work_of
 from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.registry import task_of
 
 #: One stage holds three micro-batches at once, and the other two.
 STAGES = [(Activations(1000, 10, 400), 3), (Activations(2000, 20, 700), 2)]
@@ -57,6 +61,22 @@ def test_the_update_on_a_gpu_needs_a_copy_of_the_parameters() -> None:
 @pytest.mark.parametrize(("schedule", "held"), [("GPipe", [8] * 4), ("1F1B", [4, 3, 2, 1])])
 def test_a_stage_holds_the_micro_batches_of_its_schedule(schedule: str, held: list[int]) -> None:
     assert [memory.held_at_once(schedule, None, stage, 4, 4, 8) for stage in range(4)] == held
+
+
+@pytest.mark.parametrize(("tokens", "kept"), [(None, ()), (64, ()), (64, (16, 40))])
+def test_the_planner_and_the_run_count_the_same_memory(tokens, kept, tmp_path) -> None:
+    layout = Layout((0, 1))
+    candidate = Candidate(layout, "1F1B", 4, (8,), (1, 2), bool(kept), tokens=tokens, kept=kept)
+    words = [f"--{name}={value}" for name, value in candidate.settings.items()]
+    words += [f"--data.path={saved.chats(tmp_path / 'chats.jsonl')}", "--train.batch=8"]
+    words += ["--forward=raw", "--backward=raw"]
+    config = settings(saved.save(tmp_path / "base", num_hidden_layers=2), *words)
+    data = task_of(config).load(config)
+    work, _ = work_of(in_blocks(config), data)
+    sites = Sites([Site("first"), Site("second")], [[0.0, 0.0]] * 2)
+    model = task_of(config).model(config, data)
+    of_run = [memory.need_of(config, model, rank, CPU, work.extent) for rank in range(2)]
+    assert Balancer(work, sites, Fixed()).needs(candidate) == of_run
 
 
 def kept_by_autograd(model: Pretrained) -> int:

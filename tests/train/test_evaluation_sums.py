@@ -1,5 +1,6 @@
 """How an evaluation shares samples and adds up batches, with a pipeline whose results are known."""
 
+import functools
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ import torch
 from thinwire.tasks._microbatches import Microbatching
 from thinwire.tasks.pretrained.samples import Samples
 from thinwire.tasks.pretrained.tokens import joined
+from thinwire.train.build import Run
 from thinwire.train.evaluation import evaluate
 
 #: Eleven samples, whose labels are their numbers.
@@ -33,6 +35,7 @@ def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     run.config.parallel.is_tolerant = is_tolerant
     run.place.shard = shard
     run.pipeline.eval = scored
+    run.evaluate_batch = functools.partial(Run.evaluate_batch, run)
     run.replicas.gather = lambda sums: [sums, *others]
     return run
 

@@ -124,14 +124,11 @@ class Microbatching(NamedTuple):
         """The most micro-batches of a step. By tokens, each sample may need its own."""
         return self.number if self.tokens is None else self.most_samples
 
-    def count_slots(self, filled: int) -> int:
-        """Return the micro-batches of a schedule that has room for ``filled`` ones."""
-        return self.number if self.tokens is None else slots(filled, self.ranks, self.stages)
-
-    @property
-    def declared_microbatches(self) -> int:
-        """The micro-batches of the replica's schedule."""
-        return self.count_slots(self.most_microbatches)
+    def count_slots(self, filled: int | None = None) -> int:
+        """Return the micro-batches of a schedule with room for ``filled`` ones, or for any step."""
+        if self.tokens is None:
+            return self.number
+        return slots(filled or self.most_microbatches, self.ranks, self.stages)
 
     def split_batch(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
         """Return a batch of ``samples`` as it enters the pipeline, and its ``microbatch_shapes``.

@@ -105,7 +105,7 @@ class _BadSteps:
         if run.place.position == 0:  # Later stages may not have the data.
             numbers = part.numbers.tolist()
             if fault.rows:
-                batch, _ = _batch_of(run, part)
+                batch, _ = run.microbatching.split_batch(_batch_of(run, part), run.samples.training)
                 ids = batch.sample_ids[fault.rows]
                 faulty = set(ids.reshape(len(ids), -1)[:, 0].tolist())
                 # Rows that only fill a batch have other ids.

@@ -179,6 +179,18 @@ class Run:
         ends_round = step % round_steps == 0
         return ends_round and step // interval > (step - round_steps) // interval
 
+    def evaluate_batch(self, batch: Batch, samples: Samples, codec: bool) -> tw.EvalResult:
+        """Run the forward pass of a batch of ``samples``, with the plan's codecs or without."""
+        batch, shapes = self.microbatching.split_batch(batch, samples)
+        return self.pipeline.eval(
+            *batch.entering(),
+            target=batch.target,
+            lengths=batch.lengths,
+            codec=codec,
+            context=self.context_of(batch) if codec else None,
+            microbatch_shapes=shapes,
+        )
+
     def context_of(self, batch: Batch) -> dict[str, Tensor] | None:
         """Return the tensors from which both ends of a link predict ``batch``, if any does."""
         return batch.context if self.pipeline.takes else None
@@ -424,7 +436,7 @@ def build_pipeline(
     schedule = tw.build_schedule(
         config.pipeline.schedule,
         wrapped,
-        microbatching.declared_microbatches,
+        microbatching.count_slots(),
         task.loss(model),
         config.pipeline.ahead,
     )

@@ -48,15 +48,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     # The loss and its targets. Labelled samples add the correct ones, and the counts for F1.
     sums: list[float] = [0.0, 0]
     for batch in tracked("validating", batches, len(samples) / (before + sizes[shard] + after)):
-        part, shapes = run.microbatching.split_batch(batch, samples)
-        result = run.pipeline.eval(
-            *part.entering(),
-            target=part.target,
-            lengths=part.lengths,
-            codec=codec,
-            context=run.context_of(part) if codec else None,
-            microbatch_shapes=shapes,
-        )
+        result = run.evaluate_batch(batch, samples, codec)
         scored = () if result.correct is None else (result.correct, *result.counts)
         sums = _added([sums, [result.loss_sum, result.tokens, *scored]])
 

@@ -58,15 +58,7 @@ def estimate(run: Run, codec: bool, samples: int) -> None:
         count = 0
         while count < min(samples, len(training)):
             epoch, numbers, _ = next(upcoming)
-            part, shapes = run.microbatching.split_batch(training.batch(numbers, epoch), training)
-            run.pipeline.eval(
-                *part.entering(),
-                target=part.target,
-                lengths=part.lengths,
-                codec=codec,
-                context=run.context_of(part) if codec else None,
-                microbatch_shapes=shapes,
-            )
+            run.evaluate_batch(training.batch(numbers, epoch), training, codec)
             count += len(numbers)
     for layer, layer_sums in zip(norms, sums, strict=True):
         mean = layer_sums.total / layer_sums.count

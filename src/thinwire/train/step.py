@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from thinwire.pipeline import StepResult
-from thinwire.tasks._microbatches import Shape, filler
+from thinwire.tasks._microbatches import filler
 from thinwire.tasks.batches import Batch
 from thinwire.train.build import ReplicaBatch, Run
 
@@ -73,26 +73,17 @@ def _whole_epoch(run: Run, step: int, epoch: int) -> None:
         _passes(run, step, part, count, following, measured=False)
 
 
-def _batch_of(run: Run, part: ReplicaBatch) -> tuple[Batch, list[Shape] | None]:
-    """Return a step's batch as it goes into the pipeline, and its ``microbatch_shapes``."""
+def _batch_of(run: Run, part: ReplicaBatch) -> Batch:
     training = run.samples.training
-    batch = training.batch(part.numbers, part.epoch) if len(part.numbers) else filler(training)
-    return run.microbatching.split_batch(batch, training)
+    return training.batch(part.numbers, part.epoch) if len(part.numbers) else filler(training)
 
 
 def _loss_of(run: Run, step: int) -> float:
     """Return the loss of the current weights on a step's samples (collective in a replica)."""
-    batch, shapes = _batch_of(run, next(run.upcoming(step - 1)))
+    batch = _batch_of(run, next(run.upcoming(step - 1)))
     if run.slices is not None:
         run.slices.begin(None, codec=False)
-    result = run.pipeline.eval(
-        *batch.entering(),
-        target=batch.target,
-        lengths=batch.lengths,
-        codec=False,
-        microbatch_shapes=shapes,
-    )
-    return result.loss
+    return run.evaluate_batch(batch, run.samples.training, codec=False).loss
 
 
 def _passes(
@@ -105,7 +96,7 @@ def _passes(
 ) -> StepResult:
     """Run the forward and backward pass of a batch, whose loss is divided by ``count``."""
     training = run.samples.training
-    samples, shapes = _batch_of(run, part)
+    samples, shapes = run.microbatching.split_batch(_batch_of(run, part), training)
     if run.slices is not None:
         run.slices.begin(step, codec=step > run.dense_steps)
     next_sample_ids = None
@@ -113,7 +104,8 @@ def _passes(
         next_sample_ids = training.ids(following.numbers, following.epoch)
         # Prefixes have ids too.
         if run.microbatching.sharing.prefixes and run.pipeline._schemes.needs_keys:
-            next_sample_ids = _batch_of(run, following)[0].sample_ids
+            next_samples, _ = run.microbatching.split_batch(_batch_of(run, following), training)
+            next_sample_ids = next_samples.sample_ids
     return run.pipeline.step(
         *samples.entering(),
         target=samples.target,

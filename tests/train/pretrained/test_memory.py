@@ -15,6 +15,7 @@ from thinwire.config.config import ConfigError
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.estimate import memory
 from thinwire.planning.resolve import consistency
+from thinwire.tasks.batches import Extent
 from thinwire.tasks.pretrained.model import Pretrained
 
 CPU = torch.device("cpu")
@@ -39,7 +40,7 @@ def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
     save(tmp_path, "mixtral", hidden_size=320, intermediate_size=320, head_dim=32)
     config = settings(tmp_path, "--lora.rank=2", f"--model.dtype={dtype}")
     model = Pretrained(config, 8, ())
-    need = memory.need_of(config, model, 1, CPU, 0)
+    need = memory.need_of(config, model, 1, CPU, Extent())
     (stage,) = model.stages([1])
     held = sum(x.nbytes for x in (*stage.parameters(), *stage.buffers()))
     learned = sum(p.nbytes for p in stage.parameters() if p.requires_grad)
@@ -49,7 +50,7 @@ def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
 
 def test_plain_sgd_needs_no_state(tmp_path):
     config = settings(saved.save(tmp_path), "--train.optimizer=sgd(momentum=0)")
-    assert memory.need_of(config, Pretrained(config, 8, ()), 0, CPU, 8).optimizer == 0
+    assert memory.need_of(config, Pretrained(config, 8, ()), 0, CPU, Extent(8)).optimizer == 0
 
 
 @pytest.mark.long
@@ -80,7 +81,11 @@ def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, mon
 def test_frozen_blocks_keep_no_activations(eight_billion):
     needs = [
         memory.need_of(
-            config := settings(eight_billion, *NF4, *more), Pretrained(config, 8, ()), 0, CPU, 2048
+            config := settings(eight_billion, *NF4, *more),
+            Pretrained(config, 8, ()),
+            0,
+            CPU,
+            Extent(2048),
         )
         for more in ([], ["--train.frozen=18"])
     ]

@@ -15,7 +15,7 @@ from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH
 from thinwire.pipeline.engine import check_microbatches
 from thinwire.planning.arrange.candidates import Candidate, Fixed, Layout
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate import _activations, memory
+from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import Work
 from thinwire.planning.resolve.placement import V
 from thinwire.planning.resolve.replication import V_SHAPED
@@ -54,7 +54,7 @@ class Balancer:
         self._trained = [0, *itertools.accumulate(block.parameters for block in work.blocks)]
         self._activations = functools.cache(self._stage_activations)
         self._of_blocks = functools.cache(lambda load: [b.activations(load) for b in work.blocks])
-        self._in_flight = functools.cache(self._stage_in_flight)
+        self._need = functools.cache(self._estimate_need)
         self._typical = functools.cache(self._typical_step)
         self._saving = functools.cache(lambda batching: batching.estimate_saving(work.extent))
         self._sums = [_summed_times(site, len(work.blocks)) for site in self.sites]
@@ -84,15 +84,9 @@ class Balancer:
     def _has_both_ends(self, spans: Sequence[range]) -> bool:
         return spans[0].start == 0 and spans[-1].stop == len(self.work.blocks)
 
-    def _stage_activations(self, load: Load, blocks: range) -> Activations:
+    def _stage_activations(self, blocks: range, load: Load) -> Activations:
         own = self._of_blocks(load)[blocks.start : blocks.stop]
         return Activations(sum(x.held for x in own), own[-1].boundary, max(x.passing for x in own))
-
-    def _stage_in_flight(
-        self, load: Load, blocks: range, microbatching: Microbatching, held: int, kept: int | None
-    ) -> tuple[Activations, int]:
-        rows = microbatching.bound_rows(self.work.extent, held)
-        return _activations.in_flight(lambda one: self._activations(one, blocks), load, rows, kept)
 
     @staticmethod
     def stages(candidate: Candidate, position: int) -> Sequence[int]:
@@ -102,54 +96,42 @@ class Balancer:
 
     def needs(self, candidate: Candidate) -> list[memory.Need]:
         """Return the memory of each rank."""
-        work = self.work
         layout = candidate.layout
         needs = []
         for rank, site in enumerate(self.sites[k] for k in layout.order):
             replica, position = divmod(rank, layout.ranks)
-            stages = self.stages(candidate, position)
-            spans = [span(candidate.stops, stage) for stage in stages]
-            microbatching = Microbatching(
-                candidate.shares[replica],
-                work.batch,
-                candidate.microbatches_of(replica),
-                candidate.tokens,
-                layout.ranks,
-                len(candidate.stops),
-            )
-            load = Load(
-                1,
-                work.extent.longest,
+            share = candidate.shares[replica]
+            count = candidate.microbatches_of(replica)
+            microbatching = self._build_microbatching(layout, share, count, candidate.tokens)
+            process = memory.Process(
+                microbatching._replace(stages=len(candidate.stops)),
+                candidate.schedule,
+                candidate.ahead,
+                candidate._kept_tokens(rank),
+                self.fixed.offload,
+                site.device.partition(":")[0],
                 site.is_mixed,
-                trained=work.extent.most_trained,
-                is_on_cpu=site.device == "cpu",
-                math_attention=site.math_attention,
+                site.math_attention,
+                site.has_fixed_segments,
             )
-            shape = layout.ranks, len(candidate.stops), microbatching.most_microbatches
-            held = []
-            for stage, blocks in zip(stages, spans, strict=True):
-                most = memory.held_at_once(candidate.schedule, candidate.ahead, stage, *shape)
-                held.append(
-                    self._in_flight(load, blocks, microbatching, most, candidate._kept_tokens(rank))
-                )
-            weights = sum(
-                self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans
-            )
-            if self._has_both_ends(spans):
-                weights -= work.shared
-            kind = site.device.partition(":")[0]
-            needs.append(
-                memory.combined(
-                    weights,
-                    self.trained(spans),
-                    work.state,
-                    held,
-                    kind,
-                    self.fixed.offload,
-                    site.has_fixed_segments,
-                )
-            )
+            stages = tuple(self.stages(candidate, position))
+            spans = tuple(span(candidate.stops, stage) for stage in stages)
+            needs.append(self._need(process, stages, spans))
         return needs
+
+    def _estimate_need(
+        self, process: memory.Process, stages: Sequence[int], spans: Sequence[range]
+    ) -> memory.Need:
+        work = self.work
+        weights = sum(self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans)
+        if self._has_both_ends(spans):
+            weights -= work.shared
+        activations = {
+            stage: functools.partial(self._activations, blocks)
+            for stage, blocks in zip(stages, spans, strict=True)
+        }
+        sizes = weights, self.trained(spans)
+        return process.estimate_need(sizes, work.state, work.extent, activations)
 
     def missing(self, candidate: Candidate) -> float:
         """Return the bytes that the devices of a candidate lack."""
@@ -264,10 +246,9 @@ class Balancer:
     def _build_microbatching(
         self, layout: Layout, share: int, count: int, tokens: int | None
     ) -> Microbatching:
-        # Before a schedule is chosen, it only matters whether there are several stages.
-        work = self.work
-        stages = layout.ranks
-        return Microbatching(share, work.batch, count, tokens, layout.ranks, stages, work.packs)
+        """Return the micro-batching of a replica, with one stage on each rank."""
+        ranks = layout.ranks
+        return Microbatching(share, self.work.batch, count, tokens, ranks, ranks, self.work.packs)
 
     def _typical_step(self, microbatching: Microbatching) -> tuple[int, ...]:
         extent = self.work.extent

@@ -7,7 +7,7 @@ import collections
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +16,6 @@ import thinwire as tw
 from thinwire import optim
 from thinwire.config.config import Config
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
-from thinwire.planning.estimate import _activations
 from thinwire.planning.resolve.device import precision_on
 from thinwire.ranks import gather_json
 from thinwire.tasks._microbatches import Microbatching, extent_of
@@ -69,58 +68,103 @@ class Need:
         return f"{bytes_text(self.total)} ({parts})"
 
 
+class Process(NamedTuple):
+    """How a rank computes, in a run or in an arrangement that the planner considers.
+
+    Attributes:
+        kept: The tokens of a micro-batch above which it uses activation checkpointing, or None.
+        math_attention: The dtypes, by name, in which its device has no fused attention kernel.
+    """
+
+    microbatching: Microbatching
+    schedule: str
+    ahead: int | None
+    kept: int | None
+    offloads: bool
+    device_type: str
+    is_mixed: bool
+    math_attention: tuple[str, ...]
+    has_fixed_segments: bool
+
+    def estimate_need(
+        self,
+        sizes: tuple[float, int],
+        state: float,
+        extent: Extent,
+        stages: Mapping[int, Callable[[Load], Activations]],
+    ) -> Need:
+        """Add up the memory, given a function for the activations of each of its ``stages``.
+
+        ``sizes`` are the bytes of its weights and the number of its trainable parameters.
+        """
+        load = Load(
+            1,
+            extent.longest,
+            self.is_mixed,
+            trained=extent.most_trained,
+            is_on_cpu=self.device_type == "cpu",
+            math_attention=self.math_attention,
+        )
+        microbatching = self.microbatching
+        shape = microbatching.ranks, microbatching.stages, microbatching.most_microbatches
+        in_stages = []
+        for stage, activations in stages.items():
+            count = held_at_once(self.schedule, self.ahead, stage, *shape)
+            loads = [load._replace(rows=rows) for rows in microbatching.bound_rows(extent, count)]
+            each = [self._estimate_microbatch(activations, one) for one in loads]
+            held, boundary, passing = zip(*each, strict=True)
+            mean = Activations(sum(held) / len(each), sum(boundary) / len(each), max(passing))
+            in_stages.append((mean, len(each)))
+        return combined(
+            *sizes, state, in_stages, self.device_type, self.offloads, self.has_fixed_segments
+        )
+
+    def _estimate_microbatch(
+        self, activations: Callable[[Load], Activations], load: Load
+    ) -> Activations:
+        if self.kept == 0:
+            return activations(load._replace(recomputes=True))
+        plain = activations(load)
+        tokens = load.rows * load.positions
+        if self.kept is None or tokens <= self.kept:
+            return plain
+        share = self.kept / tokens  # of the blocks
+        checkpointed = activations(load._replace(recomputes=True))
+        held = share * plain.held + (1 - share) * checkpointed.held
+        # The kept blocks are freed before the first of the others is recomputed.
+        passing = max(plain.passing, checkpointed.passing - share * plain.held)
+        return Activations(held, plain.boundary, passing)
+
+
 def need_of(
     config: Config,
     model: Model,
     position: int,
     device: torch.device,
-    tokens: int,
-    replica: int = 0,
-    trained: float = 1.0,
-) -> Need | None:
-    """Estimate the memory of the process at ``position`` in the pipeline of ``replica``.
-
-    Samples have ``tokens`` positions, of which the share ``trained`` has a target. Returns None for
-    a kind of model that has no estimate.
-    """
-    extent = Extent(tokens, most_trained=trained)
-    return _need(config, model, position, device, extent, replica)
-
-
-def _need(
-    config: Config,
-    model: Model,
-    position: int,
-    device: torch.device,
     extent: Extent,
-    replica: int,
+    replica: int = 0,
     math_attention: tuple[str, ...] = (),
 ) -> Need | None:
+    """Estimate the memory at a ``position`` in a replica; None if the model has no estimate."""
     stages = _stages(config, position)
-    pipeline = config.pipeline
     sizes = model.weight_bytes(stages)
     if sizes is None:
         return None
-    load = Load(
-        1,
-        extent.longest,
+    process = Process(
+        Microbatching.from_config(config, model, replica),
+        config.pipeline.schedule,
+        config.pipeline.ahead,
+        config._kept_tokens(replica * config.ranks + position),
+        config.train.offload,
+        device.type,
         is_mixed(device, config),
-        trained=extent.most_trained,
-        is_on_cpu=device.type == "cpu",
-        math_attention=math_attention,
+        math_attention,
+        devices.has_fixed_segments(device),
     )
-    microbatching = Microbatching.from_config(config, model, replica)
-    kept = config._kept_tokens(replica * config.ranks + position)
-    found = []
-    for stage in stages if extent.longest else ():
-        shape = config.ranks, config.num_stages, microbatching.most_microbatches
-        held = held_at_once(pipeline.schedule, pipeline.ahead, stage, *shape)
-        rows = microbatching.bound_rows(extent, held)
-        of_stage = functools.partial(model.activations, stage)
-        found.append(_activations.in_flight(of_stage, load, rows, kept))
-    state = state_bytes(config)
-    has_fixed_segments = devices.has_fixed_segments(device)
-    return combined(*sizes, state, found, device.type, config.train.offload, has_fixed_segments)
+    activations = {}
+    if extent.longest:  # Before the data is read, the size of a micro-batch may be unknown.
+        activations = {stage: functools.partial(model.activations, stage) for stage in stages}
+    return process.estimate_need(sizes, state_bytes(config), extent, activations)
 
 
 def is_mixed(device: torch.device, config: Config) -> bool:
@@ -214,7 +258,7 @@ def _checked(
         position = _position(config, rank)
         replica = _replica(config, rank)
         unfused = (math_attention or {}).get(device, ())
-        need = _need(config, model, position, device, extent, replica, unfused)
+        need = need_of(config, model, position, device, extent, replica, unfused)
         if need is not None:
             needs[rank] = need
             sharing[device].append(rank)

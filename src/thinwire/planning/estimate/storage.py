@@ -109,7 +109,7 @@ def need_of(
 def _step_rows(config: Config) -> int:
     """Return the rows for which a pipeline makes room in a step."""
     microbatching = Microbatching.from_config(config)
-    return microbatching.declared_microbatches * microbatching.declared_rows
+    return microbatching.count_slots() * microbatching.declared_rows
 
 
 def _need_at(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
