@@ -12,7 +12,7 @@ from thinwire.launch import messages
 from thinwire.launch.local import worker
 from thinwire.train import out_of_memory
 from thinwire.train.report import overview
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import DoesNotFitError, RunCompleteError
 from thinwire.utils.console.words import _Detail, find_details, mark_details
 
@@ -44,8 +44,8 @@ def test_a_note_stays_a_detail_on_its_way_through_json_to_the_screen():
 
 @pytest.mark.parametrize("line", ["halted", "the link is gone"])
 def test_the_json_document_has_the_last_line_in_any_words(line, capsys):
-    _outcome.expect(True)
+    outcome.expect(True)
     messages.say_ending(line)
     messages.say("stopped waiting")
-    _outcome.print_failure(1)
+    outcome.print_failure(1)
     assert json.loads(capsys.readouterr().out)["error"] == line

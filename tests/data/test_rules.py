@@ -6,7 +6,7 @@ import ast
 import dataclasses
 from pathlib import Path
 
-from thinwire.data import _rules
+from thinwire.data import rules
 
 
 def compares_rules(node: ast.AST) -> bool:
@@ -21,7 +21,7 @@ def compares_rules(node: ast.AST) -> bool:
 
 
 def test_no_other_source_file_compares_the_number() -> None:
-    own = Path(_rules.__file__)
+    own = Path(rules.__file__)
     found = set()
     for file in own.parents[1].rglob("*.py"):
         source = file.read_text(encoding="utf-8")
@@ -31,5 +31,5 @@ def test_no_other_source_file_compares_the_number() -> None:
 
 
 def test_the_first_rules_have_no_switch_on_and_a_new_run_has_all() -> None:
-    assert not any(dataclasses.astuple(_rules.switches(1)))
-    assert all(dataclasses.astuple(_rules.switches(_rules.RULES)))
+    assert not any(dataclasses.astuple(rules.switches(1)))
+    assert all(dataclasses.astuple(rules.switches(rules.RULES)))

@@ -9,7 +9,7 @@ import thinwire as tw
 from tests.devices.common import CLOSE, KIND, on_an_accelerator, simulated
 from tests.devices.test_quantized import Kernels, computing_in, kernels_of, one_block, with_weights
 from tests.models.test_experts import FAMILIES, TOKENS, save, with_lora
-from thinwire.models import _batched_experts
+from thinwire.models import batched_experts
 from thinwire.models.experts import QuantizedExperts
 
 pytestmark = on_an_accelerator
@@ -66,7 +66,7 @@ def test_each_layout_has_the_logits_and_gradients_of_the_cpu(family, tmp_path):
 @pytest.mark.parametrize(("form", "adapters"), [("int8", 0), ("nf4", 2)])
 @pytest.mark.parametrize("routing", COUNTS)
 def test_any_routing_gives_each_token_its_own_expert(routing, form, adapters, dtype, monkeypatch):
-    monkeypatch.setattr(_batched_experts, "_VALUES_AT_ONCE", 100_000)  # 5 or 6 experts
+    monkeypatch.setattr(batched_experts, "_VALUES_AT_ONCE", 100_000)  # 5 or 6 experts
     torch.manual_seed(0)
     counts = COUNTS[routing]
     experts = QuantizedExperts(torch.randn(32, 24, 650), False, form, "cpu")

@@ -14,7 +14,7 @@ from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simula
 from tests.models import saved
 from tests.models.test_experts import save
 from tests.train.pretrained.test_memory import settings
-from thinwire.models import _attention, _prefix_attention
+from thinwire.models import attention_kernels, prefix_attention
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
@@ -33,7 +33,7 @@ def untried():
     """Let each test meet a device that has not been tried or configured."""
 
     def forget():
-        _attention._tried.cache_clear()
+        attention_kernels._tried.cache_clear()
         devices._configure_allocator.cache_clear()
         devices._not_expandable.clear()
 
@@ -65,7 +65,7 @@ def without_grouped_kernels():
         with sdpa_kernel(SDPBackend.MATH) if is_grouped else contextlib.nullcontext():
             return own(query, key, *args, **kwargs)
 
-    _attention._tried.cache_clear()
+    attention_kernels._tried.cache_clear()
     with mock.patch.object(functional, "scaled_dot_product_attention", attention):
         yield
 
@@ -123,8 +123,10 @@ def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked)
     rows = torch.arange(4 * 10, device=DEVICE).remainder(7).view(4, 10)
     expected = stage(torch.cat([rows[:1].expand(3, -1), rows[1:]], dim=1))[:, 10:]
     with (
-        mock.patch.object(_attention, "_tried", lambda *given: masked if given[-1] else "flash"),
-        mock.patch.object(_prefix_attention, "_by_text", wraps=_prefix_attention._by_text) as split,
+        mock.patch.object(
+            attention_kernels, "_tried", lambda *given: masked if given[-1] else "flash"
+        ),
+        mock.patch.object(prefix_attention, "_by_text", wraps=prefix_attention._by_text) as split,
     ):
         found = stage(rows, lengths=torch.tensor([10] * 4), _prefix_rows=1)[1:]
     assert split.called == (masked == "math")
@@ -146,7 +148,7 @@ def test_a_machine_reports_its_kernel_and_its_allocator(llama, monkeypatch):
     config = settings(llama, f"--device={KIND}:0")
     with process_group():
         (usual,) = survey.machines(config)[0].sites
-        _attention._tried.cache_clear()
+        attention_kernels._tried.cache_clear()
         monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:False")
         with sdpa_kernel(SDPBackend.MATH):
             (other,) = survey.machines(config)[0].sites

@@ -14,8 +14,8 @@ from torch.utils._pytree import tree_leaves
 import thinwire as tw
 from tests.devices.common import KIND, on_an_accelerator, on_cuda, simulated
 from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
-from thinwire.models import _widening, loading, narrow, quantized
-from thinwire.models._widening_memory import widening_bytes
+from thinwire.models import loading, narrow, quantized, widening
+from thinwire.models.widening_memory import widening_bytes
 
 pytestmark = on_an_accelerator
 DTYPES = [torch.bfloat16, torch.float16, torch.float32]
@@ -24,9 +24,9 @@ DTYPES = [torch.bfloat16, torch.float16, torch.float32]
 @pytest.fixture(autouse=True)
 def without_bitsandbytes(monkeypatch):
     monkeypatch.setitem(sys.modules, "bitsandbytes.functional", None)
-    _widening._has_bitsandbytes.cache_clear()
+    widening._has_bitsandbytes.cache_clear()
     yield
-    _widening._has_bitsandbytes.cache_clear()
+    widening._has_bitsandbytes.cache_clear()
 
 
 class Kernels(TorchDispatchMode):

@@ -8,7 +8,7 @@ import pytest
 from tests.devices.common import DEVICES, KIND, on_an_accelerator, simulated
 from thinwire.cli import main
 from thinwire.models import quantized
-from thinwire.tools.selftest import _block, device_checks
+from thinwire.tools.selftest import block, device_checks
 from thinwire.utils import devices
 
 pytestmark = on_an_accelerator
@@ -20,9 +20,9 @@ DTYPES = ["float32", "bfloat16", "int8", "nf4"]
 def small(monkeypatch):
     sizes = {"hidden_size": 320, "intermediate_size": 640, "head_dim": 40}
     heads = {"num_attention_heads": 8, "num_key_value_heads": 2}
-    monkeypatch.setattr(_block, "_SHAPE", sizes | heads)
-    monkeypatch.setattr(_block, "_TIMED_TOKENS", (64,))
-    monkeypatch.setattr(_block, "_WINDOW_S", 0)
+    monkeypatch.setattr(block, "_SHAPE", sizes | heads)
+    monkeypatch.setattr(block, "_TIMED_TOKENS", (64,))
+    monkeypatch.setattr(block, "_WINDOW_S", 0)
     monkeypatch.setattr(device_checks, "_TIMED_SHAPE", (1, 64, 256))
     monkeypatch.setattr(device_checks, "_LINK_SHAPE", (1, 64, 256))
 
@@ -40,7 +40,7 @@ def test_selftest_reports_on_the_device(capsys):
 
 @simulated
 def test_each_dtype_is_measured_beside_its_estimate():
-    found = [*_block.block_findings(DEVICE)]
+    found = [*block.block_findings(DEVICE)]
     assert all(finding.ok for finding in found), found
     assert [finding.figures["dtype"] for finding in found] == DTYPES
     for finding in found:
@@ -52,16 +52,16 @@ def test_each_dtype_is_measured_beside_its_estimate():
 def test_a_device_that_widens_weights_wrongly_fails(monkeypatch):
     own = quantized.widen
     monkeypatch.setattr(quantized, "widen", lambda *args: 1.1 * own(*args))
-    monkeypatch.setattr(_block, "DTYPES", ["nf4"])
-    (finding,) = _block.block_findings(DEVICE)
+    monkeypatch.setattr(block, "DTYPES", ["nf4"])
+    (finding,) = block.block_findings(DEVICE)
     assert not finding.ok
     assert finding.figures["difference"] > 0.05
 
 
 def test_a_block_that_does_not_fit_is_skipped(monkeypatch):
     monkeypatch.setattr(devices, "memory", lambda device: devices.Memory(0, 0, 10**5, 10**5))
-    monkeypatch.setattr(_block, "DTYPES", ["float32"])
-    (finding,) = _block.block_findings(DEVICE)
+    monkeypatch.setattr(block, "DTYPES", ["float32"])
+    (finding,) = block.block_findings(DEVICE)
     assert finding.ok
     assert finding.text.startswith("float32: skipped, since it needs")
 

@@ -13,7 +13,7 @@ from tests.distributed import runs
 from tests.forks import done
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve import device
-from thinwire.utils import _nvidia
+from thinwire.utils import nvidia
 
 pytestmark = pytest.mark.skipif(KIND != "cpu", reason="this machine has an accelerator")
 
@@ -40,9 +40,9 @@ def nvidia_smi(tmp_path, monkeypatch):
         program.write_text(f"#!/bin/sh\n{script}\n")
         program.chmod(0o755)
 
-    _nvidia.why_unseen.cache_clear()
+    nvidia.why_unseen.cache_clear()
     yield install
-    _nvidia.why_unseen.cache_clear()
+    nvidia.why_unseen.cache_clear()
 
 
 def refusal():
@@ -104,7 +104,7 @@ def test_a_chosen_card_is_not_hidden(visible, nvidia_smi, monkeypatch):
 )
 def test_a_failing_or_hanging_nvidia_smi_changes_nothing(script, nvidia_smi, monkeypatch):
     nvidia_smi(script)
-    monkeypatch.setattr(_nvidia, "_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(nvidia, "_TIMEOUT_S", 0.5)
     began = time.monotonic()
     assert device.unused("auto") is None
     assert refusal().endswith("finds no CUDA device; use --device cpu")

@@ -10,8 +10,8 @@ import xxhash
 from safetensors.torch import save_file
 
 from thinwire.launch.transfer import inputs
-from thinwire.tasks.pretrained import _provenance
-from thinwire.utils import _digest_cache
+from thinwire.tasks.pretrained import provenance
+from thinwire.utils import digest_cache
 from thinwire.utils.console.screen import console
 
 CONTENT = bytes(range(256)) * 10_000
@@ -23,7 +23,7 @@ def file(tmp_path, monkeypatch):
     """A file that counts as large, and has been written a while ago."""
     monkeypatch.delenv("THINWIRE_CACHE")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "caches"))
-    monkeypatch.setattr(_digest_cache, "_LARGE", 100)
+    monkeypatch.setattr(digest_cache, "_LARGE", 100)
     (tmp_path / "file").write_bytes(CONTENT)
     time.sleep(0.1)
     return tmp_path / "file"
@@ -54,7 +54,7 @@ def test_a_file_of_this_very_moment_is_not_remembered(file, tmp_path, monkeypatc
 
 
 def test_a_file_that_changes_while_it_is_read_is_not_remembered(file, tmp_path):
-    cached = _digest_cache.CachedDigest("file", [file])
+    cached = digest_cache.CachedDigest("file", [file])
     file.write_bytes(CONTENT[::-1])
     cached.put(MARK[1])
     assert not entries(tmp_path)
@@ -92,8 +92,8 @@ def test_a_base_keeps_its_digest_and_is_read_once(file, tmp_path, monkeypatch):
     (tmp_path / "config.json").write_text("{}")
     save_file({"x": x}, tmp_path / "model.safetensors")
     time.sleep(0.1)
-    monkeypatch.setattr(_provenance, "_BLOCK", 300)
+    monkeypatch.setattr(provenance, "_BLOCK", 300)
     expected = xxhash.xxh3_128_hexdigest(b"x" + xxhash.xxh3_128_digest(x.numpy().tobytes()))
-    assert _provenance.identity(str(tmp_path))["digest"] == expected
-    monkeypatch.delattr(_provenance, "read")
-    assert _provenance.identity(str(tmp_path))["digest"] == expected
+    assert provenance.identity(str(tmp_path))["digest"] == expected
+    monkeypatch.delattr(provenance, "read")
+    assert provenance.identity(str(tmp_path))["digest"] == expected

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from tests.machines.test_scripts import cluster, folder_with  # noqa: F401
 from thinwire.cli.start_join import _script_among
 from thinwire.config.config import Config, ConfigError
-from thinwire.launch.script import _placing, _program, _store
+from thinwire.launch.script import entry_point, placing, store
 from thinwire.launch.transfer.inputs import fingerprint
 
 # ruff: noqa: F811  The fixture is imported.
@@ -202,8 +202,8 @@ def test_every_machine_is_told_why_the_ranks_train_no_common_model(
 
 
 def test_the_store_answers_as_torchs_own_does():
-    entries = _store.Entries()
-    shared = _store.SharedStore(lambda kind, **request: entries.answer(**request))
+    entries = store.Entries()
+    shared = store.SharedStore(lambda kind, **request: entries.answer(**request))
     stores = [dist.PrefixStore("a", store) for store in (shared, dist.HashStore())]
     draw = random.Random(0)
     for _ in range(300):
@@ -228,7 +228,7 @@ def test_the_store_answers_as_torchs_own_does():
 )
 def test_modules_and_commands_are_found(line, script):
     assert _script_among(line.split(), ["x"]) == (script, ["--nodes=3"])
-    assert _program.check(script[0], Config()) == []
+    assert entry_point.check(script[0], Config()) == []
 
 
 @pytest.mark.parametrize(
@@ -242,7 +242,7 @@ def test_modules_and_commands_are_found(line, script):
 )
 def test_a_missing_module_and_another_launcher_are_refused(line, why):
     with pytest.raises(ConfigError, match=why):
-        _program.check(_script_among(line.split(), [])[0][0], Config())
+        entry_point.check(_script_among(line.split(), [])[0][0], Config())
 
 
 def test_sent_files_replace_their_earlier_copies_but_never_a_machines_own(tmp_path, monkeypatch):
@@ -253,9 +253,9 @@ def test_sent_files_replace_their_earlier_copies_but_never_a_machines_own(tmp_pa
     for version in ("one", "two"):
         folder_with(tmp_path / version, dict.fromkeys(names, version))
         files = {name: fingerprint(tmp_path / version / name) for name in names}
-        assert _placing.placed(files, tmp_path / version, "own") == Path("own")
+        assert placing.placed(files, tmp_path / version, "own") == Path("own")
         if version == "one":
             (home / "own/out/model").write_text("trained here")
     assert [(home / "own" / name).read_text() for name in names] == ["two", "mine", "trained here"]
-    _placing.placed({}, tmp_path / "three", "own")
+    placing.placed({}, tmp_path / "three", "own")
     assert [(home / "own" / name).exists() for name in names] == [False, True, True]

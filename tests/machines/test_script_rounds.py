@@ -23,7 +23,7 @@ from tests.network import endpoints
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
 from thinwire.launch.script import ddp, local_steps
-from thinwire.launch.script._weighting import Weighting
+from thinwire.launch.script.weighting import Weighting
 from thinwire.network.tls.group import World
 from thinwire.network.tls.transport import SealedTransport
 from thinwire.train.place import Roster

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.models import _widening, quantized
+from thinwire.models import quantized, widening
 
 CPU = torch.device("cpu")
 
@@ -16,8 +16,8 @@ CPU = torch.device("cpu")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
 def test_bitsandbytes_passes_the_check_and_gives_the_weight(dtype, monkeypatch):
     pytest.importorskip("bitsandbytes")
-    _widening._check_bitsandbytes(CPU, dtype)
-    monkeypatch.setattr(_widening, "_has_bitsandbytes", lambda *_: True)
+    widening._check_bitsandbytes(CPU, dtype)
+    monkeypatch.setattr(widening, "_has_bitsandbytes", lambda *_: True)
     torch.manual_seed(0)
     layer = nn.Linear(650, 70)
     quantized.quantize(layer, torch.randn(70, 650), "nf4")

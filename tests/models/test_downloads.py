@@ -23,10 +23,10 @@ from tests.models.families import made
 from thinwire.config import by_name
 from thinwire.launch.agent.joiner import Joiner
 from thinwire.launch.transfer import inputs, packing
-from thinwire.models import _hub_file
+from thinwire.models import hub_file
 from thinwire.models.files import WHOLE, Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.pretrained import _untrained_tokens
+from thinwire.tasks.pretrained import untrained_tokens
 from thinwire.tasks.pretrained.model import bare
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
@@ -37,7 +37,7 @@ MODEL = "somebody/model"
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(_hub_file, "_PAUSES_S", (0, 0))
+    monkeypatch.setattr(hub_file, "_PAUSES_S", (0, 0))
     saved.save(tmp_path / "hub")
     with hubs.of_folder(tmp_path / "hub", tmp_path / "cache", monkeypatch) as served:
         yield served
@@ -131,7 +131,7 @@ def test_a_trickle_advances_the_bars_of_two_who_share_one_download(hub, monkeypa
     advancing = set()
     monkeypatch.setattr(Bar, "advance", lambda *_: advancing.add(threading.get_ident()))
     waiting = set()
-    arrived = _hub_file.HubFile._arrived
+    arrived = hub_file.HubFile._arrived
 
     def look(file):
         size = arrived(file)
@@ -139,7 +139,7 @@ def test_a_trickle_advances_the_bars_of_two_who_share_one_download(hub, monkeypa
         until(lambda: len(waiting) == 2)  # Both have looked before the first byte comes.
         return size
 
-    monkeypatch.setattr(_hub_file.HubFile, "_arrived", look)
+    monkeypatch.setattr(hub_file.HubFile, "_arrived", look)
     hub.before_last_byte = lambda: until(lambda: len(advancing) == 2)
     with ThreadPoolExecutor(2) as threads:
         assert all(threads.map(is_intact, [hub, hub]))
@@ -169,12 +169,12 @@ def test_untrained_tokens_are_found_in_a_sample_of_the_head(hub, monkeypatch, ha
     head[39_000] = head[39_010]
     head[20_000] = head.mean(0)
     save_file(weights, hub.folder / WHOLE)
-    monkeypatch.setattr(_untrained_tokens, "_SMALL", 0)
+    monkeypatch.setattr(untrained_tokens, "_SMALL", 0)
     hub.has_ranges = has_ranges
     config = by_name.build({"model.path": MODEL})
     ids = [5, 20_000, 30_000, 39_000]
-    stored = _untrained_tokens._stored_head(bare(config), config, ids)
-    assert _untrained_tokens._are_untrained(stored, ids).tolist() == [False, True, False, True]
+    stored = untrained_tokens._stored_head(bare(config), config, ids)
+    assert untrained_tokens._are_untrained(stored, ids).tolist() == [False, True, False, True]
     assert torch.equal(stored.weight, head[stored.tokens])
     is_downloaded = None in ranges(hub)
     assert (len(stored.tokens) < 2500, is_downloaded) == (has_ranges, not has_ranges)

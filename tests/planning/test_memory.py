@@ -8,7 +8,7 @@ import transformers
 
 from tests.models import saved
 from tests.train.pretrained.test_memory import CPU, settings
-from thinwire.models._attention import Heads, heads_of
+from thinwire.models.attention_kernels import Heads, heads_of
 from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import Candidate, Fixed, Layout
 from thinwire.planning.arrange.sites import Site, Sites

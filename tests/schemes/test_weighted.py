@@ -9,7 +9,7 @@ import torch
 import thinwire as tw
 from tests.schemes.links import Link, normal, off_the_wire, on_the_wire
 from thinwire.native import library
-from thinwire.schemes.prediction._token_statistics import SLOTS, TokenStatistics
+from thinwire.schemes.prediction.token_statistics import SLOTS, TokenStatistics
 from thinwire.tools.check.ends import equal
 
 PLAIN = "predicted(entropy:3.2,by=token,weighted)"

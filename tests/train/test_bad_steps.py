@@ -19,9 +19,9 @@ from thinwire.cli.train import read_arguments
 from thinwire.data import large
 from thinwire.planning import precision
 from thinwire.planning.resolve.consistency import resolved
-from thinwire.tasks._origins import _origins
+from thinwire.tasks.origins import _origins
 from thinwire.tasks.registry import task_of
-from thinwire.train._bad_steps import _NotFinite
+from thinwire.train.bad_steps import _NotFinite
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.report.overview import results
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from thinwire.tasks._microbatches import Microbatching
+from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.pretrained.samples import Samples
 from thinwire.tasks.pretrained.tokens import joined
 from thinwire.train.build import Run

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from types import FrameType
 from typing import NamedTuple, NoReturn
 
-from thinwire.utils.console import _outcome, _rows
+from thinwire.utils.console import outcome, wrapping
 from thinwire.utils.console.streams import _erasing, drop
 from thinwire.utils.signals import handled
 
@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _restart_in_utf8(words)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the user's texts may have letters that it lacks
-    _outcome.expect(_asks_for_summary(words))
+    outcome.expect(_asks_for_summary(words))
     code = 1  # of an exception that is not handled
     with handled(_leave, _SIGNALS), _erasing():
         try:
@@ -41,11 +41,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             code = end.code if isinstance(end.code, int) else 0
             raise
         except Exception as error:
-            _outcome.note(f"error: {type(error).__name__}: {error}")
+            outcome.note(f"error: {type(error).__name__}: {error}")
             raise
         finally:
-            _outcome.print_failure(code)
-            _outcome.expect(False)
+            outcome.print_failure(code)
+            outcome.expect(False)
     return code
 
 
@@ -76,8 +76,8 @@ def _guarded(words: list[str]) -> int:
 
 
 def _say(line: str) -> None:
-    _outcome.note(line)
-    _rows.to_stderr(f"thinwire: {line}")
+    outcome.note(line)
+    wrapping.to_stderr(f"thinwire: {line}")
 
 
 def _restart_in_utf8(words: list[str]) -> None:
@@ -265,6 +265,6 @@ def _leave(number: int, frame: FrameType | None) -> NoReturn:
     by = "" if number == signal.SIGINT else f" by {signal.Signals(number).name}"
     below = "\n" if os.isatty(2) else ""  # The cursor may stand in the transient line.
     os.write(2, f"{below}thinwire: stopped{by}\n".encode())
-    _outcome.note(f"stopped{by}")
-    _outcome.print_failure(128 + number)
+    outcome.note(f"stopped{by}")
+    outcome.print_failure(128 + number)
     os._exit(128 + number)

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from thinwire.config import _adapter_config, by_name, foreign, spelling
+from thinwire.config import adapter_config, by_name, foreign, spelling
 from thinwire.config.by_name import Setting
 from thinwire.config.config import (
     CAUSAL,
@@ -155,7 +155,7 @@ def in_file(path: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
     if "train.warmup" in values:
         read.pop("train.warmup_steps", None)
         read.pop("train.warmup_limit", None)
-    return _adapter_config.completed({**read, **values})
+    return adapter_config.completed({**read, **values})
 
 
 def _settings_by_name() -> dict[str, Setting]:

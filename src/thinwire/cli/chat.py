@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from thinwire.cli import generate
 from thinwire.config.requests import GenerateRequest
-from thinwire.launch.local import _stdin
+from thinwire.launch.local import stdin
 
 _DESCRIPTION = (
     "Talk to the model of a run, on this machine or on those that have trained it. Each line of "
@@ -25,5 +25,5 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire chat`` with these arguments, and return its exit code."""
     parser = generate._parser("chat", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     options = vars(parser.read(arguments))
-    with _stdin.lent():
+    with stdin.lent():
         return generate._launch(options, _DEFAULTS, ["chat", *arguments])

@@ -6,8 +6,8 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli._stored_run import LOCAL_SETTINGS, SPLITS, help_of, run_of
 from thinwire.cli.arguments import _loading
+from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, help_of, run_of
 from thinwire.config.config import PLUGIN_HELP, Config
 from thinwire.train.checkpoint.new_folder import unused
 from thinwire.utils.console.parser import Parser, within

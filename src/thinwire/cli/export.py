@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli._stored_run import help_of
 from thinwire.cli.arguments import _loading
+from thinwire.cli.stored_run import help_of
 from thinwire.config import resumed_settings
 from thinwire.config.config import PUSH_HELP, Config
 from thinwire.tasks.pretrained import gguf

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli._finishing import finish
 from thinwire.cli.arguments import in_file, operands, read_settings
-from thinwire.config import _adapter_config, by_name, resumed_settings, spelling
+from thinwire.cli.finishing import finish
+from thinwire.config import adapter_config, by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.requests import ArrangeRequest, Reason
 from thinwire.config.resumed_settings import KEPT
@@ -23,7 +23,7 @@ from thinwire.launch.local import launcher, processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import _watched
 from thinwire.planning.resolve import consistency
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say, waiting
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.errors import DataError
@@ -74,7 +74,7 @@ def finetune(arguments: Sequence[str]) -> int:
         start_join.arranges(own, values)
         return _resume(Path(own["resume"]), values, own)
     values = in_file(path, values)
-    _outcome.expect(bool(values.get("json")))  # A file of settings may ask for it too.
+    outcome.expect(bool(values.get("json")))  # A file of settings may ask for it too.
     values = _with_operands(values, named)
     nodes = start_join.nodes_of(own.setdefault("nodes", str(values.pop("machines", None) or 1)))
     names = [name for name in (*_OF_MEETING, "address") if name in own or name in values]
@@ -103,7 +103,7 @@ def _begin(given: dict[str, Any], own: dict[str, str], nodes: int, scratch: Path
             values, prefers_bf16=True, lines=lines, fewer_targets=fewer_targets
         )
     else:
-        from thinwire.train.report._opening import show_preset
+        from thinwire.train.report.opening import show_preset
 
         show_preset(console(bool(values.get("json"))), lines)
     if nodes > 1:
@@ -139,15 +139,15 @@ def _with_operands(values: dict[str, Any], named: Sequence[str]) -> dict[str, An
             "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl"
         )
     typed = dict(zip(names, named, strict=True))
-    if "model.path" in typed and _adapter_config.is_adapter(typed["model.path"]):
+    if "model.path" in typed and adapter_config.is_adapter(typed["model.path"]):
         typed["lora.adapter"] = typed.pop("model.path")  # --model.path may name its base.
-    values = _adapter_config.completed(values | typed)
+    values = adapter_config.completed(values | typed)
     if Path(values["model.path"]).is_file():
         raise ConfigError(
             f"{values['model.path']} is a file, but MODEL is a folder or an id on the hub; write "
             "the model first, and then the data"
         )
-    _adapter_config.check_no_parent(values["model.path"])
+    adapter_config.check_no_parent(values["model.path"])
     try:
         if values.get("data.path"):
             files.check(values["data.path"])  # before the slow import of torch
@@ -183,7 +183,7 @@ def _resume(folder: Path, values: dict[str, Any], own: dict[str, str]) -> int:
     resumed_settings.evaluated(folder, {})  # which refuses what is no run folder
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     settings = stored | values
-    _outcome.expect(bool(settings.get("json")))
+    outcome.expect(bool(settings.get("json")))
     nodes = start_join.nodes_of(own.get("nodes") or str(stored.get("machines") or 1))
     # A run that others could join may begin with one machine: in elastic training, or if its
     # arrangement has left the others out. The line that it prints still says how to meet.

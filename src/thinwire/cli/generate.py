@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli._stored_run import help_of, parser_of, settings_among
+from thinwire.cli.stored_run import help_of, parser_of, settings_among
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest

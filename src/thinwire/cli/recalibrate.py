@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli._stored_run import SAMPLES, count_of, parser_of, run_of
+from thinwire.cli.stored_run import SAMPLES, count_of, parser_of, run_of
 from thinwire.config.config import Config
 from thinwire.config.requests import OFF, EvalRequest
 from thinwire.launch.agent.mistakes import telling

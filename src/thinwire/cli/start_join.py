@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import relay
-from thinwire.cli._finishing import finish, told_if_unfinished
 from thinwire.cli.arguments import in_file, operands, read_settings
+from thinwire.cli.finishing import finish, told_if_unfinished
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.address import MeetingPoint, listen_at, parse
 from thinwire.config.config import Config, ConfigError, Typed
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.messages import _watched
-from thinwire.launch.script import _program
-from thinwire.utils.console import _outcome
+from thinwire.launch.script import entry_point
+from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
 from thinwire.utils.console.parser import Parser
 from thinwire.utils.console.screen import console
@@ -83,15 +83,15 @@ def start(arguments: Sequence[str]) -> int:
         if script and not passed:
             raise ConfigError(f"{error}; the script's own options follow after --") from None
         raise
-    if script and _program.is_file(script[0]) and not Path(script[0]).is_file():
+    if script and entry_point.is_file(script[0]) and not Path(script[0]).is_file():
         raise ConfigError(f"there is no {script[0]}")
     if script[1:] in (["--help"], ["-h"]):
-        _program.check(script[0], Config())
+        entry_point.check(script[0], Config())
         sys.path.insert(0, str(Path.cwd()))
-        _program.run(script[0], script[1:])
+        entry_point.run(script[0], script[1:])
         return 0
     if "resume" in own and (path or script):
-        named = path or _program.name_of(script[0])
+        named = path or entry_point.name_of(script[0])
         raise ConfigError(f"--resume {own['resume']} has its own settings; leave {named} out")
     values = in_file(path, values)
     if examines:
@@ -114,10 +114,10 @@ def _script_among(words: list[str], passed: list[str]) -> tuple[list[str], list[
         name = "".join(words[place + 1 : place + 2])
         if not name or name.startswith("-"):
             raise ConfigError("-m needs the name of a module, such as trl.scripts.sft")
-        module = [_program.MODULE + name]
+        module = [entry_point.MODULE + name]
         words = [*words[:place], *words[place + 2 :]]
     named, others = operands(words, len(words), OPTIONS)
-    script = _program.of_command([*module, *named], passed)
+    script = entry_point.of_command([*module, *named], passed)
     return script, others if script else words
 
 
@@ -222,7 +222,7 @@ def lead(
         raise ConfigError(f"--send {own['send']}: write data, model or both, or code for a script")
     resume = Path(own["resume"]) if "resume" in own else None
     before = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
-    _outcome.expect(bool((before | values).get("json")) and not examines)
+    outcome.expect(bool((before | values).get("json")) and not examines)
     nodes = nodes_of(own.get("nodes") or str((before | values).get("machines") or 2))
     address = values.get("address")
     token = _relay_token(own, address, resume)
@@ -360,18 +360,18 @@ def _conclude(config: Config, folder: Path, command: str) -> None:
         if config.export_to is not None and config.checkpoint.copy:
             export.export_copy(config, folder)
     if config.json:
-        _outcome.print_result(summary)
+        outcome.print_result(summary)
 
 
 def _check(resumed: Path | None, config: Config) -> None:
     """Refuse what would end the run later, before other machines join."""
     from thinwire.launch.local import processes
-    from thinwire.train.checkpoint import _base_model  # which imports torch
+    from thinwire.train.checkpoint import base_model  # which imports torch
     from thinwire.train.jobs.export import check_targets
 
     check_targets(config, resumed)
     if resumed is not None:
-        processes.apart(lambda: _base_model.record(config, resumed))
+        processes.apart(lambda: base_model.record(config, resumed))
 
 
 def _resumed(values: dict[str, Any], before: dict[str, Any], resume: Path) -> Config:

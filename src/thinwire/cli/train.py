@@ -6,14 +6,14 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli._finishing import finish
 from thinwire.cli.arguments import in_file, read_settings
+from thinwire.cli.finishing import finish
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import files
 from thinwire.launch.agent.mistakes import telling
 from thinwire.launch.local import launcher
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.errors import DataError
 
 _EXAMPLES = """examples:
@@ -37,7 +37,7 @@ def run(arguments: Sequence[str]) -> int:
     words = ["train", *arguments]
     with telling(words):
         config, resumed = read_train(arguments)
-        _outcome.expect(config.json)  # A file of settings may ask for it too.
+        outcome.expect(config.json)  # A file of settings may ask for it too.
         is_alone = config.address is None and not launcher.under_torchrun()
         # Missing data is reported before the slow import of torch, unless another machine has it.
         if resumed is None and is_alone and config.data.path is not None:

@@ -29,8 +29,8 @@ from thinwire.config.kinds import TOKEN_CLASSIFIER as TOKEN_CLASSIFIER
 from thinwire.config.kinds import VISION as VISION
 from thinwire.config.traffic import TrafficConfig
 from thinwire.config.training import TrainConfig as TrainConfig
-from thinwire.data._rules import RULES as RULES
-from thinwire.data._rules import switches
+from thinwire.data.rules import RULES as RULES
+from thinwire.data.rules import switches
 from thinwire.utils.console.errors import ConfigError as ConfigError
 
 BY_EPOCHS = "default"  # the forward scheme that suits the number of epochs

@@ -12,7 +12,7 @@ from typing import Any
 from thinwire.config import by_name, chat_template, plugins, quantities, spelling
 from thinwire.config.by_name import Setting
 from thinwire.config.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, counts_of
-from thinwire.data._rules import rules_for_added_data
+from thinwire.data.rules import rules_for_added_data
 from thinwire.utils.console.words import shell_line, typed
 from thinwire.utils.spec import _respelled
 

@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 from thinwire.data import column_names, conversations, labels, splits
-from thinwire.data._rules import RULES, rules_for_finding_chats, switches
 from thinwire.data.message_parts import truth
+from thinwire.data.rules import RULES, rules_for_finding_chats, switches
 from thinwire.utils.errors import DataError
 from thinwire.utils.spec import nearest
 

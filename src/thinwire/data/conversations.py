@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from thinwire.data import message_parts
-from thinwire.data._rules import RULES, rules_for_finding_chats, switches
+from thinwire.data.rules import RULES, rules_for_finding_chats, switches
 
 Message = dict[str, Any]
 

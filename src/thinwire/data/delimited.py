@@ -11,8 +11,8 @@ import re
 from collections.abc import Generator, Iterator, Sequence
 
 from thinwire.data import column_names, encodings, grid, limits
-from thinwire.data._rules import RULES, switches
 from thinwire.data.files import File
+from thinwire.data.rules import RULES, switches
 from thinwire.data.table import PlainCsv, Row, Table
 from thinwire.utils.errors import DataError
 

@@ -28,7 +28,7 @@ from typing import Any, BinaryIO, NamedTuple, cast
 import zstandard
 
 from thinwire.data import cards, hub
-from thinwire.data._rules import RULES, switches
+from thinwire.data.rules import RULES, switches
 from thinwire.data.splits import Part
 from thinwire.data.table import LeftOut
 from thinwire.utils import disk

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
 from thinwire.data import cards, splits
-from thinwire.data._rules import RULES, switches
+from thinwire.data.rules import RULES, switches
 from thinwire.utils.errors import DataError
 
 #: ``OWNER/NAME``, as pandas writes it or not, perhaps with a revision, and with a configuration, a

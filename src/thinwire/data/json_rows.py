@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from thinwire.data import column_names, conversations, encodings, grid, limits, splits
-from thinwire.data._rules import RULES, switches
 from thinwire.data.columns import plain
 from thinwire.data.files import File
+from thinwire.data.rules import RULES, switches
 from thinwire.data.table import Row, Table
 from thinwire.utils.errors import DataError
 

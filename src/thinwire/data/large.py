@@ -24,10 +24,10 @@ from typing import Any
 import psutil
 
 from thinwire.data import files, formats, limits, records
-from thinwire.data._rules import switches
 from thinwire.data.columns import Wanted
 from thinwire.data.records import Records
 from thinwire.data.rows import Field
+from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS
 from thinwire.data.stored import StoredRecords
 from thinwire.data.table import LeftOut

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from thinwire.data._rules import RULES, switches
+from thinwire.data.rules import RULES, switches
 
 REASONING = ("reasoning_content", "reasoning", "thinking")
 #: A message is learned unless one of the former is false or 0, or one of the latter is true.

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-from thinwire.data._rules import RULES, switches
+from thinwire.data.rules import RULES, switches
 from thinwire.data.splits import Part, part_of, parts_among
 
 _UNLABELLED = re.compile(r"unsup(ervised)?|unlabell?ed", re.IGNORECASE)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from thinwire.data import labels
-from thinwire.data._rules import switches
 from thinwire.data.rows import RowReader
+from thinwire.data.rules import switches
 from thinwire.data.stored import Writer
 from thinwire.data.table import PlainCsv
 

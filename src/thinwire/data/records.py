@@ -27,10 +27,10 @@ from thinwire.data import (
     tables,
     tagged,
 )
-from thinwire.data._rules import switches
 from thinwire.data.columns import Columns, NoColumnError, Rows, Wanted
 from thinwire.data.record import Record, RecordList
 from thinwire.data.rows import Field, RowReader, Sample, is_filled
+from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS, Part, part_of, plain_part
 from thinwire.data.stored import StoredRecords, Writer
 from thinwire.data.table import Contents, Document, LeftOut, Span, Table, _united, by_reason

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from thinwire.data import columns, conversations, labels, limits, tagged
-from thinwire.data._rules import switches
 from thinwire.data.columns import Columns, Wanted
 from thinwire.data.conversations import ASSISTANT, SYSTEM, USER, Message
 from thinwire.data.grid import has_value
 from thinwire.data.message_parts import truth
 from thinwire.data.record import Record
+from thinwire.data.rules import switches
 from thinwire.data.table import Row, Table
 from thinwire.utils.errors import DataError
 

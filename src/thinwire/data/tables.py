@@ -19,8 +19,8 @@ from thinwire.data import (
     json_rows,
     workbook,
 )
-from thinwire.data._rules import RULES, switches
 from thinwire.data.files import Entry, File, LeftOver
+from thinwire.data.rules import RULES, switches
 from thinwire.data.splits import part_of
 from thinwire.data.table import WHOLE, Contents, Document, Row, Span, Table
 from thinwire.utils.errors import DataError

@@ -13,7 +13,7 @@ from thinwire.config.config import ConfigError
 from thinwire.config.spelling import CONFIG_FILE, read_toml
 from thinwire.train.checkpoint.new_folder import discard
 from thinwire.train.checkpoint.stop import Stopped
-from thinwire.utils.console import _outcome, _pulse, _rows
+from thinwire.utils.console import outcome, status_line, wrapping
 from thinwire.utils.console.screen import _is_calm, _set_verbose, console
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import _Detail, shell_line
@@ -33,19 +33,23 @@ class Phase(NamedTuple):
 def _watched(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]:
     """Keep the screen of a training command alive wherever its workers don't, in this context."""
     _set_verbose(is_verbose)
-    with lasting(), _pulse.pulsing(console(to_stderr), _pulse.STILL_S + 2), _pulse.doing(activity):
+    with (
+        lasting(),
+        status_line.pulsing(console(to_stderr), status_line.STILL_S + 2),
+        status_line.doing(activity),
+    ):
         yield
 
 
 def say(line: str) -> None:
     """Show a line of thinwire on stderr at once."""
     if not (isinstance(line, _Detail) and _has_calm_screen()):
-        _rows.to_stderr(f"thinwire: {line}")
+        wrapping.to_stderr(f"thinwire: {line}")
 
 
 def say_ending(line: str) -> None:
     """Show why the command ends, and keep that for the document of ``--json``."""
-    _outcome.note(line)
+    outcome.note(line)
     say(line)
 
 

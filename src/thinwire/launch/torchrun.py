@@ -34,7 +34,7 @@ from thinwire.train import data_ranks
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.report import overview
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.errors import LinkError
 
@@ -60,7 +60,7 @@ def run(config: Config, folder: Path | None, request: Request) -> int:
 
     def fail(failure: Failure) -> None:
         say_ending(f"error: {failure.why}")
-        _outcome.print_failure(failure.code)  # This process exits without returning.
+        outcome.print_failure(failure.code)  # This process exits without returning.
         if others is not None:
             others.tell(failure.why, failure.code)
 

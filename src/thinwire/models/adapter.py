@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._attention import texts_mask
+from thinwire.models.attention_kernels import texts_mask
 from thinwire.models.packing import as_tuple, masks_by_positions, position_ids
 from thinwire.models.shells import HandOn, edited, kept
 from thinwire.utils._torch_internals import base_of, children_of

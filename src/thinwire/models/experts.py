@@ -18,9 +18,9 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
-from thinwire.models._batched_experts import Batches
 from thinwire.models._peft_internals import has_swapped_features, replace_activation
 from thinwire.models._transformers_internals import gated, normed, route_experts
+from thinwire.models.batched_experts import Batches
 from thinwire.models.quantized import empty_parts, quantize
 from thinwire.models.stored_weights import plain_name, tied_names
 from thinwire.utils._torch_internals import own_parameters

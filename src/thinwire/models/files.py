@@ -14,8 +14,8 @@ import xxhash
 from safetensors import SafetensorError, safe_open
 
 from thinwire.models import hub
-from thinwire.models._ranged_file import RangedFile
 from thinwire.models.hub import HubError, fetch, has, nowhere
+from thinwire.models.ranged_file import RangedFile
 
 WHOLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 SHRUNK = "shrunk.safetensors"  # which transformers must not find: it would make up other layers

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from thinwire.models._hub_file import Damaged, HubFile, NoRanges, download_bar, status_of
-from thinwire.models._ranged_file import RangedFile
+from thinwire.models.hub_file import Damaged, HubFile, NoRanges, download_bar, status_of
+from thinwire.models.ranged_file import RangedFile
 from thinwire.utils.console.words import FULL_DISK
 from thinwire.utils.units import bytes_text
 

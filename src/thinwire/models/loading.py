@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from thinwire.models._token_rows import CHANGES
 from thinwire.models._transformers_internals import constructor, group_experts
 from thinwire.models.cutting import Balance, base_of, split
 from thinwire.models.dequantizing import KEY, method_of
@@ -28,6 +27,7 @@ from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
+from thinwire.models.token_rows import CHANGES
 from thinwire.utils.console.bar import tracked
 
 _LOG = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models._widening import autocast_input
 from thinwire.models.quantized import by_rows, scratch
+from thinwire.models.widening import autocast_input
 from thinwire.utils._torch_internals import forward_hooks
 
 _VALUES_A_SLICE = 1 << 25  # on an accelerator; a whole head would take gigabytes in float32

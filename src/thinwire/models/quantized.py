@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models._widening import autocast_input, nf4_levels, widen
 from thinwire.models.shrinking.layers import is_transposed
+from thinwire.models.widening import autocast_input, nf4_levels, widen
 from thinwire.native import nibbles
 
 #: How many values share a scale of 16 bits, by format: 8.25 and 4.5 bits a value.

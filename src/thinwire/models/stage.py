@@ -16,14 +16,14 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from thinwire.models import _peft_internals
-from thinwire.models._checkpointing import Checkpointing
-from thinwire.models._prefix_attention import arguments_for
 from thinwire.models._transformers_internals import route_without_values
+from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.heads import head_of
 from thinwire.models.merging import merge_tokens, prefix_tokens
 from thinwire.models.packing import _MOST_POSITIONS, _without_padding, as_tuple
+from thinwire.models.prefix_attention import arguments_for
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
 from thinwire.models.routers import routers_of

@@ -29,7 +29,7 @@ from thinwire.counters import LinkCounters, Timers
 from thinwire.frame import Direction
 from thinwire.network import Transport
 from thinwire.network.tls.group import transport_of
-from thinwire.pipeline import _uneven, engine, reports, state
+from thinwire.pipeline import engine, reports, state, uneven
 from thinwire.pipeline.agreement import Agreement, Limits, check_deadline, check_numbers
 from thinwire.pipeline.assembly import Connector, Setup, compare, group_ranks, rank_names
 from thinwire.pipeline.control import Control
@@ -749,13 +749,13 @@ class Pipeline:
         run = self.schedule.step if plan.train else self.schedule.eval
         with engine.undivided(self.schedule), self._head_in_loss(), contextlib.ExitStack() as stack:
             if self._first is not None and is_uneven:
-                stack.enter_context(_uneven.inputs_given(self._first, plan, inputs))
+                stack.enter_context(uneven.inputs_given(self._first, plan, inputs))
             elif self._first is not None:
                 given = [_uploaded(x, self._first) for x in inputs]
             if self._last is not None:
                 target = _uploaded(target, self._last)
                 if is_uneven and target is not None and self._loss is not None:
-                    target = stack.enter_context(_uneven.target_given(self.schedule, plan, target))
+                    target = stack.enter_context(uneven.target_given(self.schedule, plan, target))
                 arguments |= {"target": target, "losses": losses}
             run(*given, **arguments)
         for end in self._ends:

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, TOKEN_CLASSIFIER, Config, DataConfig
-from thinwire.data._rules import switches
 from thinwire.data.columns import Wanted
 from thinwire.data.large import Request
 from thinwire.data.rows import Field
+from thinwire.data.rules import switches
 
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 

@@ -20,25 +20,25 @@ from thinwire import optim, ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig, TrainConfig
 from thinwire.config.plans import plan_of
 from thinwire.config.quantities import link_latency, link_rate
-from thinwire.models._checkpointing import Checkpointing
+from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.network.tls.group import transport_of
 from thinwire.optim.registry import OptimizerSpec
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import sampler_of
-from thinwire.tasks._microbatches import Microbatching, divided
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
+from thinwire.tasks.microbatches import Microbatching, divided
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory
-from thinwire.train._trial import try_widest
-from thinwire.train._waiting import for_each_other
 from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.place import RankPlace
 from thinwire.train.replicas import Groups, Replicas, groups_of
-from thinwire.train.report._machines import _Machines
+from thinwire.train.report.machine_table import _Machines
 from thinwire.train.slices import Slices
+from thinwire.train.trial_step import try_widest
+from thinwire.train.waiting import for_each_other
 from thinwire.utils import devices
 from thinwire.utils.console.words import _Detail, counted
 

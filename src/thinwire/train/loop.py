@@ -21,20 +21,20 @@ from thinwire.config.config import ResolvedConfig, TrainConfig
 from thinwire.planning.resolve.traffic import keeps_shards_equal
 from thinwire.tasks.base import Data
 from thinwire.train import elastic
-from thinwire.train._bad_steps import _BadSteps
-from thinwire.train._conclusion import _conclude
-from thinwire.train._set_up import _build_run, _note_interruption, _restore, _show_opening
 from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
 from thinwire.train.auto.depth import Depth
+from thinwire.train.bad_steps import _BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stop, Stopped
+from thinwire.train.conclusion import _conclude
 from thinwire.train.evaluation import evaluate
 from thinwire.train.examples import Examples
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import closing, write_report
+from thinwire.train.setup import _build_run, _note_interruption, _restore, _show_opening
 from thinwire.train.step import take_step
 
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from thinwire.pipeline import StepResult
-from thinwire.tasks._microbatches import filler
 from thinwire.tasks.batches import Batch
+from thinwire.tasks.microbatches import filler
 from thinwire.train.build import ReplicaBatch, Run
 
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.utils import _nvidia
+from thinwire.utils import nvidia
 from thinwire.utils._torch_internals import set_allocator_settings
 
 _LOG = logging.getLogger(__name__)
@@ -62,8 +62,8 @@ def choose(name: str, local_rank: int = 0) -> torch.device:
     if kind in ("", "cpu", "auto", "gpu") or (colon and not index.isdecimal()):
         raise ValueError("write auto, cpu, cuda, cuda:N, mps or xpu")
     if kind != (found := kind_of("auto")):
-        if kind == "cuda" and _nvidia.why_unseen():
-            raise ValueError(_nvidia.why_unseen())
+        if kind == "cuda" and nvidia.why_unseen():
+            raise ValueError(nvidia.why_unseen())
         missing = f"this torch ({torch.__version__}) finds no {kind.upper()} device"
         raise ValueError(f"{missing}; use --device {found}")
     count = torch.accelerator.device_count()

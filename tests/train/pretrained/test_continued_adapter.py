@@ -18,9 +18,9 @@ from tests.train.pretrained.finetuning import (
     summary_of,
     tuned,
 )
-from thinwire.config import _adapter_config, by_name
+from thinwire.config import adapter_config, by_name
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained import _continued_adapter
+from thinwire.tasks.pretrained import continued_adapter
 
 #: The first step has all chats, so that its loss is that of the adapter as it was given.
 WHOLE = ["--train.batch=12", "--steps=2", "--train.lr=0.002"]
@@ -59,8 +59,8 @@ def save_adapter(home, **settings):
 
 
 def first_weights(home, **given):
-    values = _adapter_config.completed({"lora.adapter": str(home / "given"), **given})
-    return _continued_adapter.weights(by_name.build(values), ())
+    values = adapter_config.completed({"lora.adapter": str(home / "given"), **given})
+    return continued_adapter.weights(by_name.build(values), ())
 
 
 @pytest.mark.long_except("plain")
@@ -150,7 +150,7 @@ def test_a_base_with_a_relative_path_is_found_from_another_folder(tmp_path):
     save_adapter(tmp_path)
     file = tmp_path / "given/adapter_config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"base_model_name_or_path": "base"}))
-    values = _adapter_config.completed({"lora.adapter": str(tmp_path / "given")})
+    values = adapter_config.completed({"lora.adapter": str(tmp_path / "given")})
     assert values["model.path"] == str(tmp_path / "base")
 
 

@@ -124,7 +124,7 @@ def test_the_program_has_ended_before_a_signal_ends_the_command(number, install,
         assert not psutil.pid_exists(int(script.with_suffix(".pid").read_text()))
         sys.exit()
 
-    with mock.patch("thinwire.tasks.pretrained.gguf._llama_quantize.Bar") as bar:
+    with mock.patch("thinwire.tasks.pretrained.gguf.llama_quantize.Bar") as bar:
         advance = bar().__enter__().advance
         advance.side_effect = lambda _: signal.raise_signal(number)
         with handled(leave), pytest.raises(SystemExit):

@@ -18,8 +18,8 @@ from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve.choosing import sampler_of
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks._microbatches import Microbatching, divided
 from thinwire.tasks.batches import BatchSampler, Extent
+from thinwire.tasks.microbatches import Microbatching, divided
 from thinwire.tasks.pretrained.samples import Samples
 from thinwire.tasks.pretrained.tokens import joined
 from thinwire.tasks.registry import task_of
@@ -261,7 +261,7 @@ def test_only_the_blocks_that_exceed_the_limit_are_recomputed(above, share, tmp_
 def test_an_adapter_gives_the_result_of_peft_and_keeps_no_float32_input(dtype, error):
     import peft
 
-    from thinwire.models._lora import cast_small_matrices
+    from thinwire.models.lora import cast_small_matrices
 
     torch.manual_seed(0)
     settings = peft.LoraConfig(r=4, target_modules=["0"], init_lora_weights=False)

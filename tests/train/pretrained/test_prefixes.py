@@ -13,10 +13,10 @@ from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counte
 from thinwire.cli.train import read_train
 from thinwire.config import resumed_settings
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks._microbatches import Microbatching, Sharing
-from thinwire.tasks._prefixes import common_prefixes, longest_prefixes
 from thinwire.tasks.batches import IGNORED, Batch, Extent
+from thinwire.tasks.microbatches import Microbatching, Sharing
 from thinwire.tasks.registry import task_of
+from thinwire.tasks.shared_prefixes import common_prefixes, longest_prefixes
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.jobs.export import export
 from thinwire.train.report import details

@@ -20,7 +20,7 @@ from thinwire.cli import main
 from thinwire.cli.export import run as export
 from thinwire.config import resumed_settings, spelling
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained import _provenance
+from thinwire.tasks.pretrained import provenance
 from thinwire.train.jobs import publish
 
 
@@ -237,7 +237,7 @@ def test_a_model_from_the_hub_is_known_by_its_commit(tmp_path):
     for folder in (one, other):
         folder.mkdir(parents=True)
         (folder / "config.json").write_text("{}")
-    recorded = _provenance.identity(str(one))
+    recorded = provenance.identity(str(one))
     assert recorded == {"commit": "a" * 40}
     with pytest.raises(ConfigError, match=f"has changed.*@{'a' * 40}"):
-        _provenance.check(str(other), recorded, "run")
+        provenance.check(str(other), recorded, "run")

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from thinwire.data import files, labels, places, tables
-from thinwire.data._rules import RULES
 from thinwire.data.columns import plain
 from thinwire.data.images.image_files import Picture, PicturePart, Pictures, check_train, opened
+from thinwire.data.rules import RULES
 from thinwire.data.splits import Part
 from thinwire.data.table import LeftOut, Table, _united
 from thinwire.utils.errors import DataError

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path, PurePosixPath
 
 from thinwire.data import arrays, columnar, files, labels, places
-from thinwire.data._rules import RULES, rules_for_added_data, switches
 from thinwire.data.files import File, LeftOver
 from thinwire.data.images import image_tables, lists
 from thinwire.data.images.image_files import (
@@ -20,6 +19,7 @@ from thinwire.data.images.image_files import (
     is_called_one,
     is_picture,
 )
+from thinwire.data.rules import RULES, rules_for_added_data, switches
 from thinwire.data.splits import Part, are_twins, part_of, parts_among
 from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError

@@ -23,7 +23,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
-from thinwire.utils.console import _outcome, _pulse
+from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import _Detail, full_disk_line, one_line, printable
 from thinwire.utils.signals import handled
@@ -98,7 +98,7 @@ class Agent(Conversation, ABC):
                 self._check_work(self._work)
                 self._watch_coordinator()
                 self._show_status()
-            _pulse.alert("")
+            status_line.alert("")
             self._work.cancel()
             await asyncio.wait([self._work, spawn(self.link.leave(_LAST_WORDS_S))], timeout=2)
             await self._wind_down()
@@ -202,16 +202,16 @@ class Agent(Conversation, ABC):
         # Only changes are reported, since a download or a stop may be showing something else.
         activity, alert = self._status()
         if activity != self._shown[0]:
-            _pulse.report(activity)
+            status_line.report(activity)
             if not activity:
-                _pulse.draw(console(to_stderr=True), is_over=True)
+                status_line.draw(console(to_stderr=True), is_over=True)
         if alert != self._shown[1]:
-            _pulse.alert(alert)
+            status_line.alert(alert)
         self._shown = activity, alert
 
     def on_end(self, code: int, line: str) -> None:
         if line and code and self._code is None:
-            _outcome.note(printable(line))
+            outcome.note(printable(line))
         if line:
             self.on_say(line)
         if self._code is None:

@@ -32,7 +32,7 @@ from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
 from thinwire.network.tls.key import Key
 from thinwire.utils.background import Background
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.words import shell_line, typed
 
 
@@ -142,7 +142,7 @@ class _Peer(Agent):
         code = await super().attend()
         if not self._reading.ended(0):  # Python can't shut down beside that thread.
             self._job.workers.close()
-            _outcome.print_failure(code)
+            outcome.print_failure(code)
             sys.stdout.flush()
             os._exit(code)
         return code

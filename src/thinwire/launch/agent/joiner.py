@@ -23,8 +23,8 @@ from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import stopped_by
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S, Wanted, below
-from thinwire.launch.script import _placing, _program, code
-from thinwire.launch.script._workers import ScriptWorkers
+from thinwire.launch.script import code, entry_point, placing
+from thinwire.launch.script.workers import ScriptWorkers
 from thinwire.launch.transfer import inputs, receiving
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import NoRun, WrongKey
@@ -34,7 +34,7 @@ from thinwire.network.tls.sockets import Address, reason, spawn
 from thinwire.planning.resolve import device
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.utils.background import Background
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import printable
 
@@ -80,7 +80,7 @@ class Joiner(Agent):
 
     async def attend(self) -> int:
         try:
-            with _pulse.doing("waiting for the other machines"):
+            with status_line.doing("waiting for the other machines"):
                 return await super().attend()
         finally:
             if self._waiting is not None:
@@ -198,13 +198,13 @@ class Joiner(Agent):
         if offer.script:
             name, *words = offer.script
             for sent in (source for source in sources if source.setting == "code"):
-                here = _placing.placed(sent.roots[sent.text], Path(folder), sent.relative)
+                here = placing.placed(sent.roots[sent.text], Path(folder), sent.relative)
                 words = [code.localized(x, (sent.text, sent.relative), here) for x in words]
-                if _program.is_file(name):
+                if entry_point.is_file(name):
                     script = str(below(here, PureWindowsPath(name).name))
             script = script or name
             self._offer = dataclasses.replace(offer, script=[script, *words, *self._arguments])
-            _program.check(script, config)
+            entry_point.check(script, config)
         elif self._arguments:
             raise ConfigError("the words after -- are for a script, but this run has none")
         return config
@@ -212,7 +212,7 @@ class Joiner(Agent):
     def _take_device(self, config: Config) -> None:
         trains = not self._offer.script
         is_chosen = "device" in self._own
-        with _pulse.doing("loading torch, and trying the device …"):
+        with status_line.doing("loading torch, and trying the device …"):
             self._config = load_and_check(config, trains, is_chosen)
         if self._config.device != config.device:
             self.on_say(f"note: there is no {config.device} here; --device auto is used")

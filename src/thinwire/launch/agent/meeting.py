@@ -34,7 +34,7 @@ from thinwire.launch.job import Offer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import _has_calm_screen, _watched, say
-from thinwire.launch.script import _program, checks
+from thinwire.launch.script import checks, entry_point
 from thinwire.launch.transfer import inputs
 from thinwire.network import interfaces
 from thinwire.network.tls import dialling, sockets
@@ -165,7 +165,7 @@ def _lead(
     key: Key,
 ) -> tuple[int, Coordinator]:
     """Run the coordinator and this machine's agent; returns the exit code and the coordinator."""
-    from thinwire.launch.coordinator._generation import GenerationPolicy
+    from thinwire.launch.coordinator.generation import GenerationPolicy
     from thinwire.launch.coordinator.log import logging_to
     from thinwire.launch.coordinator.recovery import Recovery
     from thinwire.launch.coordinator.scripts import ScriptPolicy
@@ -220,8 +220,8 @@ def _resolved(config: Config, request: StartRequest) -> Config:
     if not request.script:
         return resolve(config, Launcher(nodes=request.nodes), say)
     config = checks.resolved(config, request.nodes, say)
-    name = _program.name_of(request.script[0])
-    local = _program.check(request.script[0], config)
+    name = entry_point.name_of(request.script[0])
+    local = entry_point.check(request.script[0], config)
     if local and "code" not in request.sent:
         say(f"note: {name} imports {local[0]} from its folder, which only --send code sends")
     return config

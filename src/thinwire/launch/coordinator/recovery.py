@@ -38,7 +38,7 @@ from thinwire.launch.transfer import inputs
 from thinwire.launch.transfer.sending import Sender
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint import run_folder
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.words import _Detail, counted
 
 _TRIES = 3  # to start killed ranks again without a new checkpoint
@@ -535,7 +535,7 @@ class Recovery(Policy):
         if result.code:
             where = f"the last checkpoint is on {result.host}, which has to join again"
             line = f"stopped; {where}; go on with: {self._offer.again}"
-            _outcome.note(line)
+            outcome.note(line)
             own.on_say(line)
             return
         if self._setup.folder is not None:  # The checkpoints here must not pass for the result.

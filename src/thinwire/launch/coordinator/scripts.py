@@ -10,7 +10,7 @@ from thinwire.launch.coordinator.coordinator import Coordinator, Over
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.coordinator.recovery import Recovery, Setup, _awaits_cause
 from thinwire.launch.messages import stopped_by
-from thinwire.launch.script._store import Entries
+from thinwire.launch.script.store import Entries
 from thinwire.utils.signals import SIGNALS
 
 _GONE_S = 30.0  # without a connection, after which a machine ends a run that is not elastic

@@ -31,7 +31,7 @@ from thinwire.launch.messages import (
     say_ending,
 )
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import _Detail
@@ -187,7 +187,7 @@ def _supervise(workers: Workers, job: Job) -> int | Failure:
         if not workers.take(number):
             raise _Aborted(number)
 
-    with handled(take), _pulse.doing("waiting for this machine's processes"):
+    with handled(take), status_line.doing("waiting for this machine's processes"):
         try:
             workers.begin(job)
             while not workers.have_ended(_GRACE_S):

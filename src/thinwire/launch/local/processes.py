@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
-from thinwire.launch.local import _stdin
-from thinwire.utils.console import _pulse
+from thinwire.launch.local import stdin
+from thinwire.utils.console import status_line
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.streams import _erasing
 
@@ -99,7 +99,7 @@ def can_fork() -> bool:
 
 
 def _has_no_threads() -> bool:
-    harmless = 1 if _pulse.STATE.thread is None else 2  # The pulse rests during a fork.
+    harmless = 1 if status_line.STATE.thread is None else 2  # The pulse rests during a fork.
     return len(list(_THREADS.iterdir())) <= harmless
 
 
@@ -207,7 +207,7 @@ def _let_go_of_sockets() -> None:
     signal.set_wakeup_fd(-1)
     with Path(os.devnull).open("rb") as nothing:
         for path in [*Path("/proc/self/fd").iterdir()]:
-            if int(path.name) not in (0, 1, 2, _stdin.copy()) and path.is_socket():
+            if int(path.name) not in (0, 1, 2, stdin.copy()) and path.is_socket():
                 os.dup2(nothing.fileno(), int(path.name))
 
 
@@ -266,7 +266,7 @@ def start(
     flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
     if stderr is None:
         # Python's own descriptors are not inherited in either case.
-        closes = _stdin.copy() is None
+        closes = stdin.copy() is None
         return subprocess.Popen(
             command, stdin=subprocess.PIPE, creationflags=flags, close_fds=closes
         )

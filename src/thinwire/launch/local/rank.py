@@ -17,7 +17,7 @@ from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.job import Job
-from thinwire.launch.local import _stdin, worker
+from thinwire.launch.local import stdin, worker
 from thinwire.launch.local.workers import (
     _ANSWERING,
     ARRANGED,
@@ -36,7 +36,7 @@ from thinwire.planning.measure import survey
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, Stopped
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.streams import _erasing, lasting
 
@@ -54,7 +54,7 @@ def run(job: Job, own_folder: Path, local_rank: int, heed: Callable[[Stop], None
         heed: Lets the signals of the starting process reach a ``Stop``.
     """
     if local_rank == 0:
-        _stdin.take()
+        stdin.take()
     if job.offer is not None and job.offer.script:
         rank = job.first_rank + local_rank
         return script.run(job, rank, heed, failure_writer(own_folder, rank))
@@ -113,10 +113,10 @@ def _run(job: Job, own_folder: Path, local_rank: int, heed: Callable[[Stop], Non
             raise
         client.close()
 
-    _pulse.share(own_folder / SHOWN)
-    _pulse.report("meeting the other processes")
+    status_line.share(own_folder / SHOWN)
+    status_line.report("meeting the other processes")
     is_shown = local_rank == 0 and (job.request is None or _arranges(job))
-    with _pulse.pulsing(console(config.json)) if is_shown else contextlib.nullcontext():
+    with status_line.pulsing(console(config.json)) if is_shown else contextlib.nullcontext():
         return worker.guarded(start, work)
 
 

@@ -29,7 +29,7 @@ from thinwire.planning.resolve.device import chosen
 from thinwire.planning.widening import widening
 from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks, out_of_memory
-from thinwire.train._bad_steps import _NotFinite
+from thinwire.train.bad_steps import _NotFinite
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.metrics import _finite_or_none
 from thinwire.train.checkpoint.stop import Stopped
@@ -38,7 +38,7 @@ from thinwire.train.jobs.execute import execute
 from thinwire.train.jobs.start import _Process
 from thinwire.train.place import Coordinator, RankPlace
 from thinwire.utils import devices
-from thinwire.utils.console import _outcome, _pulse
+from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.errors import RunCompleteError
 from thinwire.utils.console.screen import _set_verbose, console
 from thinwire.utils.console.words import full_disk_line, one_line
@@ -155,7 +155,7 @@ def work(
         document = execute(config, data, place, folder, resumed, start, request)
     if config.json and document is not None:
         start.on_result()
-        _outcome.print_result(_finite_or_none(document))
+        outcome.print_result(_finite_or_none(document))
     dist.destroy_process_group()
 
 
@@ -192,7 +192,7 @@ def _enter(
     )
     data: Any = None
     if needs_data and data_ranks.reads(config, start.rank, start.world_size):
-        with _pulse.doing("reading the data …"):
+        with status_line.doing("reading the data …"):
             data = task_of(config).load(config, scratch)
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
     start.meet()

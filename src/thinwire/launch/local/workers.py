@@ -25,7 +25,7 @@ from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, say, say_ending
 from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, held
-from thinwire.utils.console import _outcome, _pulse
+from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import _Detail
 from thinwire.utils.disk import patiently
@@ -137,7 +137,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def begin(self, job: Job) -> None:
         """Give the workers their job."""
         self._first_rank = job.first_rank
-        _pulse.share(self.scratch / SHOWN)
+        status_line.share(self.scratch / SHOWN)
         (self.scratch / _JOB).write_text(json.dumps(dataclasses.asdict(job)), encoding="utf-8")
         for number, process in enumerate(self._processes):
             (self.scratch / _IDLE.format(number)).unlink(missing_ok=True)
@@ -186,8 +186,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         every = self._sync_every
         when = f"the replicas' next exchange, every {every} steps" if every else "this step"
         say(_Detail(f"stopping after {when}, which will be saved; once more to stop at once"))
-        _pulse.alert(f"saving and stopping after {when}; once more to stop at once")
-        _pulse.draw(console(to_stderr=True))
+        status_line.alert(f"saving and stopping after {when}; once more to stop at once")
+        status_line.draw(console(to_stderr=True))
         _tell(running[0], number)
         return True
 
@@ -257,10 +257,10 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         """End all workers, and delete their files."""
         self.stop()
         if (self.scratch / _PRINTED).exists():
-            _outcome.expect(False)
+            outcome.expect(False)
         self._folder.cleanup()
         if self.signal:
-            _pulse.alert("")
+            status_line.alert("")
 
     def __exit__(self, *_: object) -> None:
         self.close()

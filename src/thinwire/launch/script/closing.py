@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from thinwire.config.config import Config
 from thinwire.launch.coordinator.totals import Totals, completed
-from thinwire.launch.script._program import name_of
+from thinwire.launch.script.entry_point import name_of
 from thinwire.train.checkpoint import metrics
 from thinwire.train.report import overview
 from thinwire.train.report.page.report import REPORT
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say
 
 
@@ -26,4 +26,4 @@ def conclude(config: Config, script: Sequence[str], totals: Totals, seconds: flo
     overview.write_report(folder, screen)
     say(screen, f"report: {folder / REPORT}")
     if config.json:
-        _outcome.print_result(summary)
+        outcome.print_result(summary)

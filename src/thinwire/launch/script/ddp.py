@@ -13,9 +13,9 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire.config.config import Config, ConfigError
 from thinwire.data_parallel.ddp import compress_ddp
 from thinwire.launch.script import checks
-from thinwire.launch.script._trainer import TrainerView
-from thinwire.launch.script._weighting import Weighting
 from thinwire.launch.script.local_steps import ScriptSteps
+from thinwire.launch.script.trainer import TrainerView
+from thinwire.launch.script.weighting import Weighting
 from thinwire.launch.script.wrapping import wrap
 from thinwire.network.tls.group import SealedGroup
 from thinwire.utils._torch_internals import counts_joined_ranks, forget_comm_hooks

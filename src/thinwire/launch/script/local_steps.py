@@ -38,9 +38,9 @@ from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.synchronize import broadcast
 from thinwire.launch.messages import say
 from thinwire.launch.protocol.rank_client import RankClient
-from thinwire.launch.script._reads import WRITERS, Reads
-from thinwire.launch.script._trainer import TrainerView
-from thinwire.launch.script._weighting import Weighting
+from thinwire.launch.script.reads import WRITERS, Reads
+from thinwire.launch.script.trainer import TrainerView
+from thinwire.launch.script.weighting import Weighting
 from thinwire.launch.script.wrapping import outside_graphs, wrap
 from thinwire.network import MemoryTransport
 from thinwire.network.tls.group import World

@@ -26,11 +26,11 @@ from thinwire.launch.job import Job
 from thinwire.launch.local import worker
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.rank_client import RankClient
-from thinwire.launch.script import _program, ddp
-from thinwire.launch.script._guard import Guard
-from thinwire.launch.script._signals import ScriptStop
-from thinwire.launch.script._store import SharedStore
+from thinwire.launch.script import ddp, entry_point
+from thinwire.launch.script.guard import Guard
 from thinwire.launch.script.local_steps import ScriptSteps
+from thinwire.launch.script.signals import ScriptStop
+from thinwire.launch.script.store import SharedStore
 from thinwire.launch.script.wrapping import wrap
 from thinwire.network import TransportError
 from thinwire.network.tls.group import BACKEND, World, _hide_from_dynamo
@@ -79,7 +79,7 @@ def _run(job: Job, rank: int, stop: ScriptStop) -> None:
         os.dup2(2, 1)
     world, roster = _meet(config, rank, client)
     store = SharedStore(client._ask)
-    guard = Guard(config, _program.name_of(program), world, store, client)
+    guard = Guard(config, entry_point.name_of(program), world, store, client)
     _redirect_groups(world, store, guard)
     with _collecting_counters() as counters:
         steps = ScriptSteps(config, world, client, roster) if config.parallel.sync_every else None
@@ -97,7 +97,7 @@ def _run(job: Job, rank: int, stop: ScriptStop) -> None:
                 _showing_errors(program, world),
                 stop.running(client._cut_links, lambda: world._has_failed),
             ):
-                _program.run(program, arguments)
+                entry_point.run(program, arguments)
             if steps is not None:
                 steps.finish()
         except (LinkError, TransportError) as error:
@@ -223,7 +223,7 @@ def _kinds(
 @contextlib.contextmanager
 def _showing_errors(program: str, world: World) -> Iterator[None]:
     """Show the traceback of a script as Python would, and raise an error of one line."""
-    name = _program.name_of(program)
+    name = entry_point.name_of(program)
     try:
         yield
     except KeyboardInterrupt:

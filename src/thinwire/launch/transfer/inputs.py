@@ -16,17 +16,17 @@ from rich.console import Console
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import cards, hub
-from thinwire.data._rules import switches
 from thinwire.data.files import Entry, data_files, entries, matching
 from thinwire.data.places import slashed
+from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.protocol.conversation import Conversation, below
-from thinwire.launch.script import _program, code
+from thinwire.launch.script import code, entry_point
 from thinwire.launch.transfer.receiving import Expected, receive
-from thinwire.utils._digest_cache import CachedDigest
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import _log
 from thinwire.utils.console.words import counted, printable
+from thinwire.utils.digest_cache import CachedDigest
 from thinwire.utils.units import bytes_text
 
 _NAMED = 3  # files that are named before they are sent
@@ -89,7 +89,7 @@ def sources(
     # Each of these has a setting, its path and the suffix that follows the path.
     named: list[tuple[str, str | None, str]] = []
     data: list[tuple[str, str | None, str]] = []
-    is_file = script is not None and _program.is_file(script)
+    is_file = script is not None and entry_point.is_file(script)
     if script and "code" in sent:
         # The code of a module or a command is that in the working folder.
         found.append(_code(Path(script if is_file else "__main__.py"), sent))
@@ -173,7 +173,7 @@ def _code(script: Path, sent: Collection[str]) -> Source:
 
 def _files_read(config: Config, shared: Path | None = None) -> list[str]:
     """Return the sorted absolute paths of the data files that a run reads."""
-    from thinwire.tasks._sources import files_read
+    from thinwire.tasks.sources import files_read
 
     return sorted({*map(_absolute, files_read(config, shared))})
 

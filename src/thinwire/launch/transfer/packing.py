@@ -29,7 +29,7 @@ import thinwire as tw
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config
 from thinwire.config.resumed_settings import is_kept
-from thinwire.data._rules import switches
+from thinwire.data.rules import switches
 from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
 from thinwire.models.cutting import base_of

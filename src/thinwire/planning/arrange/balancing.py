@@ -20,9 +20,9 @@ from thinwire.planning.estimate.work import Work
 from thinwire.planning.resolve.placement import V
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.planning.simulation import Compute
-from thinwire.tasks._microbatches import Microbatching, slots
 from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.cuts import even, span
+from thinwire.tasks.microbatches import Microbatching, slots
 
 _MOST_MICROBATCHES = 64  # unless no fewer fit
 _TOKENS = (128, 256, 512, 1024, 2048, 4096)

@@ -18,9 +18,9 @@ from thinwire.config.config import Config
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.resolve.device import precision_on
 from thinwire.ranks import gather_json
-from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Activations, Load, Model
 from thinwire.tasks.batches import Extent, Samples
+from thinwire.tasks.microbatches import Microbatching, extent_of
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.console.errors import DoesNotFitError

@@ -28,8 +28,8 @@ from thinwire.planning.simulation import (
 )
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
-from thinwire.tasks._microbatches import Microbatching
 from thinwire.tasks.base import Model
+from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.stage import BuiltInStage
 
 _TURNS = 3  # of the forward that is timed; the fastest counts

@@ -26,9 +26,9 @@ from thinwire.schemes import Delta
 from thinwire.schemes.prediction import form_of
 from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
-from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples
+from thinwire.tasks.microbatches import Microbatching, extent_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.utils import devices
 from thinwire.utils.console.words import _Detail, counted

@@ -20,9 +20,9 @@ from thinwire.planning.measure.coding import CodingCost, coding
 from thinwire.planning.resolve.choosing import sampler_of
 from thinwire.planning.simulation import Edge, Message
 from thinwire.schemes.base import LATER
-from thinwire.tasks._microbatches import extent_of
 from thinwire.tasks.base import Activations, Data, Load, Model
 from thinwire.tasks.batches import Extent
+from thinwire.tasks.microbatches import extent_of
 from thinwire.tasks.registry import task_of
 
 _CODED = 1 << 18  # values on which a codec is timed

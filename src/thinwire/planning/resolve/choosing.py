@@ -18,7 +18,7 @@ from thinwire.config.config import (
     ResolvedConfig,
 )
 from thinwire.config.quantities import min_bytes
-from thinwire.data._rules import switches
+from thinwire.data.rules import switches
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.estimate import step_time, storage
 from thinwire.planning.resolve import budgets

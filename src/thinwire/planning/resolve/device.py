@@ -80,7 +80,7 @@ def unused(name: str, is_given: bool = False) -> str | None:
         name: The setting ``device``.
         is_given: Whether the user has typed it. Who asks for the CPU needs no note.
     """
-    from thinwire.utils import _nvidia
+    from thinwire.utils import nvidia
 
     if chosen(name).type != "cpu" or (name == "cpu" and is_given):
         return None
@@ -88,7 +88,7 @@ def unused(name: str, is_given: bool = False) -> str | None:
     kind = chosen("auto").type
     if kind != "cpu":
         return f"{note}; --device {kind} would use its accelerator"
-    reason = _nvidia.why_unseen()
+    reason = nvidia.why_unseen()
     return f"{note}: {reason}" if reason else None
 
 

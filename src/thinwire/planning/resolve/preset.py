@@ -20,13 +20,13 @@ from thinwire.data.stored import StoredRecords
 from thinwire.planning.resolve import device
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import evenly_spread
-from thinwire.tasks.pretrained import _continued_adapter, texts
-from thinwire.tasks.pretrained._untrained_tokens import untrained_tokens
+from thinwire.tasks.pretrained import continued_adapter, texts
 from thinwire.tasks.pretrained.adapters import attention_targets, values_on_experts
 from thinwire.tasks.pretrained.model import bare, configured
 from thinwire.tasks.pretrained.samples import in_buckets
 from thinwire.tasks.pretrained.task import Causal
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
+from thinwire.tasks.pretrained.untrained_tokens import untrained_tokens
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.console.words import counted
@@ -97,7 +97,7 @@ def preset(
         data_line = data.described
         classes = data.names
     if config.lora.adapter is not None:
-        _continued_adapter.weights(config, classes)  # An unfit one is refused before others join.
+        continued_adapter.weights(config, classes)  # An unfit one is refused before others join.
     steps_line = _of_steps(count, given, values)
     values["export_to"] = str(Path(given["out"], "adapter" if rank else "export"))
     return values, [

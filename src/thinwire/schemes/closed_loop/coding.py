@@ -13,8 +13,8 @@ from thinwire.codecs.entropy import Entropy
 from thinwire.frame import Kind
 from thinwire.schemes.closed_loop import outliers
 from thinwire.schemes.prediction import Expectations, sources
-from thinwire.schemes.prediction._token_statistics import TAKES, WeightedExpectations
 from thinwire.schemes.prediction.sources import ACTIVATION, OFF
+from thinwire.schemes.prediction.token_statistics import TAKES, WeightedExpectations
 from thinwire.store import Visit as Mode
 from thinwire.utils.errors import SpecError
 

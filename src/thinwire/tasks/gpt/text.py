@@ -23,10 +23,10 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError, DataConfig
 from thinwire.data import files, large, records, tables
-from thinwire.data._rules import switches
 from thinwire.data.places import below
 from thinwire.data.record import Record
 from thinwire.data.records import Records
+from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
 from thinwire.data.table import Contents, LeftOut, by_reason

@@ -10,9 +10,9 @@ from typing import Any
 
 from torch import nn
 
-from thinwire.config import _adapter_config
+from thinwire.config import adapter_config
 from thinwire.config.config import Config, ConfigError, LoraConfig
-from thinwire.data._rules import switches
+from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.loading import classifies, missing, parameters_on_meta
 from thinwire.models.shrinking.layers import LAYOUT
@@ -45,7 +45,7 @@ def adapted(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
     if lora.rank is None:
         return model
     if lora.layout is not None:
-        return _by_layout(model, config, _adapter_config.layout(lora.layout))
+        return _by_layout(model, config, adapter_config.layout(lora.layout))
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
     new = new_layers(model, config) if trains_new else ()
     layers = [name for name, _ in model.named_modules()]

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from thinwire.config.config import CAUSAL, CLASSIFIER, KINDS, QUANTIZED, Config, ConfigError
 from thinwire.config.resumed_settings import KEPT
-from thinwire.data._rules import switches
+from thinwire.data.rules import switches
 from thinwire.models.dequantizing import quantization_of
 from thinwire.models.files import SHRUNK, WHOLE, Files
 from thinwire.models.loading import classifies
@@ -25,7 +25,7 @@ from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import check_space, write_tensors
 from thinwire.tasks.pretrained import base_files, gguf
 from thinwire.tasks.pretrained.adapters import is_within, new_layers
-from thinwire.tasks.pretrained.gguf import _llama_quantize
+from thinwire.tasks.pretrained.gguf import llama_quantize
 from thinwire.tasks.pretrained.model import Pretrained, bare, configured, dropouts, untie
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.pretrained.trained import _ADAPTER_FILE, _PREFIX, _ROWS, SAVED, TrainedModel
@@ -93,7 +93,7 @@ def check_gguf(config: Config, form: str, folder: Path, dtype: str | None = None
     if importlib.util.find_spec("gguf") is None:
         raise ConfigError(f"--to {form} needs the gguf package; pip install 'thinwire[models]'")
     if dtype is not None and dtype in gguf._MIXES:
-        _llama_quantize.program(dtype)
+        llama_quantize.program(dtype)
 
 
 def export_gguf(

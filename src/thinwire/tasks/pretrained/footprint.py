@@ -14,14 +14,14 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from thinwire.config.config import _MICROBATCH_TOKENS, CAUSAL, KINDS, QUANTIZED, SEQ2SEQ, Config
-from thinwire.data._rules import switches
-from thinwire.models._attention import MATH, heads_of, kernel_of
+from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import attention_of
-from thinwire.models._widening_memory import widening_bytes
+from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
 from thinwire.models.experts import quantizable_experts
 from thinwire.models.metering import measure
 from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, quantizable
+from thinwire.models.widening_memory import widening_bytes
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.pretrained.adapters import block_of

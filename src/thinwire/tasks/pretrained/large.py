@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire.data._rules import switches
 from thinwire.data.record import Record
+from thinwire.data.rules import switches
 from thinwire.data.stored import StoredRecords
 from thinwire.data.stream import TextStream
 from thinwire.tasks import batches

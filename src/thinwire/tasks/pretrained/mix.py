@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 from thinwire.config.config import ConfigError, DataConfig
 from thinwire.data import leaks
-from thinwire.data._rules import switches
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
+from thinwire.data.rules import switches
 
 _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 

@@ -27,14 +27,14 @@ from thinwire.config.config import (
     ConfigError,
 )
 from thinwire.config.resumed_settings import is_kept
-from thinwire.data._rules import switches
-from thinwire.models import _token_rows, adapter_of, split
-from thinwire.models._attention import prefer_fused_kernels
-from thinwire.models._prefix_attention import switches_frequencies, takes_prefixes
+from thinwire.data.rules import switches
+from thinwire.models import adapter_of, split, token_rows
+from thinwire.models.attention_kernels import prefer_fused_kernels
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
+from thinwire.models.prefix_attention import switches_frequencies, takes_prefixes
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tracing.watched import Watched
@@ -220,7 +220,7 @@ def _with_adapters(model: Any, config: Config, adds_new_layers: bool) -> Any:
     """Return the result of ``adapted``, with leaner layers and the rows of ``lora.tokens``."""
     whole, lora = adapted(model, config, adds_new_layers), config.lora
     if lora.rank is not None and switches(config.data.rules).mixes_lora_precision:
-        from thinwire.models._lora import cast_small_matrices, keep_masters  # which needs PEFT
+        from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
 
         cast_small_matrices(model)
         keep_masters(model)
@@ -230,7 +230,7 @@ def _with_adapters(model: Any, config: Config, adds_new_layers: bool) -> Any:
         raise ConfigError("--lora.tokens needs --lora.rank; without it, all weights are trained")
     ids = lora._token_ids
     try:
-        _token_rows.add(model, ids, with_embedding=not config.train.frozen)
+        token_rows.add(model, ids, with_embedding=not config.train.frozen)
     except ValueError as error:
         raise ConfigError(f"--lora.tokens {lora.tokens}: {error}") from None
     return whole

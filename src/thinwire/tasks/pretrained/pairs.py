@@ -17,9 +17,9 @@ from thinwire.data.table import LeftOut
 from thinwire.tasks import batches
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Batch
-from thinwire.tasks.pretrained._places import _packed
 from thinwire.tasks.pretrained.mix import held_out
 from thinwire.tasks.pretrained.parts import count_cut
+from thinwire.tasks.pretrained.places import _packed
 from thinwire.tasks.pretrained.samples import Samples, in_buckets
 from thinwire.tasks.pretrained.texts import left_out, read
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, joined

@@ -11,10 +11,10 @@ from torch import Tensor
 from torch.nn import functional
 
 from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
-from thinwire.data._rules import switches
 from thinwire.data.record import Record
+from thinwire.data.rules import switches
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained._places import _packed
+from thinwire.tasks.pretrained.places import _packed
 from thinwire.tasks.pretrained.tags import tagged
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 from thinwire.utils.console.words import counted

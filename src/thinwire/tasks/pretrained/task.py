@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
-from thinwire.data._rules import switches
+from thinwire.data.rules import switches
 from thinwire.tasks.base import Data, Generation, Model, Task, limits
 from thinwire.utils.console.words import counted
 

@@ -15,10 +15,10 @@ import torch
 
 from thinwire.config.config import CAUSAL, KINDS, SEQ2SEQ, Config, ConfigError
 from thinwire.data import labels, large
-from thinwire.data._rules import switches
 from thinwire.data.conversations import ASSISTANT, completion, is_pair
 from thinwire.data.record import Record, RecordList
 from thinwire.data.records import Records
+from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
 from thinwire.tasks import reading
 from thinwire.tasks.base import Data

@@ -14,10 +14,10 @@ from torch import Tensor
 
 from thinwire.config import chat_template
 from thinwire.config.config import RULES, Config, ConfigError
-from thinwire.data._rules import switches
 from thinwire.data.conversations import ASSISTANT, completion, is_learned, is_pair
 from thinwire.data.record import Record
 from thinwire.data.rows import Field
+from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, shared_length

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from thinwire.config.config import ConfigError
-from thinwire.models import _token_rows
+from thinwire.models import token_rows
 from thinwire.models._peft_internals import has_swapped_features
 from thinwire.models._transformers_internals import as_saved, saved_layout
 from thinwire.models.cutting import base_of
@@ -42,7 +42,7 @@ class TrainedModel:
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
         #: The layers with trainable rows, by the name of their matrix.
         self._with_rows = {
-            f"{path}.weight": layer for path, layer in _token_rows.layers_of(self._adapted)
+            f"{path}.weight": layer for path, layer in token_rows.layers_of(self._adapted)
         }
 
     @functools.cached_property
@@ -54,8 +54,8 @@ class TrainedModel:
         if self._run.config.lora.rank is None:
             return self._adapted
         model = copy.deepcopy(self._run.whole).float().merge_and_unload()
-        for _, layer in [*_token_rows.layers_of(model)]:
-            delattr(layer, _token_rows.CHANGES)
+        for _, layer in [*token_rows.layers_of(model)]:
+            delattr(layer, token_rows.CHANGES)
         head = model.get_output_embeddings()
         is_tied = getattr(model.config, "tie_word_embeddings", False) and head is not None
         if is_tied and head.weight is not model.get_input_embeddings().weight:
@@ -131,7 +131,7 @@ class TrainedModel:
 
     def _changes(self, name: str) -> tuple[Tensor, Tensor]:
         """Return the trainable tokens of a matrix, and the changes of their rows."""
-        changes = self._value(name.removesuffix("weight") + _token_rows.CHANGES)
+        changes = self._value(name.removesuffix("weight") + token_rows.CHANGES)
         return self._with_rows[name].token_ids, changes
 
     def factors(self) -> Iterator[tuple[str, Tensor, Tensor, float]]:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from thinwire.config.config import ConfigError, DataConfig
-from thinwire.data._rules import switches
+from thinwire.data.rules import switches
 from thinwire.data.table import LeftOut
 from thinwire.models.initial_weights import seeded_generator
 from thinwire.tasks import batches

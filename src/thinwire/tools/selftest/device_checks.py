@@ -22,7 +22,7 @@ from thinwire.native import triton_use
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.measure.coding import Through, product_loss
 from thinwire.planning.resolve import budgets
-from thinwire.tools.selftest._finding import Finding, difference
+from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
 from thinwire.utils.console.words import one_line
 from thinwire.utils.units import bytes_text
@@ -223,6 +223,6 @@ def _block(device: torch.device) -> Iterator[Finding]:
     if missing:
         yield Finding("block", True, f"skipped; it needs pip install {' '.join(missing)}")
         return
-    from thinwire.tools.selftest._block import block_findings
+    from thinwire.tools.selftest.block import block_findings
 
     yield from block_findings(device)

@@ -40,8 +40,8 @@ from thinwire.planning.simulation.widths import (
     Pairs,
     Widths,
 )
-from thinwire.tasks._microbatches import extent_of, typical
 from thinwire.tasks.base import Data
+from thinwire.tasks.microbatches import extent_of, typical
 from thinwire.tasks.registry import task_of
 from thinwire.train.auto import measurements
 from thinwire.train.auto.measurements import Routes

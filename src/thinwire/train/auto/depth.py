@@ -19,7 +19,7 @@ from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
 from thinwire.planning.estimate.step_time import job_of
 from thinwire.planning.measure.link import glance_at_link
 from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, with_depth
-from thinwire.tasks._microbatches import Microbatching, extent_of
+from thinwire.tasks.microbatches import Microbatching, extent_of
 from thinwire.train.build import Run
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices

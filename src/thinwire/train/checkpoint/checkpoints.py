@@ -30,7 +30,7 @@ from thinwire.pipeline.references import rows_of
 from thinwire.planning.estimate import storage
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, weights
-from thinwire.train.checkpoint._interval import Interval
+from thinwire.train.checkpoint.interval import Interval
 from thinwire.train.checkpoint.manifest import versions
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.background import Background

@@ -20,8 +20,8 @@ from thinwire.planning.measure import survey
 from thinwire.planning.resolve.replication import expanded
 from thinwire.tasks.base import Data
 from thinwire.train.place import RankPlace
-from thinwire.train.report._opening import show_preset
-from thinwire.utils.console import _pulse
+from thinwire.train.report.opening import show_preset
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import _log, say, waiting
 from thinwire.utils.console.words import listed
 
@@ -117,7 +117,7 @@ def _fitted(
 ) -> tuple[fitting.Fitted, Sites]:
     """Return the run as it fits the machines and their links, and the sites with those links."""
     is_open = "model.dtype" not in request.values
-    with _pulse.doing("estimating the memory …"):
+    with status_line.doing("estimating the memory …"):
         found = fitting.fitted(config, data, sites, fixed, is_open, request.fewer_targets)
     _say_if_fewer(screen, config, found, "would not fit")
     if len(sites.sites) > 1:  # Measuring them takes a while.

@@ -24,8 +24,8 @@ from thinwire.models.quantized import parameters_of
 from thinwire.network.tls.group import SealedGroup, transport_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
-from thinwire.tasks._microbatches import extent_of, typical
 from thinwire.tasks.base import Data, Model
+from thinwire.tasks.microbatches import extent_of, typical
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
 from thinwire.train.timing import _edge_costs, links_in_turn, stage_times

@@ -13,8 +13,7 @@ from thinwire import ranks
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequest, Request
 from thinwire.planning import threads
-from thinwire.train._waiting import for_each_other
-from thinwire.train.checkpoint import _base_model, run_folder
+from thinwire.train.checkpoint import base_model, run_folder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs import compare, export
 from thinwire.train.jobs.doctor import examine
@@ -23,6 +22,7 @@ from thinwire.train.jobs.generate import generate
 from thinwire.train.jobs.start import _Process
 from thinwire.train.loop import train
 from thinwire.train.place import RankPlace
+from thinwire.train.waiting import for_each_other
 from thinwire.utils.console.screen import _log, console, waiting
 
 
@@ -48,7 +48,7 @@ def execute(
         assert not isinstance(request, ArrangeRequest)
         stored = run_folder.visit(config, folder, start.rank, start.local_rank)
         if start.local_rank == 0:
-            _base_model.check(config, folder)
+            base_model.check(config, folder)
         if isinstance(request, GenerateRequest):
             result = generate(config, place, stored, request, start)
         else:
@@ -72,7 +72,7 @@ def _folder(
         # The digest of a large folder takes minutes.
         with waiting(screen, "checking the base model …"), for_each_other(deadline):
             if start.local_rank == 0:
-                _base_model.record(config, stored.folder)
+                base_model.record(config, stored.folder)
     return stored
 
 

@@ -21,16 +21,16 @@ from thinwire.config.config import KINDS, VISION, Config, ConfigError
 from thinwire.config.plans import OFF, forward_text
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
-from thinwire.tasks.pretrained import _provenance, exporting, gguf
+from thinwire.tasks.pretrained import exporting, gguf, provenance
 from thinwire.tasks.pretrained.base_files import is_among
 from thinwire.tasks.registry import task_of
-from thinwire.train.checkpoint import _base_model, checkpoint_part, metrics, resume
+from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import choose
 from thinwire.train.checkpoint.new_folder import writing
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.run_folder import read as read_facts
 from thinwire.train.checkpoint.weights import MODEL_FILE
-from thinwire.train.jobs import _result, publish
+from thinwire.train.jobs import publish, result
 from thinwire.train.place import RankPlace
 from thinwire.train.report import loggers
 from thinwire.utils.console.bar import Bar
@@ -60,7 +60,7 @@ def export(
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
         exporting.check_gguf(config, form, folder, dtype)
-    parts = _result.shards(folder, step)
+    parts = result.shards(folder, step)
     check_targets(config)
     _write(config, folder, lambda _: read(parts), parts[0].manifest["step"], form, out, dtype)
     return 0
@@ -105,7 +105,7 @@ def _is_own(out: Path, folder: Path) -> bool:
         return False
     if resumed_settings._is_early_export(out):
         return out.resolve().parent == folder.resolve()
-    return bool(_provenance.of_export(out).get("run") == read_facts(folder)["run"])
+    return bool(provenance.of_export(out).get("run") == read_facts(folder)["run"])
 
 
 def _is_current(config: Config, folder: Path) -> bool:
@@ -113,7 +113,7 @@ def _is_current(config: Config, folder: Path) -> bool:
     out = Path(str(config.export_to))
     if not (_is_own(out, folder) and any(out.glob("*.safetensors"))):
         return False
-    return _provenance.of_export(out).get("step") == _result.result_step(folder)
+    return provenance.of_export(out).get("step") == result.result_step(folder)
 
 
 def export_at_end(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
@@ -122,7 +122,7 @@ def export_at_end(config: Config, place: RankPlace, run_folder: RunFolder) -> No
     choice, _ = choose(run_folder, place.rank, place.world_size)
     assert choice is not None
     if place.rank == 0:
-        step = _result.result_step(run_folder.folder)
+        step = result.result_step(run_folder.folder)
         if choice.key.step != step:
             raise ConfigError(f"step {step} of {run_folder.folder}, its result, is damaged")
 
@@ -210,7 +210,7 @@ def _write(
     screen = console(config.json)
     facts = read_facts(folder)
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_has_base(config)):
-        _base_model.check(config, folder)
+        base_model.check(config, folder)
     replaces = functools.partial(is_among, patterns=publish._OF_MODELS)
     with (
         writing(out, replaces if _is_own(out, folder) else None) as temporary,
@@ -232,7 +232,7 @@ def _write(
             publish.move_base(temporary, out)
         shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-        recorded = _provenance.metadata(facts["run"], step, facts.get("base", {}))
+        recorded = provenance.metadata(facts["run"], step, facts.get("base", {}))
         publish.write_card(as_trained, form, step, temporary, recorded)
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
@@ -282,4 +282,4 @@ def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:
 
 def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
     """Return the shards that make up the run's result. Raises ConfigError unless all are here."""
-    return _result.shards(folder)
+    return result.shards(folder)

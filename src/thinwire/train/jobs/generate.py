@@ -19,16 +19,16 @@ from thinwire.models import TextGenerator, Token
 from thinwire.tasks.base import Generation
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
-from thinwire.train._waiting import for_each_other
 from thinwire.train.build import build_transports
 from thinwire.train.checkpoint import weights
 from thinwire.train.checkpoint.latest import choose
 from thinwire.train.checkpoint.resume import fetched, first_replica
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.jobs import _conversation
+from thinwire.train.jobs import conversation
 from thinwire.train.jobs.start import _Process
 from thinwire.train.place import RankPlace
-from thinwire.utils.console import _pulse
+from thinwire.train.waiting import for_each_other
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import _log, console, say, waiting
 from thinwire.utils.console.words import counted
 
@@ -46,7 +46,7 @@ def generate(
     """
     generation = _generation(config, run_folder.folder, request)
     screen = console(to_stderr=True, quiet=run_folder.local_rank != 0)
-    pulse = contextlib.nullcontext() if screen.quiet else _pulse.pulsing(screen)
+    pulse = contextlib.nullcontext() if screen.quiet else status_line.pulsing(screen)
     with pulse, waiting(screen, "loading the model …"):
         module, take_variant = _loaded(config, place, run_folder, generation, request)
     transport, _, _ = build_transports(config, place)
@@ -68,7 +68,7 @@ def generate(
     if request.converses:
         generator._converse(take_variant)
 
-    def answer(prompt: Tensor, show: _conversation.Show) -> dict[str, Any]:
+    def answer(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
         found = _generate_answer(generator, generation, request, prompt, show)
         return _facts(found, generator, config, codec)
 
@@ -80,9 +80,9 @@ def generate(
         for note in generation.notes:
             say(screen, f"note: {note}")
         if request.converses:
-            model = _conversation.Model(generation._encode_chat, answer, generator._switch)
+            model = conversation.Model(generation._encode_chat, answer, generator._switch)
             mark = start.answering if start else None
-            document = _conversation.Conversation(config, request, model, mark).hold(
+            document = conversation.Conversation(config, request, model, mark).hold(
                 run_folder.folder
             )
         else:
@@ -96,7 +96,7 @@ def _generation(config: Config, folder: Path, request: GenerateRequest) -> Gener
     """Return a run's model without its weights. Raises ConfigError if it can't be asked so."""
     generation = task_of(config).generation(config, folder)
     if request.converses or request.system:
-        generation._encode_chat(_conversation.messages(request.system, ["Hello"]))
+        generation._encode_chat(conversation.messages(request.system, ["Hello"]))
     return generation
 
 
@@ -136,11 +136,11 @@ def _loaded(
 
 
 def _continue(
-    generation: Generation, request: GenerateRequest, answer: _conversation.Answer, quiet: bool
+    generation: Generation, request: GenerateRequest, answer: conversation.Answer, quiet: bool
 ) -> dict[str, Any]:
     """Answer the one prompt of ``thinwire generate``."""
     if request.system:
-        prompt = generation._encode_chat(_conversation.messages(request.system, [request.prompt]))
+        prompt = generation._encode_chat(conversation.messages(request.system, [request.prompt]))
     else:
         prompt = generation.encode(request.prompt, request.chat)
     unprinted = request.prompt if generation.continues and not request.chat else ""
@@ -195,7 +195,7 @@ def _generate_answer(
     generation: Generation,
     request: GenerateRequest,
     prompt: Tensor,
-    show: _conversation.Show,
+    show: conversation.Show,
 ) -> _Answer:
     """Generate the answer; text is shown once later tokens can't change it."""
     room = generation.limit - len(prompt)

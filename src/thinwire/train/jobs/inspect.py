@@ -22,8 +22,8 @@ from thinwire.counters import LinkCounters, link_name
 from thinwire.planning.estimate import storage
 from thinwire.store import is_held
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
-from thinwire.train.checkpoint._states import _parts, _rank_folders
 from thinwire.train.checkpoint.checkpoints import key_of
+from thinwire.train.checkpoint.states import _parts, _rank_folders
 from thinwire.train.report import details, overview
 from thinwire.train.report.traffic import total_of
 from thinwire.utils.console.screen import console, new_table, say

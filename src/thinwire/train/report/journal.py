@@ -27,7 +27,7 @@ from thinwire.train.report.scores import Best, Evaluation
 from thinwire.train.report.timeline import Timeline
 from thinwire.train.report.trace import Trace
 from thinwire.train.report.traffic import Traffic, traffic
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import LiveLine, _log, say
 
 if TYPE_CHECKING:
@@ -230,7 +230,7 @@ class Journal:
         return step % self._shown_every == 0 or step in (1, self._steps)
 
     def begin_step(self, step: int) -> None:
-        _pulse.report(f"step {step} of {self._steps}")
+        status_line.report(f"step {step} of {self._steps}")
         self._trace.begin_step(step)
         self._shares = self._run.replicas.shares
         self._link_s = self._busy_s() if self._busy_s else 0.0

@@ -21,13 +21,13 @@ from thinwire.planning.estimate.step_time import _busy_share
 from thinwire.planning.estimate.storage import no_room, remembers, slow_disk
 from thinwire.planning.resolve.choosing import may_rest, sampler_of
 from thinwire.planning.resolve.traffic import tensor_codecs
-from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples, Split
+from thinwire.tasks.microbatches import Microbatching, extent_of
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.report._opening import labelled
 from thinwire.train.report.details import shares_text
+from thinwire.train.report.opening import labelled
 from thinwire.train.report.page import report
 from thinwire.train.report.scores import reached
 from thinwire.utils import devices

@@ -13,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import STATUS, say
 
 T = TypeVar("T")
@@ -36,19 +36,19 @@ class Bar:
         self._began = time.monotonic()
         self._due = self._began + _SILENT_S
         self._first: tuple[float, float] | None = None  # the time and the amount of an advance
-        self._earlier = _pulse.STATE.text
-        self._earlier_bar = _pulse.STATE.bar
+        self._earlier = status_line.STATE.text
+        self._earlier_bar = status_line.STATE.bar
         self._is_shown = False
 
     def __enter__(self) -> Bar:
         return self
 
     def __exit__(self, *error: object) -> None:
-        _pulse.report(self._earlier)
+        status_line.report(self._earlier)
         if self._is_shown and self._screen is not None:
             self._is_shown = False
-            _pulse.STATE.bar = self._earlier_bar
-            _pulse.draw(self._screen, is_over=not STATUS)
+            status_line.STATE.bar = self._earlier_bar
+            status_line.draw(self._screen, is_over=not STATUS)
 
     def advance(self, amount: float = 1) -> None:
         self._done += amount
@@ -57,7 +57,7 @@ class Bar:
             return
         share = self._done / self._total
         state = f"{100 * share:.0f} %"
-        _pulse.report(f"{self._what}: {state}")
+        status_line.report(f"{self._what}: {state}")
         now = time.monotonic()
         left = self._left(now)
         if self._screen is None or now < self._due or not share:
@@ -69,8 +69,8 @@ class Bar:
             line = Table.grid(padding=(0, 2, 0, 0))
             line.add_row(Text(self._what), ProgressBar(1, share, 24, complete_style="cyan"), state)
             self._is_shown = True
-            _pulse.STATE.bar = line
-            _pulse.draw(self._screen)
+            status_line.STATE.bar = line
+            status_line.draw(self._screen)
         elif left is not None and left > _SILENT_S:
             self._due = now + max(_PLAIN_S, (now - self._began + left) / 20)
             say(self._screen, f"{self._what}: {state}")

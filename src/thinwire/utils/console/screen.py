@@ -13,7 +13,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from thinwire.utils.console import _pulse, _rows
+from thinwire.utils.console import status_line, wrapping
 from thinwire.utils.console.words import _Detail
 
 _PLAIN_WIDTH = 80  # of tables in a file or a pipe
@@ -46,7 +46,7 @@ def say(screen: Console, text: str, whole: bool = False) -> None:
     if isinstance(text, _Detail) and _is_calm(screen):
         return
     if screen.is_terminal:
-        text = _rows.laid_out(text, screen.width)
+        text = wrapping.laid_out(text, screen.width)
     screen.print(text, soft_wrap=True, markup=False, emoji=False)
 
 
@@ -72,17 +72,17 @@ def _log(screen: Console, text: str, brief: str = "") -> None:
 @contextlib.contextmanager
 def waiting(screen: Console, text: str) -> Iterator[None]:
     """Show ``text`` in the transient line of a terminal until the block ends."""
-    bar = _pulse.STATE.bar
-    _pulse.STATE.bar = None
+    bar = status_line.STATE.bar
+    status_line.STATE.bar = None
     STATUS.append(screen)
     try:
-        with _pulse.doing(text):
-            _pulse.draw(screen)
+        with status_line.doing(text):
+            status_line.draw(screen)
             yield
     finally:
         STATUS.pop()
-        _pulse.STATE.bar = bar
-        _pulse.draw(screen, is_over=not STATUS)
+        status_line.STATE.bar = bar
+        status_line.draw(screen, is_over=not STATUS)
 
 
 class LiveLine:
@@ -98,9 +98,9 @@ class LiveLine:
 
     def __exit__(self, error: object = None, *more: object) -> None:
         STATUS.pop()
-        last = _pulse.STATE.bar
-        _pulse.STATE.bar = None
-        _pulse.draw(self._screen, is_over=True)
+        last = status_line.STATE.bar
+        status_line.STATE.bar = None
+        status_line.draw(self._screen, is_over=True)
         if last and error is None:  # After an error, the message says how far the work has come.
             self._screen.print(last)
 
@@ -111,10 +111,10 @@ class LiveLine:
             if logged:
                 say(self._screen, line)
             return
-        _pulse.STATE.bar = rewritten or Text(line, overflow="ellipsis", no_wrap=True)
+        status_line.STATE.bar = rewritten or Text(line, overflow="ellipsis", no_wrap=True)
         if logged or time.perf_counter() - self._shown >= _REFRESH_S:
             self._shown = time.perf_counter()
-            _pulse.draw(self._screen)
+            status_line.draw(self._screen)
 
 
 def small_table(title: str, *columns: str) -> Table:

@@ -12,8 +12,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from thinwire.utils.console import _pulse
-from thinwire.utils.console._rows import columns_of
+from thinwire.utils.console import status_line
+from thinwire.utils.console.wrapping import columns_of
 
 _ESCAPE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]")
 
@@ -26,7 +26,7 @@ class _TolerantStream:
 
     def write(self, text: str) -> int:
         if text:
-            _pulse.note_output()
+            status_line.note_output()
         try:
             return self._stream.write(text)
         except OSError:
@@ -49,7 +49,7 @@ class _TolerantStream:
 
 
 class _ErasingStream:
-    """A terminal on which each line of output first erases the transient line of ``_pulse``."""
+    """A terminal on which each line of output first erases the transient line of ``status_line``."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -60,10 +60,10 @@ class _ErasingStream:
         erase = "\r\x1b[K"
         if sys.platform == "win32":  # Its older consoles know no escape codes.
             erase = f"\r{' ' * ((columns_of(self._stream) or 1) - 1)}\r"
-        is_plain = _pulse.STATE.is_in_line or text.startswith("\r")
+        is_plain = status_line.STATE.is_in_line or text.startswith("\r")
         visible = _ESCAPE.sub("", text)
         if visible:
-            _pulse.STATE.is_in_line = not visible.endswith(("\n", "\r"))
+            status_line.STATE.is_in_line = not visible.endswith(("\n", "\r"))
         self._stream.write(text if is_plain else erase + text)
         return len(text)
 

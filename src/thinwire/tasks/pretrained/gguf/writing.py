@@ -18,7 +18,7 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError
 from thinwire.models.tensor_files import check_space
-from thinwire.tasks.pretrained.gguf import _MIXES, _NARROW, _llama_quantize
+from thinwire.tasks.pretrained.gguf import _MIXES, _NARROW, llama_quantize
 from thinwire.utils.console.bar import Bar
 
 _CHUNK = 2**20  # The number of values that are converted at once.
@@ -62,7 +62,7 @@ def write_gguf(
     source = path.with_name(".unquantized.gguf")
     try:
         _write(source, architecture, metadata, layout, tensors, "f16")
-        return _llama_quantize.quantize(source, path, dtype)
+        return llama_quantize.quantize(source, path, dtype)
     finally:
         source.unlink(missing_ok=True)
 

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire.models._widening import autocast_input, widen
+from thinwire.models.widening import autocast_input, widen
 from thinwire.utils import devices
 
 _VALUES_AT_ONCE = 1 << 26  # 134 MB in bfloat16, or 21 of Qwen3-30B-A3B's gate and up projections

@@ -12,9 +12,9 @@ from torch import Tensor
 
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Samples
-from thinwire.tasks.pretrained._places import _Place, _unpacked
 from thinwire.tasks.pretrained.large import LargePart, PackedSamples, Singles, Windows
 from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
+from thinwire.tasks.pretrained.places import _Place, _unpacked
 from thinwire.tasks.pretrained.samples import Samples as TextSamples
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.utils.console.words import listed, printable

@@ -8,10 +8,10 @@ from pathlib import Path
 from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
-from thinwire.train.checkpoint._states import _parts
 from thinwire.train.checkpoint.checkpoint_part import CheckpointPart
 from thinwire.train.checkpoint.checkpoints import Key, key_of
 from thinwire.train.checkpoint.latest import _diverged, _name_of, replica_size
+from thinwire.train.checkpoint.states import _parts
 from thinwire.utils.console.words import listed, printable
 
 

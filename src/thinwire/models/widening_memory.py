@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from thinwire.models._batched_experts import experts_at_once
+from thinwire.models.batched_experts import experts_at_once
 from thinwire.models.experts import quantizable_experts
 from thinwire.models.narrow import _VALUES_A_SLICE
 from thinwire.models.quantized import empty_parts, quantizable

@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.protocol.rank_client import RankClient
 from thinwire.launch.script import checks
-from thinwire.launch.script._store import SharedStore
+from thinwire.launch.script.store import SharedStore
 from thinwire.network.tls.group import World
 from thinwire.utils._torch_internals import has_comm_hook
 from thinwire.utils.errors import LinkError

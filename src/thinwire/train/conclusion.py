@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console
 
 from thinwire.planning.estimate import storage
-from thinwire.train._bad_steps import _BadSteps
+from thinwire.train.bad_steps import _BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.latest import choose

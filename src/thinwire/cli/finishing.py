@@ -13,7 +13,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.launch.local import processes
 from thinwire.launch.messages import Phase, aborted_line, resume_hint, say_ending
 from thinwire.train.checkpoint.metrics import SUMMARY
-from thinwire.utils.console import _outcome
+from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.signals import handled, run_cleanups
@@ -44,7 +44,7 @@ def finish(
         return False
     with waiting(console(config.json), "loading torch …"):
         processes.preload(["numpy", "thinwire.train.jobs.export"])  # so that this process can fork
-    from thinwire.train.jobs import _result, export
+    from thinwire.train.jobs import export, result
 
     # A run drops export_to from its settings once the export and the upload are done.
     is_due = stored.export_to or config.push or not export._is_current(config, folder)
@@ -55,7 +55,7 @@ def finish(
             f"--resume {folder} is complete, and its result is in {config.export_to}; raise "
             f"{_longer(stored)} to train longer"
         )
-    is_here = _result.is_here(folder)
+    is_here = result.is_here(folder)
     if is_here and not config.export_to:
         return False
     if not (is_here and is_alone):
@@ -65,7 +65,7 @@ def finish(
     with told_if_unfinished(folder, command):
         export.export_copy(config, folder)
     if config.json:
-        _outcome.print_result(json.loads((folder / SUMMARY).read_bytes()))
+        outcome.print_result(json.loads((folder / SUMMARY).read_bytes()))
     return True
 
 
@@ -85,7 +85,7 @@ def told_if_unfinished(folder: Path, command: str) -> Iterator[None]:
             # Passing the signal on would print a second line, and lose the exit code of SIGHUP.
             run_cleanups()
             say_ending(aborted_line(number, phase, again))
-            _outcome.print_failure(128 + number)
+            outcome.print_failure(128 + number)
         finally:
             # This may run inside a finalizer, where Python would print SystemExit and discard it.
             os._exit(128 + number)

@@ -17,7 +17,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.data.conversations import ASSISTANT, SYSTEM, USER
 from thinwire.train.checkpoint import run_folder
-from thinwire.utils.console import _pulse, _rows
+from thinwire.utils.console import status_line, wrapping
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.streams import drop
 from thinwire.utils.console.words import FULL_DISK, counted, printable
@@ -149,7 +149,7 @@ class Conversation:
             if self._is_typed:
                 self._screen.print()
             raise
-        _pulse.STATE.is_in_line = False  # The user has ended the line.
+        status_line.STATE.is_in_line = False  # The user has ended the line.
         return line.removeprefix("\ufeff").removesuffix("\r")
 
     def _take(self, line: str) -> None:
@@ -205,7 +205,7 @@ class Conversation:
     def _ask(self, texts: list[str]) -> None:
         """Answer the last of ``texts``, which become the conversation if that succeeds."""
         prompt = self._model.encode(messages(self._system, texts))
-        stream = _rows.Stream(sys.stderr if self._config.json else sys.stdout)
+        stream = wrapping.Stream(sys.stderr if self._config.json else sys.stdout)
         mark = self._mark
 
         def show(piece: str) -> bool:

@@ -11,22 +11,22 @@ from thinwire.train.checkpoint import run_folder
 
 def record(config: Config, folder: Path) -> None:
     """Record the base of a run that begins, and check that of one that is resumed."""
-    from thinwire.tasks.pretrained import _provenance
+    from thinwire.tasks.pretrained import provenance
 
     facts = run_folder.read(folder)
     if "base" in facts or facts.get("committed"):  # Runs of earlier releases have recorded none.
         check(config, folder)
     elif _has_base(config):
-        run_folder.note(folder, base=_provenance.identity(config.model.source))
+        run_folder.note(folder, base=provenance.identity(config.model.source))
 
 
 def check(config: Config, folder: Path) -> None:
     """Raise ConfigError if the adapters of the run in ``folder`` were trained on other weights."""
-    from thinwire.tasks.pretrained import _provenance
+    from thinwire.tasks.pretrained import provenance
 
     # Without adapters, all weights come from the run's checkpoint.
     if config.lora.rank is not None and _has_base(config):
-        _provenance.check(config.model.source, run_folder.read(folder).get("base", {}), str(folder))
+        provenance.check(config.model.source, run_folder.read(folder).get("base", {}), str(folder))
 
 
 def _has_base(config: Config) -> bool:

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.config.config import Config
-from thinwire.models._hub_file import NoRanges
-from thinwire.models._ranged_file import RangedTensor
 from thinwire.models.files import Files
+from thinwire.models.hub_file import NoRanges
+from thinwire.models.ranged_file import RangedTensor
 from thinwire.models.stored_weights import StoredWeights
 from thinwire.tasks.pretrained.adapters import adapted
 from thinwire.tasks.pretrained.model import _as_config_error, bare, untie

@@ -12,7 +12,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from thinwire.config import by_name
-from thinwire.models._attention import heads_of, kernel_of
+from thinwire.models.attention_kernels import heads_of, kernel_of
 from thinwire.planning import precision
 from thinwire.planning.arrange.fitting import DTYPES
 from thinwire.planning.estimate import memory
@@ -24,7 +24,7 @@ from thinwire.planning.widening import widening
 from thinwire.tasks.base import Load
 from thinwire.tasks.pretrained.footprint import attention_dtype
 from thinwire.tasks.pretrained.model import Pretrained, configured
-from thinwire.tools.selftest._finding import Finding, difference
+from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.words import one_line

@@ -22,9 +22,9 @@ from torch import Tensor
 from thinwire.config.config import ConfigError
 from thinwire.config.model_kind import _text_of
 from thinwire.models.files import Files, read
-from thinwire.utils._digest_cache import CachedDigest
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.words import one_line, printable
+from thinwire.utils.digest_cache import CachedDigest
 
 CARD = "README.md"
 #: The entries of a model card's metadata are these names behind ``thinwire_``.

@@ -97,7 +97,7 @@ class _BadSteps:
 
     def _located(self, part: ReplicaBatch) -> tuple[int | None, str]:
         """Return the stage whose output was replaced, if any, and the samples that are suspect."""
-        from thinwire.tasks._origins import _origins  # It imports the tasks of pretrained models.
+        from thinwire.tasks.origins import _origins  # It imports the tasks of pretrained models.
 
         run = self._run
         fault = run.pipeline._fault()

@@ -9,7 +9,7 @@ import torch
 
 from thinwire.data_parallel.exchanges import Peers
 from thinwire.launch.messages import say
-from thinwire.launch.script._trainer import TrainerView
+from thinwire.launch.script.trainer import TrainerView
 from thinwire.utils._torch_internals import tree_leaves
 from thinwire.utils.console.words import listed
 

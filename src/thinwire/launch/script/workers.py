@@ -11,11 +11,11 @@ import sys
 import time
 
 from thinwire.config.config import Config
-from thinwire.launch.local import _stdin
+from thinwire.launch.local import stdin
 from thinwire.launch.local.workers import SAME_S, Failure, Workers, _tell
 from thinwire.launch.messages import say
 from thinwire.launch.protocol.conversation import TICK_S
-from thinwire.launch.script._signals import ABANDONED
+from thinwire.launch.script.signals import ABANDONED
 
 GRACE_S = 30.0  # as torchrun gives it
 
@@ -25,7 +25,7 @@ class ScriptWorkers(Workers):
 
     def __init__(self, config: Config, machine: int) -> None:
         self._kill_at = math.inf
-        with _stdin.lent():
+        with stdin.lent():
             super().__init__(config, machine=machine, is_script=True)
 
     @property

@@ -16,10 +16,10 @@ from torch import Tensor
 from thinwire.config.config import Config
 from thinwire.models.packing import _MOST_POSITIONS
 from thinwire.pipeline.request import _SharedShape, row_lengths
-from thinwire.tasks import _prefixes
-from thinwire.tasks._prefixes import Prefix
+from thinwire.tasks import shared_prefixes
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, epoch_order, evenly_spread
+from thinwire.tasks.shared_prefixes import Prefix
 
 #: The tokens of a sample in each input of the model. An encoder-decoder has two.
 Size = tuple[int, ...]
@@ -152,10 +152,12 @@ class Microbatching(NamedTuple):
         return dataclasses.replace(batch, **tensors), shapes
 
     def _split_with_prefixes(self, batch: Batch) -> tuple[Batch, list[Shape]]:
-        prefixes = _prefixes.longest_prefixes(_prefixes.beginnings(batch), self.sharing.prefixes)
+        prefixes = shared_prefixes.longest_prefixes(
+            shared_prefixes.beginnings(batch), self.sharing.prefixes
+        )
         groups = self.groups(sizes_of(batch), prefixes)
         shared = [_prefix_of(rows, prefixes) for rows in groups]
-        batch, counts = _prefixes.split_off(batch, groups, shared)
+        batch, counts = shared_prefixes.split_off(batch, groups, shared)
         assert batch.lengths is not None
         parts = batch.lengths.split([n + len(rows) for n, rows in zip(counts, groups, strict=True)])
         return batch, [
@@ -335,11 +337,11 @@ def extent_of(config: Config, samples: Samples, model: Model | None = None) -> E
     batches = [samples.batch(part) for part in numbers.split(_LOOKED_AT // 8)]
     lengths = [size[0] for batch in batches for size in sizes_of(batch)]
     if model is not None and model._shares_prefixes:
-        texts = [text for batch in batches for text in _prefixes.beginnings(batch)]
-        common = _prefixes.common_prefixes(texts, config.replica_batch)
+        texts = [text for batch in batches for text in shared_prefixes.beginnings(batch)]
+        common = shared_prefixes.common_prefixes(texts, config.replica_batch)
         if config.pipeline.microbatch_tokens is None:
             common = common[:1]  # A given number of micro-batches has to mix all samples.
-        prefixes = _prefixes.longest_prefixes(texts, common)
+        prefixes = shared_prefixes.longest_prefixes(texts, common)
         if sum(map(len, prefixes)) >= _LEAST_SAVING * sum(lengths):
             order = sorted(range(len(texts)), key=lengths.__getitem__)
             extent = extent._replace(prefixes=tuple(prefixes[k] for k in order))

@@ -15,8 +15,8 @@ from thinwire.config.config import (
     DataConfig,
 )
 from thinwire.data import files, large, tables
-from thinwire.data._rules import switches
 from thinwire.data.images import pictures
+from thinwire.data.rules import switches
 from thinwire.data.table import Document, Table, _united
 from thinwire.tasks import reading
 from thinwire.utils.errors import DataError

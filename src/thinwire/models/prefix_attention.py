@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from thinwire.models._attention import MATH, dtype_of, kernel_for
 from thinwire.models._transformers_internals import attention_of
+from thinwire.models.attention_kernels import MATH, dtype_of, kernel_for
 from thinwire.models.packing import masks_by_positions
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import as_plain_tensors

@@ -14,7 +14,7 @@ from thinwire.config.quantities import link_rate
 from thinwire.config.requests import Reason
 from thinwire.network.tls.group import SealedGroup
 from thinwire.planning.resolve.budgets import _in_words
-from thinwire.utils.console import _rows
+from thinwire.utils.console import wrapping
 from thinwire.utils.console.screen import _log, say
 from thinwire.utils.console.words import counted, printable
 
@@ -42,7 +42,7 @@ def labelled(screen: Console, label: str, text: str) -> None:
     """Print a user's ``text`` as it is, in a column beside its ``label``."""
     rows = [label + printable(text)]
     if screen.is_terminal:
-        rows = _rows.wrapped(rows[0], screen.width, " " * len(label))
+        rows = wrapping.wrapped(rows[0], screen.width, " " * len(label))
     screen.out("\n".join(rows))
 
 

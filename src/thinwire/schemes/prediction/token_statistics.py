@@ -10,10 +10,10 @@ import xxhash
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.schemes.prediction._sensitivity import NEUTRAL, Sensitivity
 from thinwire.schemes.prediction.expectation import part_of
 from thinwire.schemes.prediction.expectations import Expectations, form_of
 from thinwire.schemes.prediction.ops import ops
+from thinwire.schemes.prediction.sensitivities import NEUTRAL, Sensitivity
 from thinwire.schemes.prediction.sources import sources
 from thinwire.schemes.prediction.table import Table
 

@@ -10,13 +10,13 @@ import torch
 from thinwire.config.config import Config
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure.compute import stage_seconds
-from thinwire.tasks._microbatches import Microbatching, extent_of
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples, Split
+from thinwire.tasks.microbatches import Microbatching, extent_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import out_of_memory
 from thinwire.train.place import RankPlace
-from thinwire.utils.console._pulse import doing
+from thinwire.utils.console.status_line import doing
 
 
 def try_widest(

@@ -24,18 +24,18 @@ from thinwire.codecs.base import saturated, unfit_value
 from thinwire.codecs.budget import Reader, nibbles
 from thinwire.codecs.entropy import Entropy, _step_of
 from thinwire.frame import Kind, Section
-from thinwire.native import _weighting
-from thinwire.native._weighting import REFERENCE, Factors, Prediction
+from thinwire.native import weighting
 from thinwire.native.tensors import DTYPES
+from thinwire.native.weighting import REFERENCE, Factors, Prediction
 from thinwire.schemes.base import End, Visit, expect_sections
 from thinwire.schemes.closed_loop.coding import CHANGES, LoopCoding
 from thinwire.schemes.closed_loop.end import LoopEnd
 from thinwire.schemes.closed_loop.receiver import LoopReceiver
 from thinwire.schemes.closed_loop.sender import LoopSender
-from thinwire.schemes.prediction import FrozenExpectations, _sensitivity
-from thinwire.schemes.prediction._sensitivity import CHANNEL_UNIT, TOKEN_UNIT, weights_of
-from thinwire.schemes.prediction._token_statistics import TokenStatistics, WeightedExpectations
+from thinwire.schemes.prediction import FrozenExpectations, sensitivities
+from thinwire.schemes.prediction.sensitivities import CHANNEL_UNIT, TOKEN_UNIT, weights_of
 from thinwire.schemes.prediction.sources import Target, Token
+from thinwire.schemes.prediction.token_statistics import TokenStatistics, WeightedExpectations
 from thinwire.schemes.rows import Space, digest_of, keys_at
 from thinwire.utils.errors import FrameError, NonFiniteError
 
@@ -174,7 +174,7 @@ class _WeightedEnd(LoopEnd):
         visit = message.visit
         prediction = message.prediction
         tokens = message.y.view(-1, z.shape[1])
-        if not _weighting.restore(
+        if not weighting.restore(
             z, _step_of(coded), prediction, message.factors(codes, -1), tokens
         ):
             raise NonFiniteError("the payload holds values beyond float32")
@@ -196,7 +196,7 @@ class WeightedSender(_WeightedEnd, LoopSender):
         super().__init__(coding)
         #: The shape, and the places, roles and slots of some tokens, of each message in this step.
         self._awaited: dict[int, tuple[Any, ...]] = {}
-        self._observed: dict[int, _sensitivity.Observation] = {}
+        self._observed: dict[int, sensitivities.Observation] = {}
 
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         super().begin_step(visits, dense)
@@ -205,7 +205,7 @@ class WeightedSender(_WeightedEnd, LoopSender):
 
     def _note_gradient(self, microbatch: int, gradient: Tensor) -> None:
         shape, *tokens = self._awaited.pop(microbatch, [None])
-        observation = _sensitivity.observe(gradient, *tokens) if gradient.shape == shape else None
+        observation = sensitivities.observe(gradient, *tokens) if gradient.shape == shape else None
         if observation is not None:
             self._observed[microbatch] = observation
 
@@ -226,13 +226,13 @@ class WeightedSender(_WeightedEnd, LoopSender):
         prediction = message.prediction
         sensitivity = message.statistics.sensitivity
         target = Target().ids(visit.context, rows, positions).numpy()
-        roles = _sensitivity.roles_of(target).ravel()[prediction.places]
+        roles = sensitivities.roles_of(target).ravel()[prediction.places]
         codes = sensitivity.token_codes(roles, message.slots)
 
         z = self._reused("z", len(codes), width)
         values = x.detach().to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
         references = message.y.view(-1, width)
-        _weighting.weigh(
+        weighting.weigh(
             values.view(-1, width), references, prediction, message.factors(codes, 1), z
         )
         space = Space(out)

@@ -12,14 +12,14 @@ def _begin_with_adapter(run: Run) -> None:
 
     Only the first rank reads it, and sends each other rank its part. Raises ConfigError there.
     """
-    from thinwire.tasks.pretrained import _continued_adapter
+    from thinwire.tasks.pretrained import continued_adapter
 
     names = ranks.gather_json(sorted(run.model.named_tensors(run.stages)))
     if run.place.rank:
         own = names[run.place.rank]
         entries = {name: weights.from_bytes(ranks.receive_bytes(0)) for name in own}
     else:
-        values = _continued_adapter.weights(run.config, run.data.names)
+        values = continued_adapter.weights(run.config, run.data.names)
         entries = {name: weights.Entry(value, {}) for name, value in values.items()}
         for rank, wanted in enumerate(names[1:], 1):
             for name in wanted:

@@ -10,14 +10,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.config._adapter_config import MERGE
+from thinwire.config.adapter_config import MERGE
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.model_kind import configuration_of
-from thinwire.models import _token_rows
+from thinwire.models import token_rows
 from thinwire.models.cutting import base_of
 from thinwire.models.files import Files, opened
 from thinwire.models.stored_weights import plain_name
-from thinwire.tasks.pretrained import _provenance
+from thinwire.tasks.pretrained import provenance
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.pretrained.trained import _ADAPTER_FILE, _PREFIX, _ROWS
 from thinwire.utils.console.words import one_line
@@ -31,7 +31,7 @@ def weights(config: Config, classes: Sequence[str]) -> dict[str, Tensor]:
     """
     source = config.lora.adapter
     assert source is not None
-    _provenance.check_adapter(source, config.model.source)
+    provenance.check_adapter(source, config.model.source)
     pipeline = dataclasses.replace(config.pipeline, stages=1, cuts=None)
     run = Pretrained(dataclasses.replace(config.draft(), pipeline=pipeline), 1, classes)
     try:
@@ -57,12 +57,12 @@ def _changes_of_rows(run: Pretrained, stored: dict[str, Tensor], source: str) ->
     indices: Any = configuration_of(source, "adapter_config.json").get("trainable_token_indices")
     changes: dict[str, Tensor] = {}
     seen = set()
-    for path, layer in _token_rows.layers_of(base_of(run.whole)):
+    for path, layer in token_rows.layers_of(base_of(run.whole)):
         if layer.token_changes in seen:  # PEFT stores the rows of tied layers with the embedding.
             continue
         seen.add(layer.token_changes)
         values = torch.zeros(layer.token_changes.shape)
-        changes[f"{path}.{_token_rows.CHANGES}"] = values
+        changes[f"{path}.{token_rows.CHANGES}"] = values
         rows = stored.pop(f"{_PREFIX}{path}{_ROWS}", None)
         if rows is None:
             continue

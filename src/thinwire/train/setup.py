@@ -13,14 +13,14 @@ from thinwire.planning.estimate import memory, storage
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples
 from thinwire.train import elastic
-from thinwire.train._first_weights import _begin_with_adapter
 from thinwire.train.build import Run, build
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.resume import ResumedProgress, resume
 from thinwire.train.checkpoint.run_folder import RunFolder, read
+from thinwire.train.first_weights import _begin_with_adapter
 from thinwire.train.place import RankPlace
-from thinwire.train.report import _machines
-from thinwire.train.report._opening import show_choices
+from thinwire.train.report import machine_table
+from thinwire.train.report.opening import show_choices
 from thinwire.train.report.overview import few_rounds, few_steps, opening
 from thinwire.utils.console.screen import _is_calm, _log, say, waiting
 from thinwire.utils.console.words import _Detail
@@ -44,13 +44,13 @@ def _build_run(
     first_local_rank = place.rank - run_folder.local_rank % place.local_world_size
     local_ranks = range(first_local_rank, first_local_rank + place.local_world_size)
     show = partial(say, screen if opens else Console(quiet=True))
-    machines = _machines._Machines()
+    machines = machine_table._Machines()
 
     def check(model: Model, samples: Samples, kept: int) -> memory.Need | None:
         nonlocal machines
         need = memory.announced(config, local_ranks, place.rank, show, model, samples, kept)
         bandwidth = read(run_folder.folder).get("bandwidth")
-        machines = _machines.survey(config, model, place, need, bandwidth)
+        machines = machine_table.survey(config, model, place, need, bandwidth)
         if opens and screen.is_terminal:
             screen.print(machines.table())
         return need

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from thinwire import ranks
 from thinwire.utils.background import Background
-from thinwire.utils.console import _pulse
+from thinwire.utils.console import status_line
 from thinwire.utils.console.words import printable
 from thinwire.utils.errors import LinkError
 
@@ -34,7 +34,7 @@ def for_each_other(deadline: float) -> Iterator[None]:
         return
     ended = threading.Event()
     failed = threading.Event()
-    _pulse.report(_pulse.STATE.text)
+    status_line.report(status_line.STATE.text)
     exchange = Background(lambda: _exchange(ended, failed, deadline))
     try:
         yield
@@ -45,7 +45,7 @@ def for_each_other(deadline: float) -> Iterator[None]:
             exchange.result()
         raise
     ended.set()
-    with _pulse.doing(""):
+    with status_line.doing(""):
         exchange.result()
 
 
@@ -57,16 +57,16 @@ def _exchange(ended: threading.Event, failed: threading.Event, deadline: float) 
             has_ended = ended.wait(_EVERY_S)
             own: dict[str, Any] = {"failed": True} if failed.is_set() else {}
             if not has_ended:
-                idle = round(time.monotonic() - _pulse.STATE.moved)
-                own |= {"host": socket.gethostname(), "text": _pulse.STATE.text, "idle": idle}
+                idle = round(time.monotonic() - status_line.STATE.moved)
+                own |= {"host": socket.gethostname(), "text": status_line.STATE.text, "idle": idle}
             busy = {rank: news for rank, news in enumerate(ranks.gather_json(own)) if news}
             if not busy:
                 return
             lines = {rank: _line(rank, news, deadline) for rank, news in busy.items()}
             lines.pop(dist.get_rank(), None)
-            _pulse.STATE.others = "; ".join(lines.values())
+            status_line.STATE.others = "; ".join(lines.values())
     finally:
-        _pulse.STATE.others = ""
+        status_line.STATE.others = ""
 
 
 def _line(rank: int, news: dict[str, Any], deadline: float) -> str:
