@@ -20,7 +20,7 @@ from unittest import mock
 
 from scripts.api_pages import API_PAGES, ApiPage
 from thinwire import cli
-from thinwire.cli.arguments import help_of
+from thinwire.cli.arguments import format_help
 from thinwire.config import by_name
 from thinwire.utils.console.parser import Parser
 
@@ -67,7 +67,7 @@ def commands() -> Iterator[str]:
         yield f"```text\n{textwrap.dedent(examples.partition(chr(10))[2])}\n```"
         actions = [one for one in parser._actions if one.dest not in ("help", "help_all")]
         shared = [one for one in actions if one.dest in settings and len(actions) > len(settings)]
-        rows = parser._rows(one for one in actions if one not in shared)
+        rows = parser.option_rows(one for one in actions if one not in shared)
         lines = (f"| `{label.replace('|', ', ')}` | {_cell(text)} |" for label, text in rows)
         yield "\n".join(["| Argument | Meaning |", "|---|---|", *lines])
         if shared:
@@ -85,7 +85,7 @@ def settings() -> Iterator[str]:
     sections: dict[str, list[str]] = {}
     short = {name: f", `--{alias}`" for alias, name in by_name.ALIASES.items()}
     for entry in by_name.settings():
-        row = f"| `--{entry.name}`{short.get(entry.name, '')} | {_cell(help_of(entry))} |"
+        row = f"| `--{entry.name}`{short.get(entry.name, '')} | {_cell(format_help(entry))} |"
         sections.setdefault(entry.name.rpartition(".")[0], []).append(row)
     for section, rows in sections.items():
         yield f"## `[{section}]`" if section else "## The run"

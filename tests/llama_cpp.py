@@ -30,8 +30,8 @@ from tests.train.pretrained.gguf_runs import (
 )
 from thinwire.cli.export import run as export
 from thinwire.config.config import ConfigError
-from thinwire.tasks.pretrained.gguf import _MIXES
-from thinwire.tasks.pretrained.gguf.writing import _file_bytes
+from thinwire.tasks.pretrained.gguf import MIXED_TYPES
+from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("llama-debug", "llama-tokenize", "llama-completion"))),
@@ -175,14 +175,14 @@ def wide_run(tmp_path_factory):
     return Run(home, *LORA)
 
 
-@pytest.mark.parametrize("dtype", _MIXES)
+@pytest.mark.parametrize("dtype", MIXED_TYPES)
 def test_a_type_of_llama_quantize_runs_and_fits_the_space_that_was_checked(dtype, wide_run):
     path = wide_run.export("gguf", dtype)
     file = gguf.GGUFReader(path)
     expected = gguf.LlamaFileType[f"MOSTLY_{dtype.upper()}"]
     assert file.fields["general.file_type"].contents() == expected
     layout = {x.name: torch.empty(x.shape.tolist()[::-1], device="meta") for x in file.tensors}
-    assert 0.7 < sum(x.n_bytes for x in file.tensors) / _file_bytes(layout, dtype) <= 1
+    assert 0.7 < sum(x.n_bytes for x in file.tensors) / estimate_file_size(layout, dtype) <= 1
     llama("completion", path, "-p", "a", "-n", 1, "-t", 1, "-no-cnv")
 
 

@@ -25,7 +25,7 @@ from tests.train.pretrained import test_prefixes
 from thinwire.config.resumed_settings import evaluated
 from thinwire.models.packing import masks_by_positions
 from thinwire.pipeline.single_process import process_group
-from thinwire.train.jobs.export import export
+from thinwire.train.jobs.export import export_run
 
 FAMILIES = tomllib.loads(Path(__file__).parent.joinpath("models", "parity.toml").read_text())
 LANGUAGE, CLASSIFIERS = FAMILIES["language"], FAMILIES["classifier"]
@@ -136,7 +136,7 @@ def train_on_chats(base, run, stages, *options):
 
 
 def exported(run, form):
-    assert export(evaluated(run, {}), run, form, run.parent / form) == 0
+    assert export_run(evaluated(run, {}), run, form, run.parent / form) == 0
     return run.parent / form
 
 

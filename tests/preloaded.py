@@ -5,7 +5,7 @@ None of them may start a thread, since a command forks its workers only if it ha
 
 import gc
 
-from thinwire.launch.local.processes import preload
+from thinwire.launch.local.processes import preload_modules
 
 MODULES = (
     "tests.distributed.worker",
@@ -25,5 +25,5 @@ MODULES = (
 )
 
 # The environment with another release of torch has no transformers.
-preload(MODULES)
+preload_modules(MODULES)
 gc.freeze()

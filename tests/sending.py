@@ -51,9 +51,9 @@ class Machines(Cluster):
 def held_bytes(model, words):
     """Return the bytes of the second stage's frozen or pretrained tensors, once it is loaded."""
     config = read_arguments([*words, f"--model.path={model}"])
-    config = consistency.resolved(dataclasses.replace(config, machines=2, address="any"))
+    config = consistency.complete_config(dataclasses.replace(config, machines=2, address="any"))
     task = task_of(config)
-    (stage,) = task.model(config, task.load(config)).stages([1])
+    (stage,) = task.build_model(config, task.load_data(config)).build_stages([1])
     tensors = (*stage.named_parameters(), *stage.named_buffers())
     return sum(x.nbytes for name, x in tensors if "lora_" not in name)
 

@@ -81,7 +81,7 @@ def test_a_quality_run_that_diverges_reports_the_reason() -> None:
 def test_the_product_takes_each_plan_of_replicas(plan: str) -> None:
     words = [*replicated_pipeline.COMMON.split(), *replicated_pipeline.PLANS[plan].split()]
     hosts = 1 if plan == replicated_pipeline.ALONE else replicated_pipeline.HOSTS
-    config = consistency.resolved(read_arguments(words), hosts)
+    config = consistency.complete_config(read_arguments(words), hosts)
     spec_checks.check_plan(config)
     assert config.nproc == hosts
 

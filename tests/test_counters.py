@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import torch
 
-from thinwire.counters import LinkCounters, _collecting_counters, add_gains
+from thinwire.counters import LinkCounters, add_gains, collect_counters
 from thinwire.frame import Kind, Section
 
 
@@ -26,7 +26,7 @@ def test_counters_that_are_restored_report_what_was_counted() -> None:
 
 def test_the_counters_of_all_threads_are_collected_only_within_the_block() -> None:
     LinkCounters(0, "forward", "before")
-    with _collecting_counters() as collected, ThreadPoolExecutor(1) as thread:
+    with collect_counters() as collected, ThreadPoolExecutor(1) as thread:
         LinkCounters(0, "forward", "this thread")
         thread.submit(LinkCounters, 0, "forward", "another thread").result()
     LinkCounters(0, "forward", "after")

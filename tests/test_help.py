@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from thinwire import cli
-from thinwire.cli.arguments import read_settings
+from thinwire.cli.arguments import parse_settings
 from thinwire.config import by_name, foreign
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser
@@ -71,7 +71,7 @@ def test_settings_give_way_to_own_options_in_a_help_that_is_too_long() -> None:
 def test_a_command_chooses_its_usage_and_its_common_settings(capsys) -> None:
     common, usage = {"train.lr": "2e-4 by default", "out": ""}, "thinwire new MODEL DATA [options]"
     with pytest.raises(SystemExit):
-        read_settings(["-h"], "new", "Is new.", "", {"own": "its own"}, common=common, usage=usage)
+        parse_settings(["-h"], "new", "Is new.", "", {"own": "its own"}, common=common, usage=usage)
     text = capsys.readouterr().out
     assert flags(text) == {"--config", "--own", "--train.lr", "--out"}
     assert all(part in text for part in (f"usage: {usage}\n", "2e-4 by default", "The run folder"))

@@ -47,7 +47,7 @@ def test_other_commands_leave_stdout_empty(line, tmp_path, monkeypatch, capsys):
 
 
 def test_an_exception_that_nobody_expects_is_a_document_too(monkeypatch, capsys):
-    monkeypatch.setattr(launcher, "run", lambda *_: 1 / 0)
+    monkeypatch.setattr(launcher, "launch", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         main(["train", "--json"])
     document = json.loads(capsys.readouterr().out)

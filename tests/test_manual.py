@@ -23,7 +23,7 @@ from tests.blocks import ROOT, blocks
 from tests.distributed.pool import Pool
 from tests.forks import done
 from thinwire.cli import main
-from thinwire.cli.arguments import in_file, operands, read_settings
+from thinwire.cli.arguments import load_settings, parse_settings, split_operands
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
 from thinwire.planning.arrange import sites
@@ -146,18 +146,18 @@ def test_the_settings_of_every_run_resolve(page: Path, tmp_path: Path, monkeypat
         if verb not in ("train", "start", "finetune") or any(x in command for x in NO_SETTINGS):
             continue
         if verb == "finetune":
-            (model, data), words = operands(words, 2, MEETING)
+            (model, data), words = split_operands(words, 2, MEETING)
             words += ["--model.path", model, "--data.path", data, "--lora.rank", "16"]
             if "--data.own" in command:  # for which it arranges replicas
                 words += ["--parallel.data", "2", "--parallel.pipeline", "1"]
-        path, values, own = read_settings(words, verb, "", "", MEETING)
+        path, values, own = parse_settings(words, verb, "", "", MEETING)
         if (model := values.get("model.path")) is not None:  # a stand-in, since it is not here
             kind = next(
                 (kind for key, kind in STAND_INS.items() if key in model), "LlamaForCausalLM"
             )
             getattr(transformers, kind).config_class(architectures=[kind]).save_pretrained(model)
         nodes = None if verb == "train" else int(own.get("nodes", 2 if verb == "start" else 1))
-        assert resolve(by_name.build(in_file(path, values)), Launcher(nodes=nodes)), command
+        assert resolve(by_name.build(load_settings(path, values)), Launcher(nodes=nodes)), command
 
 
 @pytest.mark.long
@@ -204,7 +204,7 @@ def test_every_file_of_settings_is_accepted(tmp_path: Path) -> None:
     file.write_text(settings, encoding="utf-8")
     assert read_arguments([str(file)]).link.latency == "20ms"
     file.write_text(links, encoding="utf-8")
-    assert [site.name for site in sites.read(file)[0].sites] == ["office", "cloud"]
+    assert [site.name for site in sites.read_links_file(file)[0].sites] == ["office", "cloud"]
     file.write_text(study, encoding="utf-8")
     assert grid.read(file).plans[0].name == "fp32"
 

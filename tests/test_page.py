@@ -100,7 +100,7 @@ def test_a_long_run_is_averaged_as_it_grows_and_read_anew_after_a_resume(tmp_pat
     runs = Runs([tmp_path])
     for count, points in ((7, 7), (10_000, 1250), (500, 500)):
         steps(tmp_path, count)
-        losses = [loss for *_, loss in runs.content()[0]["points"]]
+        losses = [loss for *_, loss in runs.read_all()[0]["points"]]
         assert (len(losses), statistics.fmean(losses)) == (points, (count + 1) / 2)
 
 
@@ -113,7 +113,7 @@ def test_watch_answers_only_at_its_own_address(host, tmp_path):
         connection.request("GET", path, headers={"Host": name})
         return connection.getresponse().status
 
-    with watch._listening(Runs([tmp_path]), host, 0) as server:
+    with watch._bind_server(Runs([tmp_path]), host, 0) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         found = [
             status(server.root + name, "localhost") for name in ("", "runs.json", "config.toml")
@@ -125,7 +125,7 @@ def test_watch_answers_only_at_its_own_address(host, tmp_path):
 
 def test_watch_closes_the_oldest_of_too_many_connections(tmp_path):
     steps(tmp_path, 3)
-    with watch._listening(Runs([tmp_path]), None, 0) as server, contextlib.ExitStack() as stack:
+    with watch._bind_server(Runs([tmp_path]), None, 0) as server, contextlib.ExitStack() as stack:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         stack.callback(server.shutdown)
         idle = []

@@ -14,8 +14,8 @@ from tests.forks import done
 from thinwire.cli import main
 from thinwire.config.config import ConfigError
 from thinwire.planning.arrange import sites
-from thinwire.planning.arrange.candidates import OFF, Fixed
-from thinwire.planning.arrange.report import commands, duration, verdict
+from thinwire.planning.arrange.candidates import OFF, Constraints
+from thinwire.planning.arrange.report import format_commands, format_duration, format_verdict
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import BlockWork, Timing, Work
@@ -36,9 +36,9 @@ PLANS = [("delta(int4)", "int8"), ("delta(int4)", "int4")]
 def best(*machines: Site, latency=0.005, work=WORK, plans=(*EXACT, *PLANS), **fixed):
     """The way that is chosen, all ways, and the machines."""
     found = Sites(machines, [[latency * (a is not b) for b in machines] for a in machines])
-    search = Search(work, found.having(times=TIMES), plans, fixed=Fixed(**fixed))
-    ways = search.ways()
-    return search.chosen(ways), ways, found
+    search = Search(work, found.replace_all(times=TIMES), plans, fixed=Constraints(**fixed))
+    ways = search.find_candidates()
+    return search.choose_simplest(ways), ways, found
 
 
 def test_a_slow_link_between_equal_machines_is_compressed() -> None:
@@ -47,21 +47,21 @@ def test_a_slow_link_between_equal_machines_is_compressed() -> None:
     exact = [w for w in ways if w.kind == "pipeline" and w.plan == OFF]
     coded = [w for w in ways if w.kind == "pipeline" and w.plan in PLANS]
     assert min(w.seconds for w in coded) < 0.7 * exact[0].seconds
-    assert "times as fast as one machine" in verdict(found, ways, way)
+    assert "times as fast as one machine" in format_verdict(found, ways, way)
 
 
 def test_a_fast_link_is_not() -> None:
     way, ways, found = best(*(Site(name, 1e11, 1e11) for name in "ab"), latency=1e-5)
     assert way.plan == OFF
     assert way.gradients in ("", "raw")
-    assert "Don't compress" in verdict(found, ways, way)
+    assert "Don't compress" in format_verdict(found, ways, way)
 
 
 def test_a_machine_that_is_faster_alone_stays_alone() -> None:
     way, ways, found = best(Site("slow", 1e6, 1e6, speed=0.2), Site("fast", 1e6, 1e6))
     assert way.kind == "one machine"
     assert found.sites[way.layout.order[0]].name == "fast"
-    assert "Don't distribute it: fast alone" in verdict(found, ways, way)
+    assert "Don't distribute it: fast alone" in format_verdict(found, ways, way)
 
 
 def test_a_model_that_fits_nowhere_is_cut() -> None:
@@ -111,14 +111,14 @@ rate = "50mbit"
 
 def test_machines_are_read_from_a_file(tmp_path: Path) -> None:
     (tmp_path / "links.toml").write_text(LINKS)
-    found, measured = sites.read(tmp_path / "links.toml")
+    found, measured = sites.read_links_file(tmp_path / "links.toml")
     assert measured is None
     office, cloud = found.sites
     assert office.up == pytest.approx(100e6, rel=0.05)
     assert (cloud.speed, cloud.memory, office.memory) == (3.0, 24e9, math.inf)
     assert found.latency[0][1] == 0.002
     assert found.rates[0, 1] == pytest.approx(50e6, rel=0.05)
-    assert found.network((1, 0)).rates[1, 0] == found.rates[0, 1]
+    assert found.to_network((1, 0)).rates[1, 0] == found.rates[0, 1]
 
 
 @pytest.mark.parametrize(
@@ -137,14 +137,14 @@ def test_what_is_wrong_with_a_file_is_one_line(
 ) -> None:
     (tmp_path / "links.toml").write_text(LINKS.replace(before, after))
     with pytest.raises(ConfigError) as error:
-        sites.read(tmp_path / "links.toml")
+        sites.read_links_file(tmp_path / "links.toml")
     assert says in str(error.value)
 
 
 def test_a_file_of_links_may_have_a_mark_of_its_encoding_and_any_usual_unit(tmp_path: Path) -> None:
     text = 'latency = "200 µs"\n[[host]]\nrate = "1 Gb"\nmemory = "none"\n[[host]]\nrate = 2e9\n'
     (tmp_path / "links.toml").write_text(text, encoding="utf-8-sig")
-    found, _ = sites.read(tmp_path / "links.toml")
+    found, _ = sites.read_links_file(tmp_path / "links.toml")
     assert found.latency[0][1] == pytest.approx(200e-6)
     assert found.sites[1].up == 2 * found.sites[0].up > 1.9e9
 
@@ -165,7 +165,7 @@ def test_the_command_plans_a_run_of_the_product(
 
 
 def test_durations_read_well() -> None:
-    assert [duration(s) for s in (5.2, 600, 9000, 400_000)] == [
+    assert [format_duration(s) for s in (5.2, 600, 9000, 400_000)] == [
         "5.2 s",
         "10 min",
         "2.5 h",
@@ -205,7 +205,7 @@ def test_a_damaged_measurement_is_refused(name: str, value: Any, tmp_path: Path)
     ranks = [{"host": "a", "speed": 1e9}, {"host": "b", "speed": 1e9}]
     (tmp_path / "m.json").write_text(json.dumps({"ranks": ranks, "links": [link]}))
     with pytest.raises(ConfigError, match="is not the output of thinwire doctor --json"):
-        sites.read(tmp_path / "m.json")
+        sites.read_links_file(tmp_path / "m.json")
 
 
 def test_a_faster_machine_gets_more_blocks() -> None:
@@ -242,12 +242,12 @@ def test_a_machine_with_more_memory_gets_more_of_what_fits_nowhere() -> None:
 def test_what_is_not_told_of_a_network_is_asked_for(text: str, says: str, tmp_path: Path) -> None:
     (tmp_path / "links.toml").write_text(text)
     with pytest.raises(ConfigError, match=says):
-        sites.read(tmp_path / "links.toml")
+        sites.read_links_file(tmp_path / "links.toml")
 
 
 def test_printed_commands_repeat_what_was_asked_for() -> None:
     way, _, found = best(*(Site(name, 20e6, 20e6) for name in "ab"))
-    lines = commands(found, way, "run.toml --threads 1")
+    lines = format_commands(found, way, "run.toml --threads 1")
     assert lines[0].startswith("on a: thinwire start run.toml --threads 1 --pipeline")
     assert lines[0].endswith(" --nodes 2")
     assert lines[1].startswith("on b: the line with thinwire join")
@@ -272,7 +272,7 @@ def test_a_machine_brings_all_its_devices_and_the_starter_comes_first() -> None:
         Site(n, 1e9, 1e9, memory=0.5 * size, index=k) for n, k in zip("abc", (0, 0, 1), strict=True)
     ]
     way, _, found = best(*machines, starter=True)
-    assert [*way.machines(found).items()] == [(0, 1), (1, 2)]
+    assert [*way.count_processes(found).items()] == [(0, 1), (1, 2)]
 
 
 @pytest.mark.parametrize(
@@ -291,7 +291,7 @@ def test_a_machine_brings_all_its_devices_and_the_starter_comes_first() -> None:
 def test_odd_files_are_one_line(text: str, says: str, tmp_path: Path) -> None:
     (tmp_path / "links.toml").write_text(text)
     with pytest.raises(ConfigError, match=says):
-        sites.read(tmp_path / "links.toml")
+        sites.read_links_file(tmp_path / "links.toml")
 
 
 @pytest.mark.long

@@ -14,10 +14,10 @@ from thinwire.planning.simulation import (
     Network,
     ReplicaExchange,
     Route,
+    choose_depth,
     simulate,
-    with_depth,
 )
-from thinwire.planning.simulation.order import What, in_flight, order
+from thinwire.planning.simulation.order import ActionKind, order, peak_in_flight
 
 MEGABYTE = 1 << 20
 MBIT = 1e6 * 1448 / 1514  # what Ethernet and TCP leave of it
@@ -44,19 +44,21 @@ def step_s(
 def test_every_schedule_does_each_micro_batch_once_at_each_stage(schedule: str) -> None:
     a_rank = 1 if schedule in ("GPipe", "1F1B") else 2
     notes = order(schedule, 4, 4 * a_rank, 8)
-    done = [(n.what, n.stage, n.microbatch) for rank in notes for n in rank]
+    done = [(n.kind, n.stage, n.microbatch) for rank in notes for n in rank]
     everything = {(stage, part) for stage in range(4 * a_rank) for part in range(8)}
-    forward = [(stage, part) for what, stage, part in done if what is What.FORWARD]
+    forward = [(stage, part) for what, stage, part in done if what is ActionKind.FORWARD]
     back = [
-        (stage, part) for what, stage, part in done if what in (What.BACKWARD, What.BACKWARD_WEIGHT)
+        (stage, part)
+        for what, stage, part in done
+        if what in (ActionKind.BACKWARD, ActionKind.BACKWARD_WEIGHT)
     ]
     assert sorted(forward) == sorted(back) == sorted(everything)
 
 
 def test_a_stage_of_1f1b_holds_one_micro_batch_for_each_stage_from_it_on() -> None:
-    held = [in_flight(notes) for notes in order("1F1B", 4, 4, 8)]
+    held = [peak_in_flight(notes) for notes in order("1F1B", 4, 4, 8)]
     assert held == [{0: 4}, {1: 3}, {2: 2}, {3: 1}]
-    assert [in_flight(notes) for notes in order("GPipe", 2, 2, 8)] == [{0: 8}, {1: 8}]
+    assert [peak_in_flight(notes) for notes in order("GPipe", 2, 2, 8)] == [{0: 8}, {1: 8}]
 
 
 def test_without_a_link_a_step_takes_compute_and_the_filling_of_the_pipeline() -> None:
@@ -135,7 +137,7 @@ def test_a_full_uplink_holds_back_what_comes_down() -> None:
 
     def seconds(of: Route, nbytes: float) -> float:
         edge = Edge(Message(nbytes), Message(1e6))
-        network, stages = Network.of_links(2, [(0, 1, of)]), [Compute(0.01, 0.02)] * 2
+        network, stages = Network.from_links(2, [(0, 1, of)]), [Compute(0.01, 0.02)] * 2
         return simulate(Job("Interleaved1F1B", 2, 8, stages, [edge], network)).seconds
 
     assert seconds(way, 50_000.0) > 1.1 * seconds(free, 50_000.0)
@@ -147,7 +149,7 @@ def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
         network = Network([Host(rate * MBIT, rate * MBIT)] * 2, latency)
         edges = [Edge(Message(70e3), Message(70e3))]
         job = Job("Ahead1F1B", 2, 16, [Compute(0.006, 0.012)] * 2, edges, network)
-        return with_depth(job, room).ahead
+        return choose_depth(job, room).ahead
 
     assert 2 == depth(1000, 0) < depth(30, 0) < depth(30, 0.03)
     assert depth(30, 0.03, room=[5, 1]) == 4

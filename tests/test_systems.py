@@ -173,7 +173,7 @@ def test_files_of_windows_have_the_same_order_and_classes(monkeypatch):
 def test_another_machine_names_no_file_outside_a_folder_of_windows(name, monkeypatch):
     monkeypatch.setattr(conversation, "Path", PureWindowsPath)
     with pytest.raises(OSError, match="the other machine names a file"):
-        conversation.below(PureWindowsPath("received"), name)
+        conversation.safe_join(PureWindowsPath("received"), name)
 
 
 def test_a_check_has_a_time_limit_without_sigalrm(monkeypatch):

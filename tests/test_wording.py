@@ -14,12 +14,12 @@ from thinwire.train import out_of_memory
 from thinwire.train.report import overview
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import DoesNotFitError, RunCompleteError
-from thinwire.utils.console.words import _Detail, find_details, mark_details
+from thinwire.utils.console.words import Detail, find_details, mark_details
 
 
 def describe_failure(error):
     """Return the failure as the starting process reads it from a worker's file."""
-    failure = worker._failure(error, 0, "--model.dim", config=Config())
+    failure = worker.make_failure(error, 0, "--model.dim", config=Config())
     return worker.Failure(*json.loads(json.dumps(failure)))
 
 
@@ -36,16 +36,16 @@ def test_the_type_of_a_refusal_says_that_a_run_is_complete():
 
 
 def test_a_note_stays_a_detail_on_its_way_through_json_to_the_screen():
-    notes = [_Detail("as usual"), "conversations in 'messages'"]
+    notes = [Detail("as usual"), "conversations in 'messages'"]
     received = mark_details(*json.loads(json.dumps([notes, find_details(notes)])))
     data = SimpleNamespace(notes=received, left_out=(), skipped={})
-    assert find_details(overview._on_inputs(SimpleNamespace(notes=()), data)) == [0]
+    assert find_details(overview._format_input_notes(SimpleNamespace(notes=()), data)) == [0]
 
 
 @pytest.mark.parametrize("line", ["halted", "the link is gone"])
 def test_the_json_document_has_the_last_line_in_any_words(line, capsys):
     outcome.expect(True)
     messages.say_ending(line)
-    messages.say("stopped waiting")
+    messages.notify("stopped waiting")
     outcome.print_failure(1)
     assert json.loads(capsys.readouterr().out)["error"] == line

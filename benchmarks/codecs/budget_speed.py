@@ -34,7 +34,7 @@ CODINGS = 1000
 
 def timed(name: str, x: Tensor, work: Callable[[], object]) -> None:
     """Print the speed of ``work`` on ``x``, with its profile in nanoseconds a value."""
-    call, runs = token_kernels._call, []
+    call, runs = token_kernels.call_kernel, []
 
     def counted(kernel: str, *arguments: Any) -> int:
         start = time.perf_counter()
@@ -42,7 +42,7 @@ def timed(name: str, x: Tensor, work: Callable[[], object]) -> None:
         runs[-1][kernel] += time.perf_counter() - start
         return result
 
-    with mock.patch.object(token_kernels, "_call", counted):
+    with mock.patch.object(token_kernels, "call_kernel", counted):
         for _ in range(100):
             runs.append(collections.defaultdict[str, float](float))
             start = time.perf_counter()

@@ -132,12 +132,12 @@ def synthetic() -> dict[str, Tensor]:
 def real(steps: int) -> dict[str, Tensor]:
     """Activations, gradients and changes at the cut, by name: [16, context * dim]."""
     config = ModelConfig()
-    text = data.load(DataConfig(), config.context)
-    samples = data.Samples(text.train, config.context)
+    text = data.load_text(DataConfig(), config.context)
+    samples = data.ChunkSamples(text.train, config.context)
     stages = [model.build_stage(config, index, 2, seed=0) for index in range(2)]
     parameters = [p for stage in stages for p in stage.parameters()]
     optimizer = torch.optim.AdamW(parameters, lr=5e-4, weight_decay=0.1)
-    probe = samples.batch(torch.arange(0, len(samples), len(samples) // ROWS)[:ROWS])
+    probe = samples.get_batch(torch.arange(0, len(samples), len(samples) // ROWS)[:ROWS])
 
     def at_cut(batch: Batch) -> tuple[Tensor, Tensor]:
         optimizer.zero_grad()
@@ -150,10 +150,10 @@ def real(steps: int) -> dict[str, Tensor]:
         return x.detach().flatten(1), received.grad.flatten(1)
 
     found: dict[str, Tensor] = {}
-    upcoming = BatchSampler(len(samples), batch=16, least=8).steps()
+    upcoming = BatchSampler(len(samples), batch=16, min_last_batch=8).iter_steps()
     captures = {max(1, steps // 2): "half way", steps: "end"}
     for step in range(1, steps + 1):
-        at_cut(samples.batch(next(upcoming)[1][0]))
+        at_cut(samples.get_batch(next(upcoming)[1][0]))
         torch.nn.utils.clip_grad_norm_(parameters, 1.0)
         optimizer.step()
         if step in captures:

@@ -15,8 +15,8 @@ Batches = list[tuple[Tensor, Tensor]]
 
 def batches(split: str, count: int, rows: int, seed: int = 0) -> Batches:
     """``count`` random images of ``train`` or ``t10k`` and their labels, in batches of ``rows``."""
-    images = idx.read(FOLDER / f"{split}-images-idx3-ubyte.gz", 3)
-    labels = idx.read(FOLDER / f"{split}-labels-idx1-ubyte.gz", 1).long()
+    images = idx.read_idx_tensor(FOLDER / f"{split}-images-idx3-ubyte.gz", 3)
+    labels = idx.read_idx_tensor(FOLDER / f"{split}-labels-idx1-ubyte.gz", 1).long()
     chosen = torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed))[:count]
     return [
         ((images[part, None] / 255 - 0.286) / 0.353, labels[part]) for part in chosen.split(rows)

@@ -102,11 +102,11 @@ def last_gradients(
 
 def small_gpt() -> tuple[nn.Module, Callable[[int], Tensor]]:
     config = ModelConfig()
-    samples = text.Samples(text.load(DataConfig(), config.context).train, config.context)
+    samples = text.ChunkSamples(text.load_text(DataConfig(), config.context).train, config.context)
     net = gpt.build_stage(config, 0, 1, seed=0)
 
     def loss(step: int) -> Tensor:
-        batch = samples.batch(torch.arange(ROWS) + ROWS * step)
+        batch = samples.get_batch(torch.arange(ROWS) + ROWS * step)
         return functional.cross_entropy(net(batch.inputs).flatten(0, 1), batch.target.flatten())
 
     return net, loss

@@ -30,7 +30,7 @@ def step_seconds(ends: tuple[tw.Sender, tw.Receiver], x: Tensor, visits: list[tw
     receiver.begin_step(visits)
     for number, visit in enumerate(visits):
         y = receiver.decode(sender.encode(x[number], number, visit), number, visit)
-        sender._note_gradient(number, y)  # Like a gradient, it has just been decoded.
+        sender.observe_gradient(number, y)  # Like a gradient, it has just been decoded.
     sender.end_step()
     receiver.end_step()
     return time.thread_time() - began

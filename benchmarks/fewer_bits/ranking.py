@@ -56,7 +56,7 @@ def replayed(spec: str, steps: list[dict[str, Any]]) -> Iterator[tuple[list[Tens
             nbytes += frame.nbytes(sections)
             received.append(receiver.decode(sections, number, visit))
             returned = backward.sender().encode(message["gradient"], number, visit)
-            sender._note_gradient(number, backward.receiver().decode(returned, number, visit))
+            sender.observe_gradient(number, backward.receiver().decode(returned, number, visit))
         sender.end_step()
         receiver.end_step()
         yield received, 8 * nbytes / sum(visit.values for visit in visits)

@@ -66,11 +66,11 @@ def gpt() -> None:
             return super().forward(tokens).flatten(0, 1)
 
     def of(split: Tensor, count: int) -> Batches:
-        samples = text.Samples(split, 64)
-        parts = map(samples.batch, torch.arange(min(count, len(samples))).split(8))
+        samples = text.ChunkSamples(split, 64)
+        parts = map(samples.get_batch, torch.arange(min(count, len(samples))).split(8))
         return [(part.inputs, part.target.flatten()) for part in parts]
 
-    config, texts = ModelConfig(layers=2, dim=64, context=64), text.load(DataConfig(), 64)
+    config, texts = ModelConfig(layers=2, dim=64, context=64), text.load_text(DataConfig(), 64)
     tried = [("SGD", 0.5, 0), ("LP-SGD", 0.5, 4), ("LP-SGD", 0.5, 16), ("LP-SGD", 0.5, 64)]
     tried += [("HALP", lr, mu) for lr in (0.2, 0.5) for mu in (0.1, 1)]
     data = of(texts.train, 1024), of(texts.validation, 256)

@@ -22,8 +22,8 @@ import torch
 import transformers
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from thinwire.cli.export import read_export
-from thinwire.train.jobs.export import export
+from thinwire.cli.export import parse_export_args
+from thinwire.train.jobs.export import export_run
 
 SIZES = {"vocab_size": 16_000, "hidden_size": 1024, "num_attention_heads": 8}
 MODELS = {
@@ -71,7 +71,9 @@ def measure(run: Path, form: str, *options: str) -> None:
             time.sleep(0.002)
 
     threading.Thread(target=sample, daemon=True).start()
-    export(*read_export([str(run), f"--to={form}", f"--out={run.parent / 'out'}", *options]))
+    export_run(
+        *parse_export_args([str(run), f"--to={form}", f"--out={run.parent / 'out'}", *options])
+    )
     label = " ".join([run.name, "--to", form, *options])
     print(
         f"{label}: peak RSS +{megabytes('VmHWM') - resident:.0f} MB, anonymous "

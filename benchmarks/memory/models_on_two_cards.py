@@ -24,14 +24,14 @@ from benchmarks.memory import stages_on_gpu
 from thinwire.config import by_name
 from thinwire.config.config import Config, ConfigError
 from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Fixed
+from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.measure.survey import USABLE
-from thinwire.planning.resolve.preset import FEWER_TARGETS, RANK, preset
+from thinwire.planning.measure.survey import USABLE_SHARE
+from thinwire.planning.resolve.preset import FEWER_TARGETS, RANK, choose_preset
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.gguf.architecture import Architecture
-from thinwire.tasks.pretrained.gguf.writing import _file_bytes
+from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
 from thinwire.tasks.registry import task_of
 
 RUNTIME_BYTES = 0.5e9  # that CUDA takes before the free memory is measured
@@ -69,7 +69,7 @@ def sites_of(cards: str) -> Sites:
     """Return idle CUDA cards with bfloat16. A card that is sold with 8 GB has 8 GiB."""
     sites = []
     for number, size in enumerate(cards.split("+")):
-        memory = USABLE * (float(size) * 2**30 - RUNTIME_BYTES)
+        memory = USABLE_SHARE * (float(size) * 2**30 - RUNTIME_BYTES)
         sites.append(Site(f"card {number}", memory=memory, device="cuda:0", has_bf16=True))
     return Sites(sites, [[0.0] * len(sites) for _ in sites])
 
@@ -82,24 +82,26 @@ def verdicts(model: Any, pairs: list[str], tokens: int, folder: Path) -> Iterato
     given = {"model.path": str(folder), "data.path": str(folder / "chats.jsonl")}
     given |= {"model.kind": "causal-lm", "model.context": tokens, "out": str(folder / "run")}
     given["lora.tokens"] = None  # Looking for untrained tokens would need the weights.
-    defaults, _ = preset(given, is_arranged=True)
+    defaults, _ = choose_preset(given, is_arranged=True)
     fewer_targets = defaults.pop(FEWER_TARGETS, None)
     config = resolve(by_name.build(defaults | given | {"nproc": 1, "model.dtype": "bfloat16"}))
-    data = task_of(config).load(config)
-    describe = fitting.with_dtype
+    data = task_of(config).load_data(config)
+    describe = fitting.estimate_at_dtype
     described = {}
 
-    def cached(config: Config, data: Data, dtype: str) -> fitting.Fitted:
+    def cached(config: Config, data: Data, dtype: str) -> fitting.Fit:
         # Describing a model takes seconds, and gives the same for all cards.
         if (config.lora, dtype) not in described:
             described[config.lora, dtype] = describe(config, data, dtype)
         return described[config.lora, dtype]
 
-    fixed = Fixed.by(defaults, starter=True)
+    fixed = Constraints.from_settings(defaults, starter=True)
     for cards in pairs:
         try:
-            with mock.patch.object(fitting, "with_dtype", cached):
-                found = fitting.fitted(config, data, sites_of(cards), fixed, True, fewer_targets)
+            with mock.patch.object(fitting, "estimate_at_dtype", cached):
+                found = fitting.fit_to_memory(
+                    config, data, sites_of(cards), fixed, True, fewer_targets
+                )
         except ConfigError as error:
             if "does not fit" not in str(error):
                 raise
@@ -116,8 +118,10 @@ def file_sizes(model: Any) -> list[str]:
     architecture = Architecture(model)
     layout = {}
     for name, tensor in skeleton.named_parameters():
-        layout.update(architecture.tensors(name, tensor))
-    sizes = [f"{_file_bytes(layout, dtype) / 1e9:.1f} GB" for dtype in ("f16", "q5_0", "q4_0")]
+        layout.update(architecture.convert_tensor(name, tensor))
+    sizes = [
+        f"{estimate_file_size(layout, dtype) / 1e9:.1f} GB" for dtype in ("f16", "q5_0", "q4_0")
+    ]
     linear = [x for x in skeleton.model.modules() if isinstance(x, torch.nn.Linear)]
     adapter = sum(2 * RANK * (x.in_features + x.out_features) for x in linear)
     return [*sizes, f"{adapter / 1e6:.0f} MB"]

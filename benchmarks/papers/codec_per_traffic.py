@@ -51,14 +51,14 @@ def tensors_of_the_gpt() -> dict[str, torch.Tensor]:
     """What could cross a link after 80 steps."""
     config = Config()
     task = task_of(config)
-    samples = task.split(config, task.load(config)).training
+    samples = task.build_splits(config, task.load_data(config)).training
     model = torch.nn.Sequential(*(build_stage(config.model, index, 2, 0) for index in range(2)))
     optimizer = torch.optim.AdamW(model.parameters())
     torch.manual_seed(0)
     for numbers in torch.randperm(len(samples)).split(16)[:80]:
-        batch = samples.batch(numbers, 0)
+        batch = samples.get_batch(numbers, 0)
         optimizer.zero_grad()
-        cut = model[0](*batch.entering(torch.device("cpu")))
+        cut = model[0](*batch.model_inputs(torch.device("cpu")))
         cut.retain_grad()
         torch.nn.functional.cross_entropy(model[1](cut).mT, batch.target).backward()
         optimizer.step()

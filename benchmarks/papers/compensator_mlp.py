@@ -36,8 +36,8 @@ def images(folder: Path | None = None) -> tuple[Tensor, Tensor]:
     if folder is None:
         x, y = map(torch.tensor, load_digits(return_X_y=True))
     else:
-        x = idx.read(folder / "train-images-idx3-ubyte.gz", 3).flatten(1)
-        y = idx.read(folder / "train-labels-idx1-ubyte.gz", 1)
+        x = idx.read_idx_tensor(folder / "train-images-idx3-ubyte.gz", 3).flatten(1)
+        y = idx.read_idx_tensor(folder / "train-labels-idx1-ubyte.gz", 1)
     return (x / x.max()).float(), y.long()
 
 

@@ -74,8 +74,8 @@ def fashion(work: Path) -> Rows:
 
 
 def dinov2(work: Path) -> Rows:
-    pixels = idx.read(FASHION / "train-images-idx3-ubyte.gz", 3)[:2400].numpy()
-    labels = idx.read(FASHION / "train-labels-idx1-ubyte.gz", 1)[:2400]
+    pixels = idx.read_idx_tensor(FASHION / "train-images-idx3-ubyte.gz", 3)[:2400].numpy()
+    labels = idx.read_idx_tensor(FASHION / "train-labels-idx1-ubyte.gz", 1)[:2400]
     words = ["--model.path=facebook/dinov2-small", write_images(work / "clothes", pixels, labels)]
     words += ["--data.size=84", "--train.epochs=1", "--train.lr=3e-5", "--pipeline.cuts=4"]
     yield mismatch(work / "dinov2", words, "raw", "merge:27", "--steps=100")

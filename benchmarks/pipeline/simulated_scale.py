@@ -119,7 +119,7 @@ def papers() -> Iterator[dict[str, Any]]:
 def edge(plan: tuple[str, str] | None, values: int, is_first: bool) -> Edge:
     """What crosses an edge for each micro-batch."""
     if plan is None:
-        return Edge(Message(4.0 * values), Message(4.0 * values), own=False)
+        return Edge(Message(4.0 * values), Message(4.0 * values), is_managed=False)
     ways = []
     for spec in plan:
         scheme = tw.scheme(spec)

@@ -208,10 +208,10 @@ def pretrained(given: argparse.Namespace) -> Work:
 
 def _texts() -> list[str]:
     """Thinwire's default text: what is trained on, and what is held back."""
-    config = consistency.resolved(
+    config = consistency.complete_config(
         read_arguments(["--pipeline.stages=2", "--link.transport=memory"])
     )
-    text: Any = task_of(config).load(config)
+    text: Any = task_of(config).load_data(config)
     return [part.decode("utf-8", "replace") for part in (text.train, text.validation)]
 
 

@@ -117,10 +117,10 @@ def _loaded(given: argparse.Namespace) -> tuple[Any, Any, Sequence[Any]]:
 
 def tokens_of(tokenizer: Any, context: int) -> Tensor:
     """Thinwire's default text as samples, int64 [samples, context]."""
-    config = consistency.resolved(
+    config = consistency.complete_config(
         read_arguments(["--pipeline.stages=2", "--link.transport=memory"])
     )
-    text: Any = task_of(config).load(config)
+    text: Any = task_of(config).load_data(config)
     ids = tokenizer(text.train.decode("utf-8", "replace"), add_special_tokens=False)["input_ids"]
     return torch.tensor(ids[: len(ids) // context * context]).view(-1, context)
 

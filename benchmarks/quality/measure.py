@@ -30,7 +30,7 @@ import thinwire as tw
 from benchmarks.quality.cases import Case
 from thinwire.config import by_name, config
 from thinwire.planning.resolve import consistency, spec_checks
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.tasks.gpt import model
 from thinwire.tasks.gpt import text as data
 from thinwire.train import loop
@@ -99,11 +99,11 @@ def measure(case: Case, texts: Path | None = None) -> dict[str, Any]:
 
 
 def _train(settings: config.Config) -> dict[str, Any]:
-    settings = consistency.resolved(settings)
+    settings = consistency.complete_config(settings)
     spec_checks.check_plan(settings)
     torch.set_num_threads(settings.threads or 1)
-    text = data.load(settings.data, settings.model.context)
-    settings = planned(settings, text)
+    text = data.load_text(settings.data, settings.model.context)
+    settings = choose_defaults(settings, text)
     place = RankPlace(rank=0, world_size=1, device=torch.device("cpu"))
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch) / "run"
@@ -111,8 +111,8 @@ def _train(settings: config.Config) -> dict[str, Any]:
             "gloo", init_method=f"file://{scratch}/rendezvous", rank=0, world_size=1
         )
         try:
-            run_folder.create(dataclasses.replace(settings.draft(), out=str(folder)))
-            own = run_folder.begin(settings, folder, rank=0, local_rank=0)
+            run_folder.create_new(dataclasses.replace(settings.draft(), out=str(folder)))
+            own = run_folder.open_new(settings, folder, rank=0, local_rank=0)
             summary = loop.train(settings, text, place, own, Console(quiet=True), Stop())
         finally:
             dist.destroy_process_group()

@@ -22,7 +22,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.batches import IGNORED, BatchSampler
 from thinwire.tasks.registry import task_of
-from thinwire.train.loop import learning_rate
+from thinwire.train.loop import compute_lr
 
 _EVERY = 20
 Found = tuple[float, float, float]  # energy not sent forward, empty tokens, energy of those
@@ -42,19 +42,19 @@ def main() -> None:
 
 
 def _train(share: float, steps: int, shared: bool, by_token: bool) -> None:
-    config = consistency.resolved(
+    config = consistency.complete_config(
         read_arguments(["--pipeline.stages=4", "--link.transport=memory"])
     )
     task = task_of(config)
-    data = task.load(config)
-    samples = task.split(config, data).training
-    stages = task.model(config, data).stages(range(4))
+    data = task.load_data(config)
+    samples = task.build_splits(config, data).training
+    stages = task.build_model(config, data).build_stages(range(4))
     parameters = [p for stage in stages for p in stage.parameters()]
     optimizer = torch.optim.AdamW(parameters, lr=config.train.lr)
-    upcoming = BatchSampler(len(samples), config.train.batch, 8, config.train.seed).steps()
+    upcoming = BatchSampler(len(samples), config.train.batch, 8, config.train.seed).iter_steps()
     total = config.train.epochs * (len(samples) // config.train.batch)
     for step in range(1, steps + 1):
-        batch = samples.batch(next(upcoming)[1][0])
+        batch = samples.get_batch(next(upcoming)[1][0])
         found: list[Found] = []
         x = batch.inputs
         for stage in stages[:-1]:
@@ -66,7 +66,7 @@ def _train(share: float, steps: int, shared: bool, by_token: bool) -> None:
             stages[-1](x).flatten(0, 1), batch.target.flatten(), ignore_index=IGNORED
         )
         for group in optimizer.param_groups:
-            group["lr"] = learning_rate(step, total, config.train)
+            group["lr"] = compute_lr(step, total, config.train)
         optimizer.zero_grad()
         loss.backward()
         norm = float(torch.nn.utils.clip_grad_norm_(parameters, config.train.clip))

@@ -207,7 +207,7 @@ _collected: list[LinkCounters] | None = None
 
 
 @contextlib.contextmanager
-def _collecting_counters() -> Iterator[list[LinkCounters]]:
+def collect_counters() -> Iterator[list[LinkCounters]]:
     """Yield a list that gains each ``LinkCounters`` that any thread creates within the block.
 
     The list belongs to the process, because a user's script creates pipelines and exchanges of its

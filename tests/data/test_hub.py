@@ -293,11 +293,11 @@ def test_a_machine_that_is_sent_the_data_reads_the_same_rows(hub, tmp_path, monk
     expected = texts(path, "shop/card/de")
     words = [f"--data.path={path}", "--data.validation=shop/card/de", "--model.kind=causal-lm"]
     config = read_arguments(words)
-    sources = inputs.sources(config, None, ["data"], console(True))
-    offered = inputs.offered(sources)
+    sources = inputs.list_sources(config, None, ["data"], console(True))
+    offered = inputs.offered_files(sources)
     hub.shutdown()
     hub.server_close()
     (tmp_path / "second").mkdir()
     monkeypatch.chdir(tmp_path / "second")
-    values = asyncio.run(inputs.localized(sources, {}, Starter(), console(True)))
+    values = asyncio.run(inputs.localize_inputs(sources, {}, Starter(), console(True)))
     assert texts(values["data.path"], values["data.validation"]) == expected

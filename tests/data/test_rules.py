@@ -27,7 +27,7 @@ def test_no_other_source_file_compares_the_number() -> None:
         source = file.read_text(encoding="utf-8")
         if "rules" in source.lower() and any(map(compares_rules, ast.walk(ast.parse(source)))):
             found.add(file)
-    assert found == {own}, "add a switch to data/_rules.py instead"
+    assert found == {own}, "add a switch to data/rules.py instead"
 
 
 def test_the_first_rules_have_no_switch_on_and_a_new_run_has_all() -> None:

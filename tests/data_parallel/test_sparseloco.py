@@ -13,7 +13,7 @@ from thinwire.data_parallel.exchanges import Peers, exchange
 from thinwire.network import Transport
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tools.check.ranks import together
-from thinwire.train.report.overview import few_rounds
+from thinwire.train.report.overview import few_rounds_warning
 from thinwire.utils.errors import SpecError
 
 SHAPE = 8, 16  # of which an eighth is sent
@@ -159,7 +159,8 @@ def test_a_run_of_few_rounds_is_warned():
     config = resolve(
         read_arguments(["--parallel.data=2", "--gradients=local(sparseloco,every=20)"])
     )
-    assert "needs about 30 rounds to learn as well as 4 bits, but this run has 10" in few_rounds(
-        config, 200
+    assert (
+        "needs about 30 rounds to learn as well as 4 bits, but this run has 10"
+        in few_rounds_warning(config, 200)
     )
-    assert few_rounds(config, 600) is None
+    assert few_rounds_warning(config, 600) is None

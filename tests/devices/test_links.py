@@ -23,9 +23,9 @@ from tests.distributed.setup import Stage, batch, boundary
 from tests.distributed.test_pretrained import options as llama_on_chats
 from thinwire import reference_hashes
 from thinwire.pipeline.link import LinkReceiver, LinkSender
-from thinwire.train.build import build
+from thinwire.train.build import build_run
 from thinwire.train.place import RankPlace
-from thinwire.train.step import take_step
+from thinwire.train.step import train_step
 from thinwire.utils import devices
 
 pytestmark = on_an_accelerator
@@ -114,13 +114,13 @@ def test_a_device_that_misses_the_golden_bytes_does_not_code(pool, tmp_path):
 
 
 def encoding_threads(rank, size):
-    names, encoded = set(), LinkSender.encoded
+    names, encoded = set(), LinkSender.encode_message
 
     def noted(*args):
         names.add(threading.current_thread().name)
         return encoded(*args)
 
-    with mock.patch.object(LinkSender, "encoded", noted):
+    with mock.patch.object(LinkSender, "encode_message", noted):
         step(pipeline_on(rank, size, KIND, PLANS[0])[1], 0)
     return names
 
@@ -165,11 +165,11 @@ def test_timers_count_the_work_of_the_device(pool):
 def demands(rank, size, words, folder):
     """Return what a run's third step asks of the device, and its memory after each step."""
     config, data = runs._given(words, folder, size, resumed=False)
-    run = build(config, data, RankPlace(rank, size, devices.choose(KIND)), folder / str(rank))
+    run = build_run(config, data, RankPlace(rank, size, devices.choose(KIND)), folder / str(rank))
     counts, used = [], []
-    for number, part in zip(range(1, 9), run.upcoming(), strict=False):
+    for number, part in zip(range(1, 9), run.iter_batches(), strict=False):
         with sys.modules["fake_gpu"].counted() as counted:
-            take_step(run, number, part, None, False, lambda: None)
+            train_step(run, number, part, None, False, lambda: None)
         counts.append(counted)
         used.append(devices.memory(run.place.device).used)
     run.close()
@@ -198,11 +198,11 @@ def test_the_default_plans_keep_their_budgets(pool, tmp_path, model, epochs, sta
 
 def peak_of_a_step(rank, size, words, folder):
     config, data = runs._given(words, folder, size, resumed=False)
-    run = build(config, data, RankPlace(rank, size, devices.choose(KIND)), folder / str(rank))
+    run = build_run(config, data, RankPlace(rank, size, devices.choose(KIND)), folder / str(rank))
     gc.collect()  # the tensors of earlier runs in this process
     torch.accelerator.reset_peak_memory_stats()
     before = torch.accelerator.memory_allocated()
-    result = take_step(run, 1, next(run.upcoming()), None, False, lambda: None)
+    result = train_step(run, 1, next(run.iter_batches()), None, False, lambda: None)
     run.close()
     return torch.accelerator.max_memory_allocated() - before, result.loss, result.grad_norm
 

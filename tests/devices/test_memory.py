@@ -49,7 +49,7 @@ def llama(tmp_path):
 
 
 def peak_of(work):
-    devices._release(DEVICE)
+    devices.release_memory(DEVICE)
     before = devices.memory(DEVICE).used
     work()
     return devices.memory(DEVICE).peak - before
@@ -86,22 +86,22 @@ def test_experts_need_no_more_memory_without_gradients_than_with_them(tmp_path):
 def test_the_estimate_follows_the_math_kernel(llama, dtype, recomputes):
     options = ["--lora.rank=2", f"--model.dtype={dtype}", f"--train.recompute={recomputes}"]
     model = Pretrained(settings(llama, *options), TOKENS, ())
-    (stage,) = model.stages_on([0], DEVICE)
+    (stage,) = model.build_stages_on([0], DEVICE)
     inputs = example_inputs(model, 0, 2, 1, DEVICE)
     with sdpa_kernel(SDPBackend.MATH):
-        unfused = model.math_attention(DEVICE)
+        unfused = model.math_attention_dtypes(DEVICE)
         peak = peak_of(lambda: stage(*inputs).sum().backward())
     fused = Load(1, TOKENS, recomputes=recomputes, is_on_cpu=False)
-    estimate = model.activations(0, fused._replace(math_attention=unfused))
+    estimate = model.estimate_activations(0, fused._replace(math_attention=unfused))
     assert sum(estimate) == pytest.approx(peak, rel=0.15)
-    assert sum(model.activations(0, fused)) < peak / 2
+    assert sum(model.estimate_activations(0, fused)) < peak / 2
 
 
 @simulated
 @on_cuda
 def test_keys_are_repeated_where_only_that_gets_a_fused_kernel(llama):
     model = Pretrained(settings(llama, "--train.recompute"), TOKENS, ())
-    (stage,) = model.stages_on([0], DEVICE)
+    (stage,) = model.build_stages_on([0], DEVICE)
     tokens = torch.arange(TOKENS, device=DEVICE).remainder(8)[None]
 
     def gradients():
@@ -111,7 +111,7 @@ def test_keys_are_repeated_where_only_that_gets_a_fused_kernel(llama):
     fused = peak_of(gradients)
     with without_grouped_kernels():
         torch.testing.assert_close(gradients(), expected, atol=CLOSE, rtol=CLOSE)
-        assert model.math_attention(DEVICE) == ()
+        assert model.math_attention_dtypes(DEVICE) == ()
         scores = 4 * 8 * TOKENS**2
         assert fused < peak_of(gradients) < fused + scores / 4
 
@@ -119,7 +119,7 @@ def test_keys_are_repeated_where_only_that_gets_a_fused_kernel(llama):
 @simulated
 @pytest.mark.parametrize("masked", ["efficient", "math"])
 def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked):
-    (stage,) = Pretrained(settings(llama), TOKENS, ()).stages_on([0], DEVICE)
+    (stage,) = Pretrained(settings(llama), TOKENS, ()).build_stages_on([0], DEVICE)
     rows = torch.arange(4 * 10, device=DEVICE).remainder(7).view(4, 10)
     expected = stage(torch.cat([rows[:1].expand(3, -1), rows[1:]], dim=1))[:, 10:]
     with (
@@ -140,18 +140,18 @@ def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked)
 def test_a_device_that_cannot_be_tried_counts_as_fused(llama):
     model = Pretrained(settings(llama), TOKENS, ())
     with mock.patch.object(functional, "scaled_dot_product_attention", side_effect=RuntimeError):
-        assert model.math_attention(DEVICE) == ()
+        assert model.math_attention_dtypes(DEVICE) == ()
 
 
 @simulated
 def test_a_machine_reports_its_kernel_and_its_allocator(llama, monkeypatch):
     config = settings(llama, f"--device={KIND}:0")
     with process_group():
-        (usual,) = survey.machines(config)[0].sites
+        (usual,) = survey.gather_devices(config)[0].sites
         attention_kernels._tried.cache_clear()
         monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:False")
         with sdpa_kernel(SDPBackend.MATH):
-            (other,) = survey.machines(config)[0].sites
+            (other,) = survey.gather_devices(config)[0].sites
     assert (usual.math_attention, usual.has_fixed_segments) == ((), False)
     assert set(other.math_attention) == {"float32", "bfloat16", "float16"}
     assert other.has_fixed_segments == (KIND == "cuda")
@@ -161,7 +161,7 @@ def test_a_machine_reports_its_kernel_and_its_allocator(llama, monkeypatch):
 def test_the_check_before_the_start_leaves_the_device_alone(llama):
     config = settings(llama, f"--device={KIND}", "--data.pack", "--model.context=32")
     with sys.modules["fake_gpu"].counted() as counts:
-        assert "activations" in memory.check_early(config)
+        assert "activations" in memory.precheck_memory(config)
     assert not counts.calls
 
 
@@ -209,4 +209,4 @@ def test_the_driver_of_windows_is_kept_from_spilling(system, release):
         assert devices.has_fixed_segments(DEVICE)
     fraction, device = limit.call_args.args
     assert device == DEVICE
-    assert survey.USABLE * 6e9 < fraction * 8e9 < 6e9
+    assert survey.USABLE_SHARE * 6e9 < fraction * 8e9 < 6e9

@@ -107,7 +107,7 @@ def test_widened_values_are_those_of_the_cpu_rounded_once(form, inputs, dtype):
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("form", ["int8", "nf4", "narrow"])
 def test_both_passes_err_as_one_product_does(form, dtype, monkeypatch):
-    monkeypatch.setattr(narrow, "_VALUES_A_SLICE", 1)
+    monkeypatch.setattr(narrow, "VALUES_PER_SLICE", 1)
     if form == "narrow":
         layer = nn.Linear(330, 1000).bfloat16().requires_grad_(False)
         narrow.narrow(layer)

@@ -47,7 +47,7 @@ def nvidia_smi(tmp_path, monkeypatch):
 
 def refusal():
     with pytest.raises(ConfigError) as caught:
-        device.chosen("cuda")
+        device.select_device("cuda")
     return str(caught.value)
 
 
@@ -56,13 +56,17 @@ def test_a_cpu_build_gets_the_commands_of_the_guide(nvidia_smi):
     guide = (Path(__file__).parents[2] / "docs/guide/install.md").read_text().splitlines()
     uninstall, install = (line for line in guide if line.startswith("pip ") and " torch" in line)
     cause = f"{FOUND}, but torch {torch.__version__} is a build without CUDA"
-    for line in (device.unused("cpu"), device.unused("auto", is_given=True), refusal()):
+    for line in (
+        device.unused_gpu_note("cpu"),
+        device.unused_gpu_note("auto", is_explicit=True),
+        refusal(),
+    ):
         assert line.endswith(f": {cause}; run {uninstall}, then {install}")
 
 
 def test_who_asks_for_the_cpu_gets_no_note(nvidia_smi):
     nvidia_smi(answering())
-    assert device.unused("cpu", is_given=True) is None
+    assert device.unused_gpu_note("cpu", is_explicit=True) is None
 
 
 @pytest.mark.parametrize(
@@ -80,14 +84,14 @@ def test_a_driver_is_blamed_if_its_major_version_is_older(
 ):
     nvidia_smi(answering(version))
     monkeypatch.setattr(torch.version, "cuda", build)
-    assert said in device.unused("auto")
+    assert said in device.unused_gpu_note("auto")
 
 
 @pytest.mark.parametrize("visible", ["", "-1", "1", "none,0"])
 def test_hidden_cards_are_no_reason_to_install(visible, nvidia_smi, monkeypatch):
     nvidia_smi(answering())
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    for line in (device.unused("auto"), refusal()):
+    for line in (device.unused_gpu_note("auto"), refusal()):
         assert line.endswith(f"{FOUND}, but CUDA_VISIBLE_DEVICES='{visible}' hides it")
 
 
@@ -106,7 +110,7 @@ def test_a_failing_or_hanging_nvidia_smi_changes_nothing(script, nvidia_smi, mon
     nvidia_smi(script)
     monkeypatch.setattr(nvidia, "_TIMEOUT_S", 0.5)
     began = time.monotonic()
-    assert device.unused("auto") is None
+    assert device.unused_gpu_note("auto") is None
     assert refusal().endswith("finds no CUDA device; use --device cpu")
     assert time.monotonic() - began < 30
 

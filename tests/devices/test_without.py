@@ -74,7 +74,7 @@ def with_groups(rank, size, words, folder, gpus):
 
     with (
         mock.patch.object(fast_edges, "_BACKEND", "gloo"),
-        mock.patch.object(fast_edges, "_gpu", return_value=gpus[rank]),
+        mock.patch.object(fast_edges, "_unique_gpu_name", return_value=gpus[rank]),
         mock.patch("thinwire.pipeline.stage.dist", mock.Mock(P2POp=noted)),
     ):
         assert runs.run(rank, size, words, folder).how == "complete"
@@ -100,7 +100,7 @@ def agreeing(rank, size, words, folder, digests):
             mock.patch.object(torch, "__version__", f"2.{13 + rank}.0"),
             mock.patch.dict(reference_hashes.CODECS, digests if rank else {}),
         ):
-            return data_ranks.agree(config, data)
+            return data_ranks.check_ranks_agree(config, data)
     except ConfigError as error:
         return str(error)
     finally:
@@ -118,15 +118,15 @@ def test_releases_of_torch_may_differ_if_their_bytes_do_not(pool, tmp_path):
 def test_prediction_tables_that_exceed_the_ram_are_refused(tmp_path, monkeypatch):
     words = [*runs.TINY, f"--data.path={runs.text_in(tmp_path)}", "--train.epochs=1"]
     config, data = runs._given(words, tmp_path / "run", 2, resumed=False)
-    model = task_of(config).model(config, data)
+    model = task_of(config).build_model(config, data)
     needed = 2 * 512 * 16 * 8  # two tables of 257 ids, rounded up, with 8 bytes for 16 features
     monkeypatch.setattr(storage, "available_memory", lambda: 2 * needed)
-    storage.checked_tables(config, model, 0, local_ranks=2)
+    storage.check_table_memory(config, model, 0, local_ranks=2)
     with pytest.raises(ConfigError, match=r"prediction tables take up to 131 kB .* --forward tile"):
-        storage.checked_tables(config, model, 0, local_ranks=3)
+        storage.check_table_memory(config, model, 0, local_ranks=3)
     plan = dataclasses.replace(config.plan, forward="tile")
     plain = dataclasses.replace(config.draft(), plan=plan)
-    storage.checked_tables(plain, model, 0, local_ranks=3)
+    storage.check_table_memory(plain, model, 0, local_ranks=3)
 
 
 @pytest.mark.parametrize(
@@ -139,15 +139,15 @@ def test_prediction_tables_that_exceed_the_ram_are_refused(tmp_path, monkeypatch
     ],
 )
 def test_the_errors_of_real_devices_are_recognized(error, amount):
-    assert f"{amount} more on the device" in out_of_memory.explanation(error, "--model.dim")
+    assert f"{amount} more on the device" in out_of_memory.explain_oom(error, "--model.dim")
 
 
 def test_a_failed_allocation_in_ram_names_what_the_model_holds():
     layer = torch.nn.Linear(500, 500, bias=False)
     with (
         pytest.raises(RuntimeError) as caught,
-        out_of_memory.accounted(layer.weight.device, [layer]),
+        out_of_memory.annotate_oom(layer.weight.device, [layer]),
     ):
         torch.empty(10**15, dtype=torch.uint8)
-    line = out_of_memory.explanation(caught.value, "--model.dim")
+    line = out_of_memory.explain_oom(caught.value, "--model.dim")
     assert "in RAM, which holds 1 MB of weights and the activations" in line

@@ -17,15 +17,15 @@ from safetensors.torch import load_file
 
 import thinwire as tw
 from thinwire import ranks
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.config.config import Config, ConfigError
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.base import Data
 from thinwire.tasks.registry import task_of
-from thinwire.train.build import build
+from thinwire.train.build import build_run
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder, weights
-from thinwire.train.checkpoint.resume import resume
+from thinwire.train.checkpoint.resume import resume_run
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.train.loop import train
 from thinwire.train.place import RankPlace
@@ -67,7 +67,7 @@ class Ended(Stop):
         self.ending, self.is_asked = ending, is_asked
 
     @contextlib.contextmanager
-    def training(self, pipeline: tw.Pipeline, folder: Path) -> Iterator[None]:
+    def track_training(self, pipeline: tw.Pipeline, folder: Path) -> Iterator[None]:
         step, count = pipeline.step, 0
 
         def counted(*args: Any, **kwargs: Any) -> tw.StepResult:
@@ -76,11 +76,11 @@ class Ended(Stop):
             if self.ending.crash_after is not None and count > self.ending.crash_after:
                 raise Crash
             if count == self.ending.stop_at and self.is_asked:
-                self.ask(2)
+                self.request(2)
             return step(*args, **kwargs)
 
         pipeline.step = counted  # type: ignore[method-assign]
-        with super().training(pipeline, folder):
+        with super().track_training(pipeline, folder):
             yield
 
 
@@ -137,19 +137,19 @@ def _run(
     config, data = _given(options, folder, world_size, resumed)
     local_rank = 0 if apart else rank
     if resumed:
-        own = run_folder.resume(config, folder, rank, local_rank)
+        own = run_folder.open_to_resume(config, folder, rank, local_rank)
     else:
-        own = run_folder.begin(
-            config, run_folder.create(config) if rank == 0 else None, rank, local_rank
+        own = run_folder.open_new(
+            config, run_folder.create_new(config) if rank == 0 else None, rank, local_rank
         )
     train(config, data, place_of(config, rank, world_size), own, screen, stop)
 
 
 def _given(options: list[str], folder: Path, world_size: int, resumed: bool) -> tuple[Config, Data]:
     words = [*options, "--resume" if resumed else "--out", str(folder)]
-    config = resolve(read_train(words)[0], Launcher(world_size, world_size))
-    data = task_of(config).load(config)
-    return planned(config, data), data
+    config = resolve(parse_train_args(words)[0], Launcher(world_size, world_size))
+    data = task_of(config).load_data(config)
+    return choose_defaults(config, data), data
 
 
 def place_of(config: Config, rank: int, world_size: int) -> RankPlace:
@@ -165,11 +165,11 @@ def loaded(
     own = Path(folder if isinstance(folder, str) else folder[rank])
     config, data = _given(options, own, world_size, resumed=True)
     place = place_of(config, rank, world_size)
-    where = run_folder.resume(config, own, rank, 0 if isinstance(folder, dict) else rank)
+    where = run_folder.open_to_resume(config, own, rank, 0 if isinstance(folder, dict) else rank)
     shown = io.StringIO()
-    made = build(config, data, place, checkpoint_part.rank_folder(where.parts, rank))
-    resume(made, where, Console(file=shown, width=200))
-    entries = made.entries()
+    made = build_run(config, data, place, checkpoint_part.rank_folder(where.shard_root, rank))
+    resume_run(made, where, Console(file=shown, width=200))
+    entries = made.collect_state()
     made.pipeline.close()
     return {name: entry_digest(entry) for name, entry in entries.items()}, shown.getvalue()
 
@@ -178,16 +178,16 @@ def saved(folder: Path) -> dict[str, str]:
     """What the newest parts in ``folder`` hold of weights and optimizer state, by name."""
     found = {}
     for ranks_own in checkpoint_part.rank_folders(folder).values():
-        for part in list(checkpoint_part.parts(ranks_own))[-1:]:
+        for part in list(checkpoint_part.iter_shards(ranks_own))[-1:]:
             written = part.manifest["weights"]
-            for name, entry in weights.read(part.folder, written, written["names"]).items():
+            for name, entry in weights.read_entries(part.folder, written, written["names"]).items():
                 found[name] = entry_digest(entry)
     return found
 
 
 def entry_digest(entry: weights.Entry) -> str:
     """A hash of a parameter and of all that its optimizer keeps of it."""
-    return hashlib.sha256(weights.to_bytes(entry)).hexdigest()
+    return hashlib.sha256(weights.serialize_entry(entry)).hexdigest()
 
 
 def text_in(folder: Path) -> str:
@@ -224,8 +224,8 @@ def digests(folder: Path, files: tuple[str, ...]) -> dict[str, str]:
     """The digests of files in the last checkpoint of every rank, by rank and name."""
     found = {}
     for ranks_own in checkpoint_part.rank_folders(folder).values():
-        last = list(checkpoint_part.parts(ranks_own))[-1]
-        checkpoint_part.verify(last)
+        last = list(checkpoint_part.iter_shards(ranks_own))[-1]
+        checkpoint_part.verify_files(last)
         for name, file in last.manifest["files"].items():
             if name.startswith(files):
                 found[f"{ranks_own.name}/{name}"] = file["xxh3"]
@@ -252,7 +252,7 @@ def references(folder: Path) -> dict[str, Any]:
     """
     found: dict[str, Any] = {}
     for ranks_own in checkpoint_part.rank_folders(folder).values():
-        last = list(checkpoint_part.parts(ranks_own))[-1]
+        last = list(checkpoint_part.iter_shards(ranks_own))[-1]
         for path in sorted(last.folder.glob("link-*")):
             table = load_file(path)
             columns = [table[name].tolist() for name in ("keys", "versions", "values", "last")]

@@ -18,14 +18,14 @@ import thinwire as tw
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, text_in
 from tests.distributed.setup import Case, batch, build
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.config.resumed_settings import evaluated
 from thinwire.planning.simulation import Compute, Message, Route
-from thinwire.planning.simulation.widths import LEFT, Widths, bits_of
+from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.train import loop
 from thinwire.train.auto import automatic
 from thinwire.train.build import Run
-from thinwire.train.jobs.inspect import describe
+from thinwire.train.jobs.inspect import describe_run
 
 CASE = Case("Interleaved1F1B", 2, forward="delta(int4)", backward="int4", steps=6)
 
@@ -84,7 +84,7 @@ AUTO = ["--forward=auto", "--backward=auto", "--train.measure_every=2"]
 def measured_as(rate: float) -> Iterator[None]:
     """Let runs find links of ``rate`` at their start, and quick stages throughout: other tests keep
     the cores busy."""
-    real = automatic.measurements.measure
+    real = automatic.measurements.measure_pipeline
 
     def measure(config: Any, *others: Any) -> Any:
         widths, routes = real(config, *others)
@@ -92,7 +92,7 @@ def measured_as(rate: float) -> Iterator[None]:
         widths.job = dataclasses.replace(
             widths.job,
             compute=[Compute(0.002, 0.004)] * len(widths.job.compute),
-            network=automatic.measurements.network_of(config, routes),
+            network=automatic.measurements.build_network(config, routes),
         )
         widths.coded = {
             spec: [Message(message.nbytes) for message in messages]
@@ -105,15 +105,15 @@ def measured_as(rate: float) -> Iterator[None]:
         mock.patch.dict(
             vars(sys.modules["thinwire.planning.measure.coding"]), _STEPS=1
         ),  # timed in vain
-        mock.patch.object(automatic.measurements, "measure", measure),
-        mock.patch.object(automatic.Automatic, "note_compute"),
+        mock.patch.object(automatic.measurements, "measure_pipeline", measure),
+        mock.patch.object(automatic.AutoPlanner, "update_compute_times"),
     ):
         yield
 
 
 def steady(rank: int, world_size: int, options: list[str], folder: str, rate: float) -> Outcome:
     """A run whose links keep ``rate``."""
-    with measured_as(rate), mock.patch.object(automatic.Automatic, "note_links"):
+    with measured_as(rate), mock.patch.object(automatic.AutoPlanner, "update_routes"):
         return run(rank, world_size, options, folder)
 
 
@@ -139,9 +139,9 @@ def test_a_slow_link_gets_few_bits_and_the_run_says_which(pool: Pool, tmp_path: 
 
 def slowed(rank: int, world_size: int, options: list[str], folder: str, by: float) -> Outcome:
     """A run whose links become slower after some steps."""
-    real = automatic.follow
+    real = automatic.update_plan
 
-    def follow(found: automatic.Automatic, run: Run, journal: Any, step: int) -> Any:
+    def follow(found: automatic.AutoPlanner, run: Run, journal: Any, step: int) -> Any:
         if step == 4:
             transport: Any = run.pipeline.transport
             if run.replicas.reducer is not None:
@@ -151,7 +151,7 @@ def slowed(rank: int, world_size: int, options: list[str], folder: str, by: floa
         return real(found, run, journal, step)
 
     with (
-        mock.patch.object(loop, "follow", follow),
+        mock.patch.object(loop, "update_plan", follow),
         mock.patch.multiple(
             automatic, _PROBE_SHARE=1e9, _PROBE_SHARE_SLOW=1e9, _RESTART_GAIN_S=0.0
         ),
@@ -175,15 +175,15 @@ def test_a_link_that_becomes_slower_in_a_run_gets_fewer_bits(pool: Pool, tmp_pat
     assert found[0].how == "complete", found[0].how
     first, *_, last = [record for record in records(tmp_path / "run") if "plan" in record]
     assert last["step"] >= 8
-    widths = [bits_of(record["plan"]["backward"]) for record in (first, last)]
+    widths = [nominal_bits(record["plan"]["backward"]) for record in (first, last)]
     assert widths[1] < widths[0], widths
 
 
 def begun_fine(rank: int, world_size: int, *others: Any) -> Outcome:
     """``slowed``, whose replicas begin with the finest gradients, however busy the cores are."""
-    real, finest = automatic.measurements.gradients, iter(list(automatic._AVERAGED)[:1])
+    real, finest = automatic.measurements.choose_exchange, iter(list(automatic._EXCHANGE_BITS)[:1])
     choose = mock.Mock(side_effect=lambda *given: next(finest, None) or real(*given))
-    with mock.patch.object(automatic.measurements, "gradients", choose):
+    with mock.patch.object(automatic.measurements, "choose_exchange", choose):
         return slowed(rank, world_size, *others)
 
 
@@ -202,12 +202,12 @@ def test_replicas_begin_anew_where_their_gradients_need_fewer_bits(
 def left(rank: int, world_size: int, options: list[str], folder: str, anew: bool) -> Outcome:
     """A run that leaves its link to torch; ``anew``: and finds after some steps that it needs
     another pipeline for its plan."""
-    pairs = {0: LEFT}
+    pairs = {0: OFF_PAIR}
     found = iter([(None, False), (pairs, True)] if anew else [])
     consider = mock.Mock(side_effect=lambda *_: next(found, (None, False)))
     with (
-        mock.patch.object(automatic.Automatic, "consider", consider),
-        mock.patch.object(Widths, "choose", return_value=pairs),
+        mock.patch.object(automatic.AutoPlanner, "propose_schemes", consider),
+        mock.patch.object(CodecChooser, "choose", return_value=pairs),
     ):
         return run(rank, world_size, options, folder)
 
@@ -235,9 +235,9 @@ def test_a_run_whose_link_was_left_to_torch_goes_on_and_is_evaluated(
     folder = str(tmp_path / "run")
     found = pool.run(left, [*options, "--train.epochs=2"], folder, False, world_size=2)
     assert found[0].how == "complete", found[0].how
-    config, _ = read_train(["--resume", folder, "--train.epochs=3"])
+    config, _ = parse_train_args(["--resume", folder, "--train.epochs=3"])
     assert config.plan.auto == "forward backward"
     assert config.plan.edges is None
     assert config.plan.forward != "off"
     assert evaluated(Path(folder), {}).plan.forward == "off"
-    assert describe(Path(folder))["plan"] == {"forward": "off", "backward": "off"}
+    assert describe_run(Path(folder))["plan"] == {"forward": "off", "backward": "off"}

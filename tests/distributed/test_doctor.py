@@ -10,19 +10,21 @@ from rich.console import Console
 
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, place_of
-from thinwire.cli.doctor import read_doctor
+from thinwire.cli.doctor import parse_doctor_args
 from thinwire.planning import measure
 from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.tasks.registry import task_of
-from thinwire.train.jobs.doctor import examine
+from thinwire.train.jobs.doctor import run_doctor
 
 
 def examined(rank: int, world_size: int, words: list[str]) -> dict[str, Any]:
-    config = consistency.resolved(read_doctor([*TINY, "--train.quick=true", *words]), world_size)
-    data = task_of(config).load(config)
-    config = planned(config, data)
-    return examine(config, data, place_of(config, rank, world_size), Console(file=io.StringIO()))
+    config = consistency.complete_config(
+        parse_doctor_args([*TINY, "--train.quick=true", *words]), world_size
+    )
+    data = task_of(config).load_data(config)
+    config = choose_defaults(config, data)
+    return run_doctor(config, data, place_of(config, rank, world_size), Console(file=io.StringIO()))
 
 
 @pytest.mark.long
@@ -95,5 +97,5 @@ LINK = {
 def test_each_fault_is_one_line_with_its_cure(
     rank: dict[str, Any], link: dict[str, Any], says: str | None
 ) -> None:
-    found = measure.findings([RANK, {**RANK, "host": "b", **rank}], [{**LINK, **link}])
+    found = measure.list_problems([RANK, {**RANK, "host": "b", **rank}], [{**LINK, **link}])
     assert [says in line for line in found] == [True] if says else found == []

@@ -12,20 +12,20 @@ import torch
 from safetensors.torch import load_file
 
 from tests.distributed import runs
-from thinwire.cli.export import read_export
+from thinwire.cli.export import parse_export_args
 from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.jobs import export, publish
-from thinwire.utils.signals import handled
+from thinwire.utils.signals import handle_signals
 
 
 def trained_and_exported(rank, world_size, options, folders, out):
     assert runs.run(rank, world_size, options, folders).how == "complete"
     config, _ = runs._given(options, folder := Path(folders[rank]), world_size, resumed=True)
-    home = run_folder.visit(config, folder, rank, 0)
+    home = run_folder.open_read_only(config, folder, rank, 0)
     place = runs.place_of(config, rank, world_size)
     with mock.patch.object(export, "_CHUNK_BYTES", 1000):
-        export.export_at_end(dataclasses.replace(config.draft(), export_to=out), place, home)
+        export.gather_and_export(dataclasses.replace(config.draft(), export_to=out), place, home)
 
 
 @pytest.fixture
@@ -41,7 +41,9 @@ def home(pool, tmp_path):
 
 
 def exported(home, *words):
-    export.export(*read_export([str(home / "machine-0/run"), f"--out={home / 'later'}", *words]))
+    export.export_run(
+        *parse_export_args([str(home / "machine-0/run"), f"--out={home / 'later'}", *words])
+    )
     return load_file(home / "later" / "model.safetensors")
 
 
@@ -58,7 +60,7 @@ def test_the_dtype_of_an_export_can_be_chosen(home):
     expected = {n: x.half() for n, x in load_file(home / "out" / "model.safetensors").items()}
     torch.testing.assert_close(exported(home, "--dtype=float16"), expected, atol=0, rtol=0)
     with pytest.raises(ConfigError, match="leave --dtype out"):
-        export.export(None, home, "adapter", home / "adapter", "float16")
+        export.export_run(None, home, "adapter", home / "adapter", "float16")
 
 
 @pytest.mark.long
@@ -67,6 +69,6 @@ def test_a_signal_finds_no_half_written_folder(home, monkeypatch):
         assert not [*home.glob("*later*")]
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(publish, "write_card", lambda *_: signal.raise_signal(signal.SIGTERM))
-    with handled(leave), pytest.raises(KeyboardInterrupt):
+    monkeypatch.setattr(publish, "write_model_card", lambda *_: signal.raise_signal(signal.SIGTERM))
+    with handle_signals(leave), pytest.raises(KeyboardInterrupt):
         exported(home)

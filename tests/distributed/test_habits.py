@@ -57,7 +57,7 @@ def test_a_run_stops_early_and_its_model_is_the_best(pool, tmp_path):
     assert (summary["val_loss_codec"], summary["best_step"]) == best
     assert summary["steps"] == len(losses(folder)) == best[1] + 6
     assert pool.run(scored, [], str(folder), world_size=1)[0][0]["step"] == best[1]
-    assert Runs([folder]).content()[0]["state"].endswith(f"that of step {best[1]}")
+    assert Runs([folder]).read_all()[0]["state"].endswith(f"that of step {best[1]}")
     assert (
         "has stopped early"
         in pool.run(run, ["--steps=300"], str(folder), True, world_size=2)[0].how
@@ -74,7 +74,7 @@ def test_data_sets_are_mixed_by_weight_and_validation_is_not_trained_on(tmp_path
         rows = (json.dumps({"text": f"{name} {i}"}) for i in range(count))
         (tmp_path / f"{name}.jsonl").write_text("\n".join(rows))
         words.append(f"--data.mix={tmp_path / name}.jsonl:{weight}")
-    found = texts.read(read_arguments(words))
+    found = texts.read_records(read_arguments(words))
     trained = [record.content for record in found.train]
     assert [sum(text[0] == name for text in trained) for name in "ab"] == [86, 28]
     assert len(found.validation) == 6
@@ -88,7 +88,7 @@ def test_the_card_names_the_base_as_the_hub_reads_it(tmp_path):
     from huggingface_hub import ModelCard
 
     words = ["--model.kind=causal-lm", "--model.path=some/model", "--pipeline.stages=2"]
-    publish.write_card(read_arguments(words), "adapter", 5, tmp_path)
+    publish.write_model_card(read_arguments(words), "adapter", 5, tmp_path)
     card = ModelCard.load(tmp_path / "README.md").data
     assert (card.base_model, card.library_name) == ("some/model", "peft")
 

@@ -23,13 +23,13 @@ from tests.distributed.runs import (
     saved,
 )
 from tests.images import idx_in
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.planning.resolve import consistency
 from thinwire.tasks import batches
 from thinwire.tasks.registry import task_of
 from thinwire.train import build
 from thinwire.train.checkpoint import weights
-from thinwire.train.loop import learning_rate
+from thinwire.train.loop import compute_lr
 
 #: Four steps an epoch, the last one of fewer images.
 TINY = [
@@ -58,18 +58,20 @@ def by_hand(options: list[str]) -> tuple[list[float], dict[str, str]]:
     """The same run by plain torch on the whole network: losses, and its tensors with the
     optimizer's."""
     torch.set_num_threads(1)
-    config = consistency.resolved(read_train([*options, *MEMORY, "--pipeline.stages=1"])[0])
+    config = consistency.complete_config(
+        parse_train_args([*options, *MEMORY, "--pipeline.stages=1"])[0]
+    )
     task = task_of(config)
-    data = task.load(config)
-    samples, model = task.split(config, data).training, task.model(config, data)
-    (network,) = stages = model.stages([0])
+    data = task.load_data(config)
+    samples, model = task.build_splits(config, data).training, task.build_model(config, data)
+    (network,) = stages = model.build_stages([0])
     optimizer = build.build_optimizer(config.train, stages)
     course = batches.BatchSampler(len(samples), config.train.batch, 8, config.train.seed)
     steps, found = config.train.epochs * course.steps_per_epoch, []
-    upcoming = course.steps()
+    upcoming = course.iter_steps()
     for step in range(1, steps + 1):
         epoch, (numbers,) = next(upcoming)
-        batch = samples.batch(numbers, epoch)
+        batch = samples.get_batch(numbers, epoch)
         optimizer.zero_grad()
         total = 0.0
         for x, y in zip(batch.inputs.tensor_split(4), batch.target.tensor_split(4), strict=True):
@@ -77,10 +79,10 @@ def by_hand(options: list[str]) -> tuple[list[float], dict[str, str]]:
             loss.backward()
             total += loss.item()
         for group in optimizer.param_groups:
-            group["lr"] = learning_rate(step, steps, config.train)
+            group["lr"] = compute_lr(step, steps, config.train)
         optimizer.step()
         found.append(total)
-    entries = weights.collect(model.named_tensors(stages), optimizer)
+    entries = weights.collect_entries(model.named_tensors(stages), optimizer)
     return found, {name: entry_digest(entry) for name, entry in entries.items()}
 
 

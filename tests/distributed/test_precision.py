@@ -14,11 +14,11 @@ from thinwire.planning import precision
 def with_a_scale(
     rank: int, world_size: int, first: float, options: list[str], folder: str
 ) -> Outcome:
-    precision._FIRST = first
+    precision._INITIAL_SCALE = first
     try:
         return run(rank, world_size, options, folder)
     finally:
-        precision._FIRST = 2.0**16
+        precision._INITIAL_SCALE = 2.0**16
 
 
 def test_a_step_whose_gradient_overflows_is_left_out_everywhere(pool: Pool, tmp_path: Path) -> None:

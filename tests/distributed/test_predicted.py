@@ -77,7 +77,7 @@ def train(
                 file.write_bytes((Path(folder) / "other").read_bytes())
         lines = pipeline.restore(mine, saved)
     if spoil == "state" and rank == 0:
-        pipeline._expectations._held[0].state.values.tables._tables[0]._sums += 1
+        pipeline._expectations._held[0].state.values.tables._tables[0].sums += 1
     go(steps)
     links = [link for link in pipeline.link_reports() if link["direction"] != "control"]
     found = Found(

@@ -14,18 +14,18 @@ from safetensors.torch import load_file
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, assert_equal_runs, place_of, run, text_in
 from tests.models import saved
-from thinwire.cli.export import read_export
-from thinwire.cli.generate import read_generate
-from thinwire.cli.train import read_arguments, read_train
+from thinwire.cli.export import parse_export_args
+from thinwire.cli.generate import parse_generate_args
+from thinwire.cli.train import parse_train_args, read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import sampler_of
+from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.registry import task_of
 from thinwire.train.build import build_optimizer
 from thinwire.train.checkpoint import run_folder
-from thinwire.train.jobs.export import export
-from thinwire.train.jobs.generate import generate
-from thinwire.train.loop import learning_rate
+from thinwire.train.jobs.export import export_run
+from thinwire.train.jobs.generate import run_generation
+from thinwire.train.loop import compute_lr
 
 SHORT = [
     *("--train.batch=8", "--pipeline.microbatches=4", "--link.rate=none", "--threads=1"),
@@ -58,24 +58,24 @@ def as_a_whole(words: list[str], steps: int) -> tuple[list[float], Any]:
     """The losses of a plain loop over the whole model, on the same samples, and the model."""
     import transformers
 
-    config = consistency.resolved(read_train([*words, "--nproc=1"])[0])
+    config = consistency.complete_config(parse_train_args([*words, "--nproc=1"])[0])
     task = task_of(config)
-    data = task.load(config)
-    training = task.split(config, data).training
+    data = task.load_data(config)
+    training = task.build_splits(config, data).training
     model = transformers.AutoModelForCausalLM.from_pretrained(str(config.model.path))
     model.train()
     optimizer = build_optimizer(config.train, [cast(Any, model)])
     found = []
-    course = sampler_of(config, task, training)
-    for step, (epoch, (numbers,)) in enumerate(course.steps(), 1):
-        batch = training.batch(numbers, epoch)
+    course = build_sampler(config, task, training)
+    for step, (epoch, (numbers,)) in enumerate(course.iter_steps(), 1):
+        batch = training.get_batch(numbers, epoch)
         logits = model(batch.inputs).logits
         loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), batch.target.flatten())
         loss.backward()
         found.append(loss.item())
         torch.nn.utils.clip_grad_norm_(model.parameters(), config.train.clip)
         for group in optimizer.param_groups:
-            group["lr"] = learning_rate(step, steps, config.train)
+            group["lr"] = compute_lr(step, steps, config.train)
         optimizer.step()
         optimizer.zero_grad()
         if step == steps:
@@ -92,8 +92,8 @@ def test_steps_over_raw_links_are_those_of_a_single_process(pool: Pool, tmp_path
     expected, model = as_a_whole(words, 6)
     assert losses(folder) == pytest.approx(expected, abs=1e-4)
 
-    config, path, form, out, *_ = read_export([str(folder), "--out", str(tmp_path / "out")])
-    export(config, path, form, out)
+    config, path, form, out, *_ = parse_export_args([str(folder), "--out", str(tmp_path / "out")])
+    export_run(config, path, form, out)
     found = transformers.AutoModelForCausalLM.from_pretrained(str(out)).eval()
     x = torch.arange(5, 17)[None]
     assert torch.allclose(found(x).logits, model(x).logits, atol=1e-4)
@@ -127,8 +127,8 @@ def test_adapters_alone_are_trained_saved_and_exported(pool: Pool, tmp_path: Pat
     base = str(read_arguments(words).model.path)
     outs = {}
     for form in ("adapter", "hf"):
-        config, path, _, out, *_ = read_export([str(whole), "--to", form])
-        export(config, path, form, out)
+        config, path, _, out, *_ = parse_export_args([str(whole), "--to", form])
+        export_run(config, path, form, out)
         outs[form] = out
     adapted = peft.PeftModel.from_pretrained(
         transformers.AutoModelForCausalLM.from_pretrained(base), str(outs["adapter"])
@@ -140,8 +140,8 @@ def test_adapters_alone_are_trained_saved_and_exported(pool: Pool, tmp_path: Pat
     assert not torch.allclose(plain(x).logits, merged(x).logits, atol=1e-5)
     # The steps have different samples, so only a loss on all of them shows that the model learns.
     task = task_of(config)
-    samples = task.split(config, task.load(config)).training
-    batch = samples.batch(torch.arange(len(samples)))
+    samples = task.build_splits(config, task.load_data(config)).training
+    batch = samples.get_batch(torch.arange(len(samples)))
     before, after = (
         torch.nn.functional.cross_entropy(model(batch.inputs).logits.mT, batch.target)
         for model in (plain, adapted)
@@ -151,10 +151,10 @@ def test_adapters_alone_are_trained_saved_and_exported(pool: Pool, tmp_path: Pat
 
 def continued(rank: int, world_size: int, words: list[str]) -> dict[str, Any] | str:
     try:
-        config, path, asked = read_generate([*words, f"--nproc={world_size}", "--json"])
-        config = consistency.resolved(config, world_size)
-        where = run_folder.visit(config, path, rank, rank)
-        return generate(config, place_of(config, rank, world_size), where, asked)
+        config, path, asked = parse_generate_args([*words, f"--nproc={world_size}", "--json"])
+        config = consistency.complete_config(config, world_size)
+        where = run_folder.open_read_only(config, path, rank, rank)
+        return run_generation(config, place_of(config, rank, world_size), where, asked)
     except ConfigError as error:
         return str(error)
 
@@ -171,8 +171,8 @@ def test_a_run_continues_a_text_as_its_export_does(pool: Pool, tmp_path: Path) -
     found, *_ = pool.run(continued, asked, world_size=3)
     assert isinstance(found, dict), found
 
-    config, path, form, out, *_ = read_export([str(folder)])
-    export(config, path, form, out)
+    config, path, form, out, *_ = parse_export_args([str(folder)])
+    export_run(config, path, form, out)
     model = transformers.AutoModelForCausalLM.from_pretrained(str(out)).eval()
     tokenizer = transformers.AutoTokenizer.from_pretrained(str(out))
     x = tokenizer(" ".join(prompt), return_tensors="pt")["input_ids"]
@@ -197,8 +197,8 @@ def test_a_classifier_is_trained_and_kept_with_the_names_of_its_classes(
     how = pool.run(run, words, str(folder), world_size=2)[0]
     assert how.how == "complete"
     assert summary_of(folder)["val_accuracy"] == 1.0
-    config, path, form, out, *_ = read_export([str(folder)])
-    export(config, path, form, out)
+    config, path, form, out, *_ = parse_export_args([str(folder)])
+    export_run(config, path, form, out)
     found = transformers.AutoModelForSequenceClassification.from_pretrained(str(out)).eval()
     tokenizer = transformers.AutoTokenizer.from_pretrained(str(out))
     logits = found(**tokenizer(f"{saved.texts(2)[1]} green", return_tensors="pt")).logits
@@ -215,8 +215,8 @@ def test_the_default_gpt_is_exported_as_the_gpt2_that_it_is(pool: Pool, tmp_path
         words = [*TINY, "--data.path", text_in(tmp_path), f"--model.tied={tied}"]
         pool.run(run, words, str(folder), world_size=2)
         found, *_ = pool.run(continued, [str(folder), "meka", "--tokens=8"], world_size=2)
-        config, path, form, out, *_ = read_export([str(folder)])
-        export(config, path, form, out)
+        config, path, form, out, *_ = parse_export_args([str(folder)])
+        export_run(config, path, form, out)
         model = transformers.GPT2LMHeadModel.from_pretrained(str(out)).eval()
         x = torch.tensor([list(b"meka")])
         whole = model.generate(x, max_new_tokens=8, do_sample=False, pad_token_id=0)[0, 4:]
@@ -279,8 +279,8 @@ def test_a_run_does_without_the_model_that_it_began_with(pool: Pool, tmp_path: P
     assert isinstance(found, dict), found
     longer = ["--train.steps=8"]
     assert pool.run(run, longer, str(folder), resumed=True, world_size=2)[0].how == "complete"
-    given = read_export([str(folder)])
-    export(*given)
+    given = parse_export_args([str(folder)])
+    export_run(*given)
     model = transformers.AutoModelForCausalLM.from_pretrained(str(given[3]))
     assert model.config.attention_dropout == 0.1
     assert model.generation_config.eos_token_id == [2, 6]

@@ -269,7 +269,7 @@ def test_replicas_whose_weights_differ_take_those_of_the_first(pool: Pool, tmp_p
 
 def moved(rank: int, world_size: int, folder: str) -> bool:
     """Write a rank's newest part once more, with another weight."""
-    part = list(checkpoint_part.parts(Path(folder)))[-1]
+    part = list(checkpoint_part.iter_shards(Path(folder)))[-1]
     values = {k: v for k, v in part.manifest.items() if k not in ("files", "format", "step")}
 
     def fill(target: Path) -> dict[str, Any]:
@@ -281,7 +281,7 @@ def moved(rank: int, world_size: int, folder: str) -> bool:
         save_file(tensors, target / "model.safetensors")
         return values
 
-    checkpoint_part.begin(Path(folder), part.manifest["step"], fill)()
+    checkpoint_part.begin_write(Path(folder), part.manifest["step"], fill)()
     return True
 
 

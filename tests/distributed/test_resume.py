@@ -425,20 +425,20 @@ def test_a_damaged_checkpoint_is_none_of_the_two_that_are_kept(pool: Pool, tmp_p
 
 def on_a_full_disk(rank: int, world_size: int, options: list[str], folder: str) -> str:
     """How a run ends where rank 1 cannot write its second checkpoint."""
-    write = checkpoint_part.begin
+    write = checkpoint_part.begin_write
 
-    def fails(ranks_own: Path, step: int, fill: Any) -> checkpoint_part.CheckpointPart:
+    def fails(ranks_own: Path, step: int, fill: Any) -> checkpoint_part.Shard:
         if step == 4:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(ranks_own, step, fill)
 
-    checkpoint_part.begin = fails if rank == 1 else write
+    checkpoint_part.begin_write = fails if rank == 1 else write
     try:
         return run(rank, world_size, options, folder).how
     except (OSError, tw.LinkError) as error:
         return f"{type(error).__name__}: {error}"
     finally:
-        checkpoint_part.begin = write
+        checkpoint_part.begin_write = write
 
 
 @pytest.mark.long

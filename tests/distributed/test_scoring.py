@@ -16,18 +16,18 @@ from torch import nn
 from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, run, text_in
 from tests.images import idx_in
-from thinwire.cli.eval import read_eval
-from thinwire.cli.recalibrate import read_recalibrate
+from thinwire.cli.eval import parse_eval_args
+from thinwire.cli.recalibrate import parse_recalibrate_args
 from thinwire.config.config import ConfigError, PlanConfig
 from thinwire.config.requests import EvalRequest
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.batches import epoch_order
 from thinwire.tasks.registry import task_of
-from thinwire.train.build import build
+from thinwire.train.build import build_run
 from thinwire.train.checkpoint import run_folder
-from thinwire.train.checkpoint.latest import choose
-from thinwire.train.checkpoint.resume import fetch_weights
-from thinwire.train.jobs.evaluate import score, warnings
+from thinwire.train.checkpoint.latest import find_checkpoint
+from thinwire.train.checkpoint.resume import load_weights
+from thinwire.train.jobs.evaluate import collect_warnings, evaluate_run
 from thinwire.train.place import RankPlace
 
 IMAGES = [
@@ -41,15 +41,15 @@ def scored(
     rank: int, world_size: int, words: list[str], folder: str, recalibrated: bool = False
 ) -> tuple[dict[str, Any] | str, str]:
     """What the command would print as JSON, or its error, and what it shows."""
-    read = read_recalibrate if recalibrated else read_eval
+    read = parse_recalibrate_args if recalibrated else parse_eval_args
     shown = io.StringIO()
     try:
         config, path, asked = read([folder, *words, *([f"--nproc={world_size}"])])
-        config = consistency.resolved(config, world_size)
-        where = run_folder.visit(config, path, rank, rank)
+        config = consistency.complete_config(config, world_size)
+        where = run_folder.open_read_only(config, path, rank, rank)
         place = RankPlace(rank, world_size, torch.device("cpu"))
-        data = task_of(config).load(config)
-        document = score(config, data, place, where, asked, Console(file=shown, width=200))
+        data = task_of(config).load_data(config)
+        document = evaluate_run(config, data, place, where, asked, Console(file=shown, width=200))
     except ConfigError as error:
         return str(error), shown.getvalue()
     return document, shown.getvalue()
@@ -149,15 +149,15 @@ def test_statistics_are_those_of_what_the_layers_are_given(pool: Pool, tmp_path:
 
 def by_hand(rank: int, world_size: int, folder: str) -> dict[str, list[float]]:
     """Mean and variance of what enters each layer, over 48 samples, by plain torch."""
-    config, path, _ = read_eval([folder])
-    config = consistency.resolved(config, 1)
-    data = task_of(config).load(config)
+    config, path, _ = parse_eval_args([folder])
+    config = consistency.complete_config(config, 1)
+    data = task_of(config).load_data(config)
     place = RankPlace(0, 1, torch.device("cpu"))
-    made = build(config, data, place, path / "rank-0")
-    visited = run_folder.visit(config, path, 0, 0)
-    choice, _ = choose(visited, 0, 1, lambda manifest: False)
+    made = build_run(config, data, place, path / "rank-0")
+    visited = run_folder.open_read_only(config, path, 0, 0)
+    choice, _ = find_checkpoint(visited, 0, 1, lambda manifest: False)
     assert choice is not None
-    fetch_weights(made, visited, choice)
+    load_weights(made, visited, choice)
     given: dict[str, list[torch.Tensor]] = {}
     names = {id(t): n for n, t in made.model.named_tensors(made.stages).items()}
     for stage in made.stages:
@@ -169,7 +169,7 @@ def by_hand(rank: int, world_size: int, folder: str) -> dict[str, list[float]]:
                 )
     order = epoch_order(len(made.samples.training), made.config.train.seed, 0)
     for numbers in order[:48].split(12):
-        batch = made.samples.training.batch(numbers, 0)
+        batch = made.samples.training.get_batch(numbers, 0)
         for x in batch.inputs.tensor_split(4):
             with torch.no_grad():
                 for stage in made.stages:
@@ -211,10 +211,10 @@ def test_what_cannot_be_evaluated_is_told_in_one_line(pool: Pool, tmp_path: Path
 
 def test_only_a_plan_that_changes_the_function_is_warned_of() -> None:
     for spec in ("topk:0.1", "ef(topk:0.1)", "efmixed(topk:0.1)", "randk:0.1", "threshold:2"):
-        assert warnings(PlanConfig(spec, "int8"), EvalRequest())
-        assert not warnings(PlanConfig(spec, "int8"), EvalRequest(("as-trained",)))
+        assert collect_warnings(PlanConfig(spec, "int8"), EvalRequest())
+        assert not collect_warnings(PlanConfig(spec, "int8"), EvalRequest(("as-trained",)))
     for spec in ("int4", "delta(int4)", "ef21(topk:0.1)", "delta(topk:0.5)", "off", "topk:1"):
-        assert not warnings(PlanConfig(spec, "int8"), EvalRequest())
+        assert not collect_warnings(PlanConfig(spec, "int8"), EvalRequest())
 
 
 def test_statistics_of_another_model_are_refused(pool: Pool, tmp_path: Path) -> None:

@@ -111,4 +111,4 @@ def test_a_kind_goes_before_the_preset_and_an_option_before_the_file(tmp_path):
 )
 def test_mistakes_are_one_line(option, line):
     with pytest.raises(ConfigError, match=line):
-        spec_checks.check_plan(consistency.resolved(read_arguments([SLICED, option])))
+        spec_checks.check_plan(consistency.complete_config(read_arguments([SLICED, option])))

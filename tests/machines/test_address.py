@@ -6,7 +6,7 @@ import pytest
 
 from thinwire.config.address import MeetingPoint, parse
 from thinwire.config.config import ConfigError
-from thinwire.launch.coordinator.no_recovery import in_order
+from thinwire.launch.coordinator.no_recovery import assign_slots
 
 
 @pytest.mark.parametrize(
@@ -22,10 +22,10 @@ def test_a_resumed_run_gives_each_machine_its_former_ranks(
     parts: tuple[tuple[int, ...], ...], order: str
 ) -> None:
     machines = [
-        SimpleNamespace(host=name, parts={(rank, 0) for rank in own})
+        SimpleNamespace(host=name, shards={(rank, 0) for rank in own})
         for name, own in zip("abc", parts, strict=True)
     ]
-    assert "".join(machine.host for machine in in_order(machines, 2)) == order
+    assert "".join(machine.host for machine in assign_slots(machines, 2)) == order
 
 
 @pytest.mark.parametrize(

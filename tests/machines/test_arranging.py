@@ -23,7 +23,7 @@ SMALL = ["--quick", "--model.dim=32", "--model.context=32", "--steps=3", "--json
 @pytest.mark.parametrize("shards", [True, False])
 def test_unequal_shares_take_each_sample_once_in_an_epoch(shards):
     sampler = BatchSampler(103, 8, 1, replicas=3, shards=shards, shares=(5, 2, 1))
-    steps = [next(sampler.steps(done))[1] for done in range(sampler.steps_per_epoch)]
+    steps = [next(sampler.iter_steps(done))[1] for done in range(sampler.steps_per_epoch)]
     assert {tuple(map(len, step)) for step in steps[:-1]} == {(5, 2, 1)}
     assert sorted(torch.cat([x for step in steps for x in step]).tolist()) == [*range(103)]
 

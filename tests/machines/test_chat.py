@@ -130,7 +130,7 @@ def test_a_prompt_that_changes_anywhere_gets_the_answer_of_transformers(tmp_path
         for stage in tw.split(model, 2)
     )
     for generator in (first, last):
-        generator._converse(print)
+        generator.keep_caches(print)
     threading.Thread(target=last.serve, daemon=True).start()
     text = []
     with contextlib.closing(first):
@@ -138,5 +138,5 @@ def test_a_prompt_that_changes_anywhere_gets_the_answer_of_transformers(tmp_path
             prompt = torch.tensor([*text[:kept], 40 + number, 50])
             tokens = [token.id for token in first.tokens(prompt, TOKENS)]
             assert tokens == greedy(model, prompt, eos_token_id=None)
-            assert first._kept == kept
+            assert first.cached_positions == kept
             text = [*prompt.tolist(), *tokens]

@@ -15,7 +15,7 @@ from thinwire.launch.protocol.conversation import Conversation
 from thinwire.launch.transfer import copies
 from thinwire.train.checkpoint import checkpoint_part, run_folder
 from thinwire.train.checkpoint.checkpoint_part import Content
-from thinwire.train.checkpoint.latest import look
+from thinwire.train.checkpoint.latest import scan_shards
 
 WORDS = ("--steps=80", "--checkpoint.every=5", "--checkpoint.copy-references=never")
 NOT_EXACT = "no longer equals an undisturbed one to the bit"
@@ -40,7 +40,7 @@ class Wire:
 
     def _deliver(self, channel, data):
         self.unconfirmed_bytes -= len(data)
-        self._peer._hear(channel, data)
+        self._peer._handle_message(channel, data)
 
 
 class Machine(Conversation):
@@ -77,12 +77,14 @@ def copied(folder, setting, rate):
     async def renew():
         machines = Machine(folder, 1e9), Machine(folder, rate)
         config = by_name.build({"checkpoint.copy_references": setting, "nproc": 1})
-        await copies.Copies(folder, config).renew(step, [machine.hub for machine in machines])
+        await copies.CheckpointCopy(folder, config).refresh(
+            step, [machine.hub for machine in machines]
+        )
         return machines[1].link.sent
 
     sent = asyncio.run(asyncio.wait_for(renew(), 30))
-    (part,) = checkpoint_part.parts(folder / "copy/rank-1")
-    checkpoint_part.verify(part)
+    (part,) = checkpoint_part.iter_shards(folder / "copy/rank-1")
+    checkpoint_part.verify_files(part)
     return part, sent
 
 
@@ -112,9 +114,9 @@ def test_a_whole_part_is_preferred_to_a_copy_without_references(stopped):
     copied(stopped, "never", 1e9)
     # Earlier places of checkpoints are looked at after the run folder.
     shutil.move(stopped / "copy", stopped / "elsewhere")
-    identity = run_folder.read(stopped)["run"]
+    identity = run_folder.read_run_info(stopped)["run"]
     home = run_folder.RunFolder(stopped, stopped / "elsewhere", identity, "", 0)
-    (parts,) = look(home).parts.values()
+    (parts,) = scan_shards(home).shards.values()
     assert [part.content for part in parts.values()] == [Content.WHOLE] * 2
 
 
@@ -184,6 +186,6 @@ def test_without_that_machine_one_line_says_what_is_missing(finished):
 def test_one_whole_replica_is_enough_to_train_longer(pool, tmp_path):
     words, folder = [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"], tmp_path / "r"
     pool.run(run, [*words, "--steps=3"], str(folder), world_size=2)
-    checkpoint_part.reduce_to(folder / "rank-1/step-00000003", Content.COUNTERS)
+    checkpoint_part.trim_copy(folder / "rank-1/step-00000003", Content.COUNTERS)
     outcome = pool.run(run, ["--steps=4"], str(folder), True, world_size=2)[0]
     assert (outcome.how, "replica 0 has the model" in outcome.shown) == ("complete", True)

@@ -103,18 +103,20 @@ class Run:
         self.folder = folder
         self.clock = clock
         self.loop = asyncio.new_event_loop()
-        self.own = SimpleNamespace(link=Wire(b"desk", None), phase=None, relay=None, on_say=print)
-        run_folder.write_id(folder)
+        self.own = SimpleNamespace(
+            link=Wire(b"desk", None), phase_name=None, relay=None, on_say=print
+        )
+        run_folder.write_run_id(folder)
 
     def start(self, settings=None, kind=recovery.Recovery, nodes=2, request=None):
         defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
         config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
-        self.totals = Totals(run_folder.read(self.folder).get("sockets", {}))
+        self.totals = Totals(run_folder.read_run_info(self.folder).get("sockets", {}))
         offer = Offer(by_name.values_of(config), run="id", again="AGAIN", request=request)
         setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
         given = ({}, "LINE") if kind is no_recovery.NoRecovery else (setup,)
         self.coordinator = coordinator.Coordinator(config, self.own, lambda run: kind(run, *given))
-        self._leading = self.loop.create_task(self.coordinator.lead())
+        self._leading = self.loop.create_task(self.coordinator.serve())
 
     def wait(self, seconds=0.0):
         self.clock.sleep(seconds)
@@ -124,7 +126,7 @@ class Run:
             self._leading.result()
 
     def machine(self, host, parts=(), slot=0):
-        wire = self.coordinator._link(host.encode(), (HERE, HERE))
+        wire = self.coordinator._get_or_add_link(host.encode(), (HERE, HERE))
         wire.says("machine", host=host)
         wire.says("ready", parts=parts, slot=slot)
         self.wait()
@@ -137,7 +139,9 @@ class Run:
         """Start the one rank of a machine; with a ``step`` it asks to be admitted."""
         orders = machine.heard("go")[-1]
         name = f"rank of {machine.name.decode()}"
-        wire = self.coordinator._link(f"{name} {orders['attempt']}".encode(), (HERE, HERE))
+        wire = self.coordinator._get_or_add_link(
+            f"{name} {orders['attempt']}".encode(), (HERE, HERE)
+        )
         card = [name, HERE, 1]
         wire.says("rank", attempt=orders["attempt"], rank=orders["slot"], card=card, store=0)
         if step is not None:
@@ -262,7 +266,7 @@ def test_a_rank_is_started_again_three_times_for_each_checkpoint(run):
     run.start()
     desk, laptop = machines = run.machines("desk", "laptop")
     for step in (4, 8):
-        run_folder.note(run.folder, committed=step)
+        run_folder.update_run_info(run.folder, committed=step)
         for _ in range(3):
             run.kill_a_rank(laptop, machines)
     assert desk.ending is None
@@ -281,7 +285,7 @@ def test_a_rank_is_started_again_three_times_for_each_checkpoint(run):
 def test_a_field_of_a_failure_decides_whether_resuming_is_suggested(run, why, is_resumable, remedy):
     run.start()
     desk, laptop = run.machines("desk", "laptop")
-    run_folder.note(run.folder, committed=4)
+    run_folder.update_run_info(run.folder, committed=4)
     laptop.says("failed", failure=[2, why, False, False], is_resumable=is_resumable)
     run.wait()
     assert desk.ending == (2, f"error: laptop: {why}{remedy}")
@@ -313,7 +317,7 @@ def test_a_lost_machine_ends_the_run_after_the_timeout(run):
 def test_only_a_machine_with_the_checkpoint_replaces_the_lost_one(run):
     run.start()
     desk, laptop = run.machines("desk", "laptop")
-    run_folder.note(run.folder, committed=4)
+    run_folder.update_run_info(run.folder, committed=4)
     laptop.end()
     run.wait()
     desk.says("ready", parts=[[0, 4]])
@@ -373,7 +377,7 @@ def test_machines_train_in_the_order_that_arranging_has_chosen(run):
     desk, laptop, cloud = machines = run.machines("desk", "laptop", "cloud")
     assert run.coordinator.state is coordinator.RunState.ARRANGING
     settings = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
-    run.own.arranged = {"settings": settings, "order": [0, 2], "stages": None}
+    run.own.arrangement = {"settings": settings, "order": [0, 2], "stages": None}
     for machine in machines:
         machine.says("ended", code=0)
     run.wait()
@@ -384,7 +388,7 @@ def test_machines_train_in_the_order_that_arranging_has_chosen(run):
 
 
 def test_the_log_has_the_states_and_the_decisions(run):
-    with log.logging_to(run.folder):
+    with log.log_to_folder(run.folder):
         run.start()
         desk, laptop = machines = run.machines("desk", "laptop")
         run.kill_a_rank(laptop, machines)
@@ -423,8 +427,11 @@ def test_a_resumed_run_counts_on_from_the_bytes_of_a_run_without_a_result(run):
             machine.says("ended", code=130)
         run.wait()
         assert not run.coordinator.has_result
-        meeting._note_totals(run.folder, run.totals.sums, run.coordinator)
-    assert run_folder.read(run.folder)["sockets"] == {"all": [2460, 2460], "sent again": [14, 14]}
+        meeting._save_traffic(run.folder, run.totals.bytes_by_kind, run.coordinator)
+    assert run_folder.read_run_info(run.folder)["sockets"] == {
+        "all": [2460, 2460],
+        "sent again": [14, 14],
+    }
 
 
 def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
@@ -434,7 +441,7 @@ def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
     for machine in send_1230_bytes(run):
         machine.says("ended", code=0)
     run.wait()
-    meeting._note_totals(run.folder, run.totals.sums, run.coordinator)
+    meeting._save_traffic(run.folder, run.totals.bytes_by_kind, run.coordinator)
     traffic = json.loads((run.folder / metrics.SUMMARY).read_text())["traffic"]
     sent = {row["kind"]: row["sent_bytes"] for row in traffic["kinds"]}
     assert sent == {"activations": 900, "sent again": 7, "other overhead": 323}
@@ -539,7 +546,7 @@ def test_another_replica_has_the_result_if_the_first_one_fails(run):
 
 def test_a_new_machine_does_not_begin_the_run_again_from_an_older_step(run):
     (desk, laptop), _ = two_replicas(run)
-    run_folder.note(run.folder, committed=8)
+    run_folder.update_run_info(run.folder, committed=8)
     laptop.end()
     run.wait()
     desk.fails("rank 0 was killed", killed=True)
@@ -631,7 +638,7 @@ def test_a_port_that_cannot_be_reached_is_named_with_its_machine(run):
 def test_the_same_line_outlasts_a_failed_machine_only_with_keep_going(run, keep_going, code):
     run.start({"parallel.data": 2, "parallel.keep_going": keep_going}, no_recovery.NoRecovery)
     desk, laptop = run.machines("desk", "laptop")
-    run.own.phase = "training"
+    run.own.phase_name = "training"
     laptop.fails("rank 1 was killed", code=137, killed=True)
     run.wait()
     desk.says("ended", code=0)
@@ -666,7 +673,7 @@ def codes_of_leaving(machine):
 
 def test_a_wrong_key_ends_the_join_at_once(new_joiner, capsys):
     machine = new_joiner(WrongKey("the key is wrong"))
-    machine._watch_coordinator()
+    machine.check_coordinator()
     assert codes_of_leaving(machine) == [2]
     assert "type the line that thinwire start has shown" in capsys.readouterr().err
 
@@ -676,11 +683,11 @@ def test_a_join_waits_for_a_closed_port_until_the_first_timeout(new_joiner, caps
     timeout = by_name.build({}).pipeline.first_deadline
     for seconds in (1, timeout - 1):
         machine.link.down = seconds
-        machine._watch_coordinator()
+        machine.check_coordinator()
     assert capsys.readouterr().err.count("is the port open?") == 1
     assert codes_of_leaving(machine) == []
     machine.link.down = timeout + 1
-    machine._watch_coordinator()
+    machine.check_coordinator()
     assert codes_of_leaving(machine) == [1]
 
 
@@ -691,10 +698,10 @@ def test_a_machine_waits_for_a_silent_coordinator_unless_its_port_is_closed(
     new_joiner, capsys, error, codes
 ):
     machine = new_joiner(error)
-    machine._starter = "desk"
+    machine.starter_name = "desk"
     machine._offer = Offer(again="AGAIN")
     machine.link.silent = 6
-    machine._watch_coordinator()
+    machine.check_coordinator()
     assert codes_of_leaving(machine) == codes
     assert "type there: AGAIN, then join again here" in capsys.readouterr().err
 
@@ -705,14 +712,14 @@ def test_a_joining_machine_leaves_the_folders_of_other_runs_alone(
     monkeypatch.chdir(tmp_path)
     taken = tmp_path / "runs/tiny-joined"
     taken.mkdir(parents=True)
-    run_folder.write_id(taken, "other")
+    run_folder.write_run_id(taken, "other")
     with pytest.raises(ConfigError, match="has other files"):
-        new_joiner(own={"out": str(taken)})._own_folder("tiny", "ours")
+        new_joiner(own={"out": str(taken)})._claim_run_folder("tiny", "ours")
     machine = new_joiner()
-    folder = machine._own_folder("tiny", "ours")
+    folder = machine._claim_run_folder("tiny", "ours")
     machine._claim.release()
     assert folder.name == "tiny-joined-1"
-    assert [run_folder.read(one)["run"] for one in (taken, folder)] == ["other", "ours"]
+    assert [run_folder.read_run_info(one)["run"] for one in (taken, folder)] == ["other", "ours"]
 
 
 def test_machines_with_the_same_line_name_each_setting_that_differs(caller):
@@ -720,7 +727,7 @@ def test_machines_with_the_same_line_name_each_setting_that_differs(caller):
     there = {"settings": {"train.steps": "8", "model.dim": "32", "seed": "1"}, "plugins": "ab"}
     job = by_address._Job(by_name.build({}), None, "no training", None, is_first=False)
     peer = by_address._Peer(caller.address, None, "LINE", here, job)
-    differences = peer._differences(there | {"host": "desk", "name": "laptop"})
+    differences = peer._find_mismatches(there | {"host": "desk", "name": "laptop"})
     assert [line.partition(";")[0] for line in differences] == [
         "seed is 1 on desk and not given on laptop",
         "train.steps is 8 on desk and 4 on laptop",
@@ -732,7 +739,7 @@ def test_machines_with_the_same_line_name_each_setting_that_differs(caller):
 
 
 def test_the_loss_and_the_return_of_a_relay_are_each_said_once(capsys):
-    report = meeting._relay_reporter("far")
+    report = meeting._make_relay_reporter("far")
     for error in (None, ConnectionRefusedError(), TimeoutError(), None, None):
         report(error)
     lost, back = capsys.readouterr().err.splitlines()
@@ -742,15 +749,15 @@ def test_the_loss_and_the_return_of_a_relay_are_each_said_once(capsys):
 
 def test_a_resumed_run_has_the_key_that_only_its_owner_can_read(tmp_path, monkeypatch):
     monkeypatch.delenv(meeting.KEY, raising=False)
-    key = meeting._own_key(None)
-    meeting._keep_key(key, tmp_path / "key")
-    assert meeting._own_key(tmp_path).text == key.text
+    key = meeting._load_or_create_key(None)
+    meeting._save_key(key, tmp_path / "key")
+    assert meeting._load_or_create_key(tmp_path).text == key.text
     assert (tmp_path / "key").stat().st_mode & 0o777 == 0o600
 
 
 def test_the_line_that_resumes_a_run_repeats_how_the_machines_meet():
     request = meeting.StartRequest(3, address="desk", listen="29600", sent=["data", "model"])
-    assert meeting._again("run", request) == (
+    assert meeting._format_resume_command("run", request) == (
         "thinwire start --resume run --nodes 3 --address desk --listen 29600 --send data,model"
     )
 
@@ -765,7 +772,7 @@ def ranks(clock, monkeypatch):
     monkeypatch.setattr(torchrun, "rendezvous", lambda _, rank, size: iter([(store, rank, size)]))
     monkeypatch.setattr(interfaces, "address_towards", lambda host: HERE)
     monkeypatch.setenv("MASTER_ADDR", HERE)
-    return [torchrun.Ranks(rank, 2, speaks=True) for rank in range(2)]
+    return [torchrun.Rendezvous(rank, 2, verbose=True) for rank in range(2)]
 
 
 def test_a_rank_of_torchrun_names_the_rank_that_does_not_come(ranks, capsys):
@@ -776,7 +783,7 @@ def test_a_rank_of_torchrun_names_the_rank_that_does_not_come(ranks, capsys):
 
 @pytest.mark.parametrize(("code", "error"), [(2, ConfigError), (1, LinkError)])
 def test_a_rank_of_torchrun_ends_for_the_reason_of_another(ranks, code, error):
-    ranks[1].tell("the disk is full", code)
+    ranks[1].publish_failure("the disk is full", code)
     with pytest.raises(error, match="the disk is full"):
         ranks[0].join(datetime.timedelta(seconds=8))
 

@@ -75,7 +75,7 @@ def test_a_cache_that_cannot_be_written_is_done_without(file, tmp_path):
 
 def test_the_event_loop_turns_while_a_joiner_hashes(file):
     async def turns():
-        work = asyncio.create_task(inputs._first_difference(file, {".": MARK}, console(True)))
+        work = asyncio.create_task(inputs._compare_files(file, {".": MARK}, console(True)))
         count = 0
         while not work.done():
             await asyncio.sleep(0)
@@ -94,6 +94,6 @@ def test_a_base_keeps_its_digest_and_is_read_once(file, tmp_path, monkeypatch):
     time.sleep(0.1)
     monkeypatch.setattr(provenance, "_BLOCK", 300)
     expected = xxhash.xxh3_128_hexdigest(b"x" + xxhash.xxh3_128_digest(x.numpy().tobytes()))
-    assert provenance.identity(str(tmp_path))["digest"] == expected
+    assert provenance.identify_model(str(tmp_path))["digest"] == expected
     monkeypatch.delattr(provenance, "read")
-    assert provenance.identity(str(tmp_path))["digest"] == expected
+    assert provenance.identify_model(str(tmp_path))["digest"] == expected

@@ -61,11 +61,11 @@ def write(folder, files):
 def samples(settings):
     config = by_name.build(settings)
     if KINDS[config.model.kind] == VISION:
-        return images.load(config.data).sha256
+        return images.load_images(config.data).sha256
     if KINDS[config.model.kind] in (CAUSAL, CLASSIFIER):
-        parts = texts.read(config).parts
+        parts = texts.read_records(config).parts
         return {name: [(r.content, r.label) for r in part] for name, part in parts.items()}
-    return text.load(config.data, 4).sha256
+    return text.load_text(config.data, 4).sha256
 
 
 class Machines:
@@ -80,18 +80,18 @@ class Machines:
     def start(self, settings, sent):
         self._enter(self.first)
         self.settings = settings
-        self.sources = inputs.sources(by_name.build(settings), None, sent, console(True))
-        return {path.as_posix() for path in inputs.offered(self.sources).values()}
+        self.sources = inputs.list_sources(by_name.build(settings), None, sent, console(True))
+        return {path.as_posix() for path in inputs.offered_files(self.sources).values()}
 
     def join(self):
         self._enter(self.second)
-        found = inputs.localized(self.sources, {}, self, console(True), self.settings)
+        found = inputs.localize_inputs(self.sources, {}, self, console(True), self.settings)
         return self.settings | asyncio.run(found)
 
     async def fetch(self, lacking, advance, resumes):
         for name, (place, *_) in lacking.items():
             place.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(self.first / inputs.offered(self.sources)[name], place)
+            shutil.copy(self.first / inputs.offered_files(self.sources)[name], place)
 
 
 @pytest.fixture
@@ -230,5 +230,5 @@ def test_of_a_model_only_the_files_that_load_it_are_sent(machines):
 def test_the_starter_names_the_number_the_size_and_the_first_files(machines):
     write(machines.first, {f"d/{name}.txt": "word " * 20 for name in "abcd"} | {"d/x": JUNK})
     machines.start({"data.path": "d"}, ["data"])
-    lines = [*inputs._announcements(machines.sources)]
+    lines = [*inputs.describe_sent_files(machines.sources)]
     assert lines == ["data to send: 4 files, 400 B (a.txt, b.txt, c.txt, …)"]

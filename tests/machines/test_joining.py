@@ -108,22 +108,22 @@ def test_paths_with_two_slashes_are_received_inside_the_folder(tmp_path, monkeyp
 
     texts_on(tmp_path, "a.txt", "b.txt")
     config = read_arguments([f"--data.path=/{tmp_path}/texts/a.txt,/{tmp_path}/texts/b.txt"])
-    sources, written = inputs.sources(config, None, ["data"], console(True)), []
+    sources, written = inputs.list_sources(config, None, ["data"], console(True)), []
     (tmp_path / "texts/a.txt").write_text("the joining machine's own file")
-    monkeypatch.setattr(inputs, "receive", receive)
-    asyncio.run(inputs.localized(sources, {}, None, console(True)))
+    monkeypatch.setattr(inputs, "receive_files", receive)
+    asyncio.run(inputs.localize_inputs(sources, {}, None, console(True)))
     assert [path.parts[0] for path in written] == ["thinwire-received"] * 2
 
 
 def test_data_are_compared_by_what_is_read_and_found_again_after_a_resume(tmp_path, monkeypatch):
     def localized():
-        return asyncio.run(inputs.localized(sources, {}, None, console(True)))
+        return asyncio.run(inputs.localize_inputs(sources, {}, None, console(True)))
 
     texts_on(tmp_path / "first", "a.txt")
     texts_on(tmp_path / "second", "a.txt", "Thumbs.db")
     monkeypatch.chdir(tmp_path / "first")
     resumed = read_arguments([f"--data.path={tmp_path}/first/texts"])
-    sources = inputs.sources(resumed, None, (), console(True))
+    sources = inputs.list_sources(resumed, None, (), console(True))
     shutil.rmtree(tmp_path / "first")
     monkeypatch.chdir(tmp_path / "second")
     assert localized() == {"data.path": "texts"}

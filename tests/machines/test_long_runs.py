@@ -40,7 +40,7 @@ def before(owner, name):
     return wrap
 """
 SLOW_STEPS = """
-@before(loop, "take_step")
+@before(loop, "train_step")
 def wait(*_):
     time.sleep(0.3)
 """
@@ -60,7 +60,7 @@ def fail(*_):
 OTHER_PROGRAM = """
 held = []
 
-@before(loop, "take_step")
+@before(loop, "train_step")
 def take(run, step, *_):
     taken = Path("taken")
     if step == 1:

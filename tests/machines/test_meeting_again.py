@@ -32,12 +32,12 @@ RELAYED = {"via": "relay", "send": "data"}
 @pytest.fixture
 def folder(tmp_path):
     """The folder of a run that has not begun."""
-    return run_folder.create(Config(out=str(tmp_path / "run")))
+    return run_folder.create_new(Config(out=str(tmp_path / "run")))
 
 
 def options_after(folder, **given):
     values = {"address": given.pop("address")} if "address" in given else {}
-    values, own = start_join.meeting_as_before(folder, values, given)
+    values, own = start_join.restore_network_options(folder, values, given)
     return values | own
 
 
@@ -63,47 +63,47 @@ def test_an_option_replaces_the_stored_one_and_those_that_contradict_it(
     request = meeting.StartRequest(
         2, stored.get("address"), ["data"], listen=stored.get("listen"), via=stored.get("via")
     )
-    meeting._keep_meeting(folder, request)
+    meeting._save_connection_options(folder, request)
     assert options_after(folder, **given) == expected
 
 
 def test_a_run_that_sent_nothing_differs_from_one_of_an_earlier_release(folder):
     assert options_after(folder) == {}
-    meeting._keep_meeting(folder, meeting.StartRequest(2))
+    meeting._save_connection_options(folder, meeting.StartRequest(2))
     assert options_after(folder) == {"send": ""}
 
 
 @pytest.mark.parametrize("stored", [[], {"via": 7}])
 def test_damaged_options_are_refused_in_one_line(folder, stored, capsys):
-    run_folder.note(folder, meeting=stored)
+    run_folder.update_run_info(folder, meeting=stored)
     assert main(["start", f"--resume={folder}"]) == 2
     assert capsys.readouterr().err == f"thinwire: error: {folder / 'run.json'} is damaged\n"
 
 
 def test_a_token_is_kept_for_its_owner_and_for_its_relay_only(folder):
     (folder / "relay-token").touch(0o644)
-    meeting._keep_meeting(folder, meeting.StartRequest(2, via="Relay", token=TOKEN))
+    meeting._save_connection_options(folder, meeting.StartRequest(2, via="Relay", token=TOKEN))
     assert (folder / "relay-token").stat().st_mode & 0o777 == 0o600
     assert [file.name for file in folder.iterdir() if TOKEN in file.read_text()] == ["relay-token"]
-    tokens = [meeting.kept_token(folder, via) for via in ("relay:29500", "relay:1", "other")]
+    tokens = [meeting.load_relay_token(folder, via) for via in ("relay:29500", "relay:1", "other")]
     assert tokens == [TOKEN, "", ""]
 
 
 def test_a_run_that_has_not_begun_leaves_no_token_in_the_way(folder):
-    meeting._keep_meeting(folder, meeting.StartRequest(2, via="relay", token=TOKEN))
-    run_folder.discard_unbegun(folder)
+    meeting._save_connection_options(folder, meeting.StartRequest(2, via="relay", token=TOKEN))
+    run_folder.clear_if_unstarted(folder)
     assert not [*folder.iterdir()]
 
 
 def test_only_an_unfinished_run_in_the_way_is_offered_for_resuming(folder):
     config = Config(out=str(folder))
-    run_folder.note(folder, command="finetune")
+    run_folder.update_run_info(folder, command="finetune")
     with pytest.raises(ConfigError) as refusal:
-        consistency.check_out(config)
+        consistency.check_out_folder(config)
     assert str(refusal.value).endswith(f"go on with: thinwire finetune --resume {folder}")
     metrics.write_json(folder / metrics.SUMMARY, {})
     with pytest.raises(ConfigError, match="not empty; name a new folder"):
-        consistency.check_out(config)
+        consistency.check_out_folder(config)
 
 
 @pytest.mark.long

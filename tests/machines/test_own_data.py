@@ -13,9 +13,9 @@ from thinwire.tasks.batches import BatchSampler
 
 
 def test_an_epoch_has_all_samples_of_each_replica():
-    sampler = BatchSampler(10, 4, 1, replicas=2, shares=(3, 1), own=(10, 3))
-    steps = [numbers for _, (_, numbers) in zip(range(4), sampler.steps(), strict=False)]
-    assert (sampler.steps_per_epoch, sampler.left_out) == (4, 0)
+    sampler = BatchSampler(10, 4, 1, replicas=2, shares=(3, 1), local_counts=(10, 3))
+    steps = [numbers for _, (_, numbers) in zip(range(4), sampler.iter_steps(), strict=False)]
+    assert (sampler.steps_per_epoch, sampler.num_dropped) == (4, 0)
     seen = [{*torch.cat(numbers).tolist()} for numbers in zip(*steps, strict=True)]
     assert seen == [{*range(10)}, {*range(3)}]
 

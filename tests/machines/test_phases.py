@@ -36,9 +36,9 @@ def spy(owner, name, described):
     setattr(owner, name, noted)
 
 
-spy(ChatTemplate, "tokens", lambda template, messages: messages)
-spy(worker, "_enter", lambda *_: os.getpid())
-spy(survey, "timed", lambda *_: "timed")
+spy(ChatTemplate, "tokenize_with_mask", lambda template, messages: messages)
+spy(worker, "_set_up_rank", lambda *_: os.getpid())
+spy(survey, "time_blocks", lambda *_: "time_blocks")
 """
 FINETUNE = ["finetune", "base", "chats.jsonl", "--out=run", "--steps=2", "--device=cpu"]
 MEETING = ["--nodes=2", "--parallel.data=2", "--address=127.0.0.1"]
@@ -63,21 +63,21 @@ def test_two_machines_each_tokenize_a_chat_once_and_start_one_worker(tmp_path):
         first = cluster.typed("first", *FINETUNE, *MEETING, "--plugin=spy.py", "--train.examples=0")
         cluster.completes(first, cluster.typed("second", "join", f"127.0.0.1:{cluster.port}"))
     for home in (tmp_path / "first", tmp_path / "second"):
-        tokenized = noted(home, "tokens")
+        tokenized = noted(home, "tokenize_with_mask")
         assert distinct <= tokenized.total() <= CHATS
         assert len(tokenized) == distinct
         # One process has measured the machine, and has then trained.
-        assert [*noted(home, "_enter").values()] == [2]
-        assert noted(home, "timed")
+        assert [*noted(home, "_set_up_rank").values()] == [2]
+        assert noted(home, "time_blocks")
 
 
 @pytest.mark.long
 def test_a_single_device_is_not_timed_and_shows_examples_without_tokenizing_again(tmp_path):
     distinct = prepare(tmp_path)
     forks.done(*FINETUNE, "--plugin=spy.py", cwd=tmp_path)
-    assert not noted(tmp_path, "timed")
-    assert noted(tmp_path, "tokens").total() == distinct
-    assert [*noted(tmp_path, "_enter").values()] == [2]
+    assert not noted(tmp_path, "time_blocks")
+    assert noted(tmp_path, "tokenize_with_mask").total() == distinct
+    assert [*noted(tmp_path, "_set_up_rank").values()] == [2]
     assert json.loads((tmp_path / "run/summary.json").read_text())["examples"]
 
 

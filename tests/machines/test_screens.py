@@ -22,7 +22,7 @@ from thinwire.train.report.page.content import Runs
 STORED = Path(__file__).with_name("screens")
 #: A step waits for as long as a file of its number exists, so that the test can look at it.
 HELD_STEPS = """
-@before(loop, "take_step")
+@before(loop, "train_step")
 def hold(run, step, *_):
     while Path(f"hold-{step}").exists():
         time.sleep(0.05)
@@ -140,7 +140,7 @@ def test_the_screens_and_the_report_of_a_start_a_recovery_a_stop_and_an_end(tmp_
         assert (first.wait(100), second.wait(60)) == (0, 0), desk.text
         assert_as_stored("end", desk, laptop)
         converse(cluster)
-    (page,) = Runs([cluster.run]).content()
+    (page,) = Runs([cluster.run]).read_all()
     assert [row[:2] for row in page["machines"]] == [["desk", "cuda:0"], ["laptop", "cuda:0"]]
     assert [row[0] for row in page["interruptions"]] == ["2", "4"]
     assert page["summary"]["bound"]["latency_ms"] > 0

@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from tests.machines.test_scripts import cluster, folder_with  # noqa: F401
-from thinwire.cli.start_join import _script_among
+from thinwire.cli.start_join import _extract_script
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.script import entry_point, placing, store
 from thinwire.launch.transfer.inputs import fingerprint
@@ -202,8 +202,8 @@ def test_every_machine_is_told_why_the_ranks_train_no_common_model(
 
 
 def test_the_store_answers_as_torchs_own_does():
-    entries = store.Entries()
-    shared = store.SharedStore(lambda kind, **request: entries.answer(**request))
+    entries = store.StoreServer()
+    shared = store.SharedStore(lambda kind, **request: entries.handle_request(**request))
     stores = [dist.PrefixStore("a", store) for store in (shared, dist.HashStore())]
     draw = random.Random(0)
     for _ in range(300):
@@ -227,8 +227,8 @@ def test_the_store_answers_as_torchs_own_does():
     ids=["module", "trl", "path of a command"],
 )
 def test_modules_and_commands_are_found(line, script):
-    assert _script_among(line.split(), ["x"]) == (script, ["--nodes=3"])
-    assert entry_point.check(script[0], Config()) == []
+    assert _extract_script(line.split(), ["x"]) == (script, ["--nodes=3"])
+    assert entry_point.check_program(script[0], Config()) == []
 
 
 @pytest.mark.parametrize(
@@ -242,7 +242,7 @@ def test_modules_and_commands_are_found(line, script):
 )
 def test_a_missing_module_and_another_launcher_are_refused(line, why):
     with pytest.raises(ConfigError, match=why):
-        entry_point.check(_script_among(line.split(), [])[0][0], Config())
+        entry_point.check_program(_extract_script(line.split(), [])[0][0], Config())
 
 
 def test_sent_files_replace_their_earlier_copies_but_never_a_machines_own(tmp_path, monkeypatch):
@@ -253,9 +253,9 @@ def test_sent_files_replace_their_earlier_copies_but_never_a_machines_own(tmp_pa
     for version in ("one", "two"):
         folder_with(tmp_path / version, dict.fromkeys(names, version))
         files = {name: fingerprint(tmp_path / version / name) for name in names}
-        assert placing.placed(files, tmp_path / version, "own") == Path("own")
+        assert placing.install_files(files, tmp_path / version, "own") == Path("own")
         if version == "one":
             (home / "own/out/model").write_text("trained here")
     assert [(home / "own" / name).read_text() for name in names] == ["two", "mine", "trained here"]
-    placing.placed({}, tmp_path / "three", "own")
+    placing.install_files({}, tmp_path / "three", "own")
     assert [(home / "own" / name).exists() for name in names] == [False, True, True]

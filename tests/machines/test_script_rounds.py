@@ -91,12 +91,12 @@ def worlds(nodes, monkeypatch):
         monkeypatch.setattr(sys.modules[module], name, hooks)
     lock = threading.Lock()
 
-    def wrap_for_now(owner, name, wrapper, wrap=local_steps.wrap):
+    def wrap_for_now(owner, name, wrapper, wrap=local_steps.patch):
         with lock:
             monkeypatch.setattr(owner, name, getattr(owner, name))
             wrap(owner, name, wrapper)
 
-    monkeypatch.setattr(local_steps, "wrap", wrap_for_now)
+    monkeypatch.setattr(local_steps, "patch", wrap_for_now)
     monkeypatch.setattr(local_steps, "_TIMEOUT_S", SECONDS)
     monkeypatch.setattr(dist.Backend, "register_backend", lambda *_, **__: None)
     return [World(node, [other.card.name for other in nodes]) for node in nodes]
@@ -107,7 +107,10 @@ def ranks(worlds):
     """Two ranks that average after every third step."""
     config = by_name.build(AVERAGE | {"parallel.sync_every": 3})
     first, second = (Rank(config, world) for world in worlds)
-    together(lambda: first.steps.follow(first.model), lambda: second.steps.follow(second.model))
+    together(
+        lambda: first.steps.attach_model(first.model),
+        lambda: second.steps.attach_model(second.model),
+    )
     return first, second
 
 
@@ -128,7 +131,7 @@ def test_progress_is_weighted_by_the_samples_of_the_round(ranks):
 def test_the_traffic_is_compared_with_an_all_reduce_in_every_step(ranks):
     first, _ = ranks
     first.train(1, 1)
-    assert first.steps.bytes_of_ddp == 2 * 4  # In a ring of two, each sends the size of the model.
+    assert first.steps.ddp_bytes == 2 * 4  # In a ring of two, each sends the size of the model.
 
 
 @pytest.mark.parametrize(
@@ -231,9 +234,9 @@ def test_a_collective_after_the_end_of_another_ranks_script_is_an_error(ranks):
 
 def test_a_model_may_be_wrapped_again_but_a_second_one_is_refused(ranks):
     first, _ = ranks
-    first.steps.follow(first.model)
+    first.steps.attach_model(first.model)
     with pytest.raises(ConfigError, match="a second DDP model"):
-        first.steps.follow(one_weight())
+        first.steps.attach_model(one_weight())
 
 
 def test_a_late_rank_takes_over_the_weights_and_the_learning_rate(worlds, capsys):
@@ -246,7 +249,7 @@ def test_a_late_rank_takes_over_the_weights_and_the_learning_rate(worlds, capsys
     late = Rank(config, World(worlds[1].node, names[1:]), hub)
     schedules = []
     for rank in (founder, late):
-        rank.steps.follow(rank.model)
+        rank.steps.attach_model(rank.model)
         schedules.append(torch.optim.lr_scheduler.ExponentialLR(rank.optimizer, 0.5))
     for _ in range(3):
         founder.train(8)
@@ -261,7 +264,7 @@ def backward_under_ddp(rank, world_size, steps):
     """Return the gradient and the count of samples, where rank 0 has 3 samples and rank 1 has 1."""
     kept = {name: getattr(DistributedDataParallel, name) for name in ("__init__", "forward")}
     with mock.patch.multiple(DistributedDataParallel, **kept):
-        ddp.watch(by_name.build(EXACT), steps)
+        ddp.patch_ddp(by_name.build(EXACT), steps)
         model = DistributedDataParallel(one_weight())
         with torch.no_grad():
             model(torch.ones(50, 1))  # An evaluation has no samples that count.
@@ -276,7 +279,7 @@ def test_ddp_weights_the_gradients_by_each_ranks_samples(pool):
 
 
 def test_with_local_steps_ddp_counts_samples_and_leaves_the_gradients_alone(pool):
-    steps = SimpleNamespace(follow=id, weighting=Weighting(True), trainer=NO_TRAINER)
+    steps = SimpleNamespace(attach_model=id, weighting=Weighting(True), trainer=NO_TRAINER)
     assert pool.run(backward_under_ddp, steps) == [(4, 3), (8, 1)]
 
 
@@ -300,7 +303,7 @@ def beside_plain_ddp(rank, world_size, case):
     expected = gradient()
     kept = {name: getattr(DistributedDataParallel, name) for name in ("__init__", "forward")}
     with mock.patch.multiple(DistributedDataParallel, **kept):
-        ddp.watch(by_name.build(EXACT | {"parallel.weight_by_samples": case != "off"}), None)
+        ddp.patch_ddp(by_name.build(EXACT | {"parallel.weight_by_samples": case != "off"}), None)
         return expected, gradient()
 
 

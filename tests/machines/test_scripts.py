@@ -220,7 +220,9 @@ def test_keys_environments_and_ignored_files_are_never_sent(tmp_path):
     names = ["a.py", "ü b/c.py", "runs/one/key", ".venv/x.py", "ü b/__pycache__/c.pyc", "x.log"]
     folder_with(tmp_path, dict.fromkeys(names, "") | {".gitignore": "*.log\r\n"})
     (tmp_path / "link.txt").symlink_to("x.log")
-    listed = [path.relative_to(tmp_path).as_posix() for path in code.files_of(tmp_path / "a.py")]
+    listed = [
+        path.relative_to(tmp_path).as_posix() for path in code.list_code_files(tmp_path / "a.py")
+    ]
     assert listed == ["a.py", "ü b/c.py"]
 
 
@@ -229,7 +231,7 @@ PRIVATE["one/run.json"] = '{"run": "1"}'
 
 
 def sent_of(folder, *asked):
-    found = code.files_of(folder / "a.py", [folder / name for name in asked])
+    found = code.list_code_files(folder / "a.py", [folder / name for name in asked])
     return [path.relative_to(folder).as_posix() for path in found]
 
 
@@ -271,7 +273,7 @@ def test_a_path_that_is_not_in_the_folder_of_the_script_is_refused(tmp_path, ask
 @pytest.mark.parametrize("word", ["own/a.toml", "./own/a.toml", "--in=/home/one/own/a.toml"])
 def test_an_argument_names_the_received_copy_of_its_file(tmp_path, word):
     folder_with(tmp_path, {"a.toml": ""})
-    found = code.localized(word, ["/home/one/own", "own"], tmp_path)
+    found = code.localize_argument(word, ["/home/one/own", "own"], tmp_path)
     assert found == "--in=" * word.startswith("--") + str(tmp_path / "a.toml")
 
 
@@ -292,4 +294,4 @@ def test_an_argument_names_the_received_copy_of_its_file(tmp_path, word):
 def test_what_cannot_be_served_is_refused_before_anybody_joins(tmp_path, source, settings, reason):
     (script := tmp_path / "own.py").write_text(source)
     with pytest.raises(ConfigError, match=reason):
-        checks.check(script, checks.resolved(by_name.build(settings), 2, print))
+        checks.check_script(script, checks.resolve_config(by_name.build(settings), 2, print))

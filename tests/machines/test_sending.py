@@ -38,19 +38,19 @@ def configured(source, *words):
     is_classifier = "--model.kind=classifier" in words
     data = (saved.classified if is_classifier else saved.chats)(Path("data.jsonl"))
     config = read_arguments([f"--model.path={source}", f"--data.path={data}", *words])
-    return consistency.resolved(dataclasses.replace(config, machines=2, address="any"))
+    return consistency.complete_config(dataclasses.replace(config, machines=2, address="any"))
 
 
 def sent(config):
     """Write the files of the second machine to the folder ``received``, and return it."""
     source, folder = Path(config.model.path), Path("received")
-    plan = packing.plan(config, str(source), packing.has_own_head(config), Path())
+    plan = packing.plan_stage_files(config, str(source), packing.has_untied_head(config), Path())
     folder.mkdir()
     for file in source.glob("*.json"):
         if file.name != INDEX:
             (folder / file.name).write_bytes(file.read_bytes())
     (folder / PARTIAL).write_text(json.dumps(plan["partial"]))
-    for file, tensors in packing.packed(config, str(source), plan["slots"][1]):
+    for file, tensors in packing.pack_tensors(config, str(source), plan["slots"][1]):
         save_file(tensors, folder / file)
     return folder
 
@@ -58,12 +58,12 @@ def sent(config):
 def held(config, source, rank=1):
     """Return all tensors of a rank's stages, read from ``source``."""
     task = task_of(config)
-    data = task.load(config, Path())
+    data = task.load_data(config, Path())
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, path=str(source)))
     indices = tw.stages_of_rank(
         config.pipeline.schedule, rank % config.ranks, config.ranks, config.num_stages
     )
-    stages = torch.nn.ModuleList(task.model(config, data).stages(indices))
+    stages = torch.nn.ModuleList(task.build_model(config, data).build_stages(indices))
     return dict(stages.named_parameters()) | dict(stages.named_buffers())
 
 
@@ -157,7 +157,7 @@ def test_a_file_that_is_no_tensors_is_refused():
 def test_a_rank_downloads_only_the_shards_of_its_stage(tmp_path, monkeypatch):
     with_own_head(source := tmp_path / "base")
     config = configured(source)
-    monkeypatch.setitem(HAS_OWN_HEAD, "somebody/model", packing.has_own_head(config))
+    monkeypatch.setitem(HAS_OWN_HEAD, "somebody/model", packing.has_untied_head(config))
     with serving(type("Own", (Hub,), {"folder": source}), tmp_path / "cache", monkeypatch):
         names = {name.removeprefix("0.") for name in held(config, "somebody/model")}
     shards = json.loads((source / INDEX).read_text())["weight_map"]
@@ -181,15 +181,15 @@ async def _receive(records):
             joiner.link.end("cut")
         else:
             passed.extend([max(0, len(data) - 1)] if channel else [])
-            joiner._hear(channel, data)
+            joiner._handle_message(channel, data)
 
-    starter.link.send, joiner.link.send = send, starter._hear
+    starter.link.send, joiner.link.send = send, starter._handle_message
     starter.offered = {"file": Path("offered")}
     if not Path("offered").exists():
         Path("offered").write_bytes(CONTENT)
     digest = xxhash.xxh3_128_hexdigest(CONTENT)
     files = {"file": receiving.Expected(Path("here/file"), len(CONTENT), digest)}
-    await receiving.receive("a file", files, Path("here"), joiner, console(True))
+    await receiving.receive_files("a file", files, Path("here"), joiner, console(True))
     assert Path("here/file").read_bytes() == CONTENT
     return sum(passed)
 

@@ -10,13 +10,13 @@ import torch
 import torch.distributed as dist
 
 from tests.machines.hosts import hosts
-from thinwire.launch.torchrun import Ranks
+from thinwire.launch.torchrun import Rendezvous
 
 
 def join() -> None:
     """Be a rank that meets the other, and say over which interface."""
     rank = int(os.environ["RANK"])
-    ranks = Ranks(rank, 2, speaks=True)
+    ranks = Rendezvous(rank, 2, verbose=True)
     timeout = datetime.timedelta(seconds=60)
     options = {"rank": rank, "world_size": 2, "timeout": timeout}
     dist.init_process_group("gloo", **ranks.join(timeout), **options)
@@ -27,7 +27,7 @@ def join() -> None:
 
 
 def fail() -> None:
-    Ranks(1, 2, speaks=True).tell("run.toml is missing", 2)
+    Rendezvous(1, 2, verbose=True).publish_failure("run.toml is missing", 2)
     os._exit(2)
 
 

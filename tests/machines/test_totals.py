@@ -16,8 +16,8 @@ from tests.chaos import Cluster
 from tests.machines.test_copies import Machine
 from tests.models import saved
 from thinwire.launch.coordinator.records import MachineRecord
-from thinwire.launch.coordinator.totals import Totals, completed
-from thinwire.launch.protocol.conversation import Wanted
+from thinwire.launch.coordinator.totals import Totals, extend_traffic
+from thinwire.launch.protocol.conversation import FileRequest
 from thinwire.launch.transfer import blocks
 
 
@@ -25,7 +25,7 @@ from thinwire.launch.transfer import blocks
     st.binary(min_size=1, max_size=300), st.integers(1, 400), st.sampled_from(["a.txt", "a.rows"])
 )
 def test_a_block_arrives_unchanged(data, times, name):
-    assert blocks.unpack(blocks.pack(data * times, Path(name))) == data * times
+    assert blocks.decompress_block(blocks.compress_block(data * times, Path(name))) == data * times
 
 
 def fetched(folder, content, earlier=None, size=None):
@@ -36,7 +36,7 @@ def fetched(folder, content, earlier=None, size=None):
     async def fetch():
         machine = Machine(folder, 1e9)
         machine.offered = {"file": source}
-        wanted = Wanted(folder / "copy", size or len(content), folder / "earlier")
+        wanted = FileRequest(folder / "copy", size or len(content), folder / "earlier")
         await machine.hub.fetch({"file": wanted})
         return machine.link.sent
 
@@ -52,7 +52,11 @@ def test_a_copy_is_compressed_and_skips_what_has_not_changed(tmp_path):
 
 
 def test_a_file_that_is_larger_than_declared_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(blocks, "pack", lambda block, path, pack=blocks.pack: pack(2 * block, path))
+    monkeypatch.setattr(
+        blocks,
+        "compress_block",
+        lambda block, path, pack=blocks.compress_block: pack(2 * block, path),
+    )
     with pytest.raises(OSError, match="more than the 100 bytes"):
         fetched(tmp_path, bytes(100))
     assert not (tmp_path / "copy").exists()
@@ -83,8 +87,8 @@ def test_a_rank_that_dials_again_after_leaving_keeps_its_bytes():
         left, again = (MachineRecord(b"one name", ("", ""), dict) for _ in range(2))
         left.on_links(sent=42_000, resent=0, paths={})
         for guest in (left, again):
-            totals.note(guest, is_remote=True)
-        return completed({"kinds": []}, totals.sums, "overhead")["sent_bytes"]
+            totals.update_counts(guest, is_remote=True)
+        return extend_traffic({"kinds": []}, totals.bytes_by_kind, "overhead")["sent_bytes"]
 
     assert asyncio.run(total()) == 42_000
 

@@ -27,7 +27,7 @@ from thinwire.models import hub_file
 from thinwire.models.files import WHOLE, Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.pretrained import untrained_tokens
-from thinwire.tasks.pretrained.model import bare
+from thinwire.tasks.pretrained.model import build_meta_model
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 
@@ -169,12 +169,12 @@ def test_untrained_tokens_are_found_in_a_sample_of_the_head(hub, monkeypatch, ha
     head[39_000] = head[39_010]
     head[20_000] = head.mean(0)
     save_file(weights, hub.folder / WHOLE)
-    monkeypatch.setattr(untrained_tokens, "_SMALL", 0)
+    monkeypatch.setattr(untrained_tokens, "_SMALL_HEAD_BYTES", 0)
     hub.has_ranges = has_ranges
     config = by_name.build({"model.path": MODEL})
     ids = [5, 20_000, 30_000, 39_000]
-    stored = untrained_tokens._stored_head(bare(config), config, ids)
-    assert untrained_tokens._are_untrained(stored, ids).tolist() == [False, True, False, True]
+    stored = untrained_tokens._read_head_rows(build_meta_model(config), config, ids)
+    assert untrained_tokens._untrained_mask(stored, ids).tolist() == [False, True, False, True]
     assert torch.equal(stored.weight, head[stored.tokens])
     is_downloaded = None in ranges(hub)
     assert (len(stored.tokens) < 2500, is_downloaded) == (has_ranges, not has_ranges)
@@ -209,10 +209,10 @@ def test_both_machines_learn_of_a_gate_before_they_meet(sharded, tmp_path):
     sharded.is_gated = True
     config = settings(tmp_path, MODEL)
     with pytest.raises(HubError, match="is gated"):
-        inputs.sources(config, None, [], console(True))
-    joiner = SimpleNamespace(_config=config, _offer=SimpleNamespace(script=()))
+        inputs.list_sources(config, None, [], console(True))
+    joiner = SimpleNamespace(config=config, _offer=SimpleNamespace(script=()))
     with pytest.raises(HubError, match="is gated"):
-        asyncio.run(Joiner._check_access(joiner))
+        asyncio.run(Joiner._check_hub_access(joiner))
 
 
 def test_a_machine_that_has_its_shards_needs_no_hub(sharded, monkeypatch):
@@ -229,6 +229,6 @@ def test_a_model_without_weights_is_offered_for_the_arrangement(hub, tmp_path, m
     saved.save(hub.folder, tie_word_embeddings=True)
     (hub.folder / WHOLE).unlink()
     config = settings(tmp_path, model)
-    (folder,) = inputs.sources(config, None, ["model"], console(True))[0].roots
-    assert not packing.has_own_head(config)
-    assert packing.plan(config, folder, False, tmp_path)["slots"] == [{}, {}]
+    (folder,) = inputs.list_sources(config, None, ["model"], console(True))[0].roots
+    assert not packing.has_untied_head(config)
+    assert packing.plan_stage_files(config, folder, False, tmp_path)["slots"] == [{}, {}]

@@ -17,7 +17,7 @@ from thinwire.models.stored_weights import plain_name
 from thinwire.pipeline.single_process import process_group
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.jobs.export import export
+from thinwire.train.jobs.export import export_run
 
 SIZES = {"vocab_size": 128, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 2}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 8}
@@ -152,7 +152,7 @@ def test_runs_of_earlier_rules_keep_their_experts_in_float32(rules, projections,
     save(tmp_path, "mixtral")
     words = [f"--model.path={tmp_path}", "--model.kind=causal-lm", "--model.dtype=nf4"]
     words += ["--lora.rank=2", "--pipeline.stages=1", f"--data.rules={rules}"]
-    stages = Pretrained(read_arguments(words), 8, ()).stages([0])
+    stages = Pretrained(read_arguments(words), 8, ()).build_stages([0])
     assert len(modules_of(stages, QuantizedExperts)) == projections
 
 
@@ -167,7 +167,7 @@ def trained(base, *options):
     with process_group():
         words += ["--pipeline.microbatches=1", *options]
         assert runs.run(0, 1, words, str(run)).how == "complete"
-    assert export(evaluated(run, {}), run, "adapter", out) == 0
+    assert export_run(evaluated(run, {}), run, "adapter", out) == 0
     losses = [[r["loss"], r["aux_loss"]] for r in read_metrics(run) if "loss" in r]
     return losses, load_file(out / "adapter_model.safetensors")
 

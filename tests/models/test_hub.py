@@ -139,7 +139,7 @@ def test_a_tokenizer_that_was_saved_is_one_whatever_files_its_class_names(tmp_pa
 
     GPT2Tokenizer(vocab={"a": 0, "b": 1, "<|endoftext|>": 2}, merges=[]).save_pretrained(tmp_path)
     assert not (tmp_path / "vocab.json").exists()
-    assert Tokenizer(str(tmp_path)).own("ab")["input_ids"] == [0, 1]
+    assert Tokenizer(str(tmp_path)).hf("ab")["input_ids"] == [0, 1]
     (tmp_path / "tokenizer.json").unlink()
     with pytest.raises(ConfigError, match=r"has no tokenizer: there is no tokenizer.json or vocab"):
         Tokenizer(str(tmp_path))

@@ -8,7 +8,7 @@ import thinwire as tw
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.models.quantized import QuantizedLinear
-from thinwire.planning.precision import prepared
+from thinwire.planning.precision import prepare_stage
 from thinwire.tasks.pretrained.model import Pretrained
 
 TOKENS = torch.arange(5, 19).view(2, 7)
@@ -17,8 +17,8 @@ TOKENS = torch.arange(5, 19).view(2, 7)
 def loaded(folder, *options):
     words = [f"--model.path={folder}", "--model.kind=causal-lm", "--model.dtype=nf4"]
     config = read_arguments([*words, "--lora.rank=2", "--pipeline.stages=2", *options])
-    stages = Pretrained(config, 8, ()).stages([0, 1])
-    return [prepared(stage, config, torch.device("cpu")) for stage in stages]
+    stages = Pretrained(config, 8, ()).build_stages([0, 1])
+    return [prepare_stage(stage, config, torch.device("cpu")) for stage in stages]
 
 
 def in_bf16(stages):

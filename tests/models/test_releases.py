@@ -31,4 +31,4 @@ def test_a_release_that_is_too_old_is_refused_with_what_to_install(
         tw.load(model, 0, 2)
     config = build({"model.path": model, "model.kind": "causal-lm", "data.path": "texts.txt"})
     with pytest.raises(ConfigError, match=says):
-        task_of(config).check(config)
+        task_of(config).check_config(config)

@@ -100,7 +100,7 @@ class Link:
 
     def everything(self) -> tuple[Any, ...]:
         """All that the way of its messages must not change."""
-        return self.wire.sent, self.digests, self.sender.counters.report(), self.sender.flagged
+        return self.wire.sent, self.digests, self.sender.counters.report(), self.sender.nonfinite_at
 
 
 def both(spec: str, **options: Any) -> tuple[Link, Link]:
@@ -229,7 +229,7 @@ def test_a_value_that_is_not_finite_leaves_no_trace(spec: str, bad: float) -> No
     before = back.digests
     assert bool(back.step(x).isnan().all())
     assert back.digests == before
-    assert "not finite" in back.sender.flagged or str(bad) in back.sender.flagged
+    assert "not finite" in back.sender.nonfinite_at or str(bad) in back.sender.nonfinite_at
 
 
 @needs_kernels

@@ -8,7 +8,7 @@ import pytest
 
 from thinwire.planning.arrange import report
 from thinwire.planning.arrange.balancing import Balancer
-from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed, Layout
+from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import BlockWork, Timing, Work
@@ -31,71 +31,73 @@ def network(*machines: Site) -> Sites:
 
 
 def balancer(work: Work = WORK) -> Balancer:
-    return Balancer(work, network(FAST, SLOW), Fixed())
+    return Balancer(work, network(FAST, SLOW), Constraints())
 
 
 def test_a_rank_computes_its_blocks_for_each_micro_batch_at_its_speed() -> None:
     # A block takes 3 + 2 * 30 seconds for a micro-batch of two samples.
-    assert balancer().busy(PIPELINE) == [4 * 3 * 63 / 2, 4 * 63]
+    assert balancer().busy_seconds(PIPELINE) == [4 * 3 * 63 / 2, 4 * 63]
 
 
 def test_activation_checkpointing_adds_a_forward_pass() -> None:
-    assert balancer().busy(replace(PIPELINE, recompute=True))[1] == 4 * (63 + 21)
+    assert balancer().busy_seconds(replace(PIPELINE, recompute=True))[1] == 4 * (63 + 21)
 
 
 def test_a_step_takes_the_slowest_stage_and_one_micro_batch_of_the_others() -> None:
-    assert balancer().estimate(PIPELINE) == 378 + 63
+    assert balancer().estimate_step_time(PIPELINE) == 378 + 63
 
 
 def test_a_step_of_replicas_takes_as_long_as_the_slowest() -> None:
-    assert balancer().estimate(REPLICAS) == max(3 * 4 * 63 / 2, 4 * 63)
+    assert balancer().estimate_step_time(REPLICAS) == max(3 * 4 * 63 / 2, 4 * 63)
 
 
 def test_the_optimizer_updates_each_block_at_the_speed_of_its_machine() -> None:
-    assert balancer().update(0, range(1, 4)) == 3 * 5 / 2
+    assert balancer().optimizer_time(0, range(1, 4)) == 3 * 5 / 2
 
 
 def test_each_rank_needs_the_memory_of_its_blocks_and_its_micro_batches() -> None:
-    first, last = balancer().needs(PIPELINE)
+    first, last = balancer().rank_memory(PIPELINE)
     assert (first.weights, first.gradients, first.optimizer) == (1200, 1200, 2400)
     assert (first.activations, last.activations) == (2 * (3 * 2000 + 10) + 50, 2000 + 10 + 50)
 
 
 def test_a_tied_matrix_counts_once_only_where_both_ends_are() -> None:
     tied = balancer(replace(WORK, ties=[(5, 6)], shared=120))
-    (whole,) = tied.needs(ALONE)
+    (whole,) = tied.rank_memory(ALONE)
     assert (whole.weights, whole.gradients) == (1600 - 120, 1600 - 120)
-    assert [need.weights for need in tied.needs(PIPELINE)] == [1200, 400]
+    assert [need.weights for need in tied.rank_memory(PIPELINE)] == [1200, 400]
 
 
 def test_spare_memory_of_one_machine_does_not_make_up_for_another() -> None:
     machines = network(replace(FAST, memory=1e6), replace(SLOW, memory=3000))
-    assert Balancer(WORK, machines, Fixed()).missing(PIPELINE) == 1600 + 2060 - 3000
+    assert Balancer(WORK, machines, Constraints()).missing_bytes(PIPELINE) == 1600 + 2060 - 3000
 
 
 @pytest.mark.parametrize(("seconds", "kind"), [(101, "one machine"), (103, "pipeline")])
 def test_fewer_machines_win_within_two_percent(seconds: float, kind: str) -> None:
     ranked = [replace(PIPELINE, seconds=100), replace(ALONE, seconds=seconds)]
-    assert Search(WORK, network(FAST, SLOW), EXACT).chosen(ranked).kind == kind
+    assert Search(WORK, network(FAST, SLOW), EXACT).choose_simplest(ranked).kind == kind
 
 
 def test_of_equally_fast_codecs_the_finer_one_wins() -> None:
     coarse = replace(PIPELINE, plan=("bf16", "bf16"), seconds=100)
     ranked = [coarse, replace(PIPELINE, seconds=101)]
-    assert Search(WORK, network(FAST, SLOW), EXACT).chosen(ranked).plan == OFF
+    assert Search(WORK, network(FAST, SLOW), EXACT).choose_simplest(ranked).plan == OFF
 
 
 @pytest.mark.parametrize(("every", "kind"), [(None, "one machine"), (20, "local steps")])
 def test_local_steps_are_chosen_only_on_request(every: int | None, kind: str) -> None:
     local = replace(REPLICAS, every=20, gradients="raw", seconds=50)
-    search = Search(WORK, network(FAST, SLOW), EXACT, fixed=Fixed(every=every))
-    assert search.chosen([local, replace(ALONE, seconds=100)]).kind == kind
+    search = Search(WORK, network(FAST, SLOW), EXACT, fixed=Constraints(every=every))
+    assert search.choose_simplest([local, replace(ALONE, seconds=100)]).kind == kind
 
 
 def test_a_run_says_where_its_blocks_are_and_what_the_alternatives_would_take() -> None:
-    sites = replace(network(FAST, SLOW).having(memory=1e9), rates={(0, 1): 2e7, (1, 0): 5e6})
+    sites = replace(network(FAST, SLOW).replace_all(memory=1e9), rates={(0, 1): 2e7, (1, 0): 5e6})
     ranked = [replace(PIPELINE, step=30), replace(ALONE, step=45), replace(ALONE, step=90)]
-    said = "\n".join(report.choices(Search(WORK, sites, EXACT), ranked, ranked[0], "float32"))
+    said = "\n".join(
+        report.explain_choices(Search(WORK, sites, EXACT), ranked, ranked[0], "float32")
+    )
     assert "a pipeline over fast and slow, with 3 and 1 blocks" in said
     assert "about 30 s a step (one machine: 45 s; replicas: no fit)" in said
     assert "the slowest link has 5.0 Mbit/s" in said
@@ -104,16 +106,16 @@ def test_a_run_says_where_its_blocks_are_and_what_the_alternatives_would_take() 
 @pytest.mark.parametrize(
     ("fixed", "best", "end"),
     [
-        (Fixed(replicas=2), REPLICAS, "about 30 s a step"),
-        (Fixed(replicas=1), PIPELINE, "about 30 s a step (one machine: no fit)"),
+        (Constraints(replicas=2), REPLICAS, "about 30 s a step"),
+        (Constraints(replicas=1), PIPELINE, "about 30 s a step (one machine: no fit)"),
     ],
 )
 def test_what_the_settings_rule_out_is_not_said_not_to_fit(
-    fixed: Fixed, best: Candidate, end: str
+    fixed: Constraints, best: Candidate, end: str
 ) -> None:
     best = replace(best, step=30)
     search = Search(WORK, network(FAST, SLOW), EXACT, fixed=fixed)
-    assert report._comparison(search, [best], best) == end
+    assert report._compare_step_times(search, [best], best) == end
 
 
 def text_work(**changes: object) -> Work:
@@ -128,24 +130,24 @@ def text_work(**changes: object) -> Work:
     return replace(work, **flags | changes)
 
 
-def pipeline_on(*machines: Site, work: Work, fixed: Fixed = Fixed()) -> Candidate:  # noqa: B008
+def pipeline_on(*machines: Site, work: Work, fixed: Constraints = Constraints()) -> Candidate:  # noqa: B008
     sites = [replace(machine, times=[Timing((0, 0), (1, 1))] * 8) for machine in machines]
     search = Search(work, network(*sites), [("raw", "raw")], fixed=fixed._replace(replicas=1))
-    return next(way for way in search.ways() if len(way.layout.order) == len(machines))
+    return next(way for way in search.find_candidates() if len(way.layout.order) == len(machines))
 
 
 def test_each_device_checkpoints_no_more_than_its_memory_forces() -> None:
     machines = replace(SLOW, memory=6000), replace(SLOW, name="other", memory=4000)
-    best = pipeline_on(*machines, work=text_work(), fixed=Fixed(ahead=1))
+    best = pipeline_on(*machines, work=text_work(), fixed=Constraints(ahead=1))
     assert best.cuts == (4,)
     # The first stage holds two micro-batches in four blocks: 8 * (k + 0.1 * (1000 - k)) <= 6000.
-    assert best.kept == (pytest.approx(722, abs=32), 1000)
-    assert best.settings["train.recompute_above"] == f"{best.kept[0]},1000"
+    assert best.thresholds == (pytest.approx(722, abs=32), 1000)
+    assert best.settings["train.recompute_above"] == f"{best.thresholds[0]},1000"
     assert "train.recompute" not in best.settings
 
 
 def test_checkpointing_that_was_asked_for_applies_to_all_blocks() -> None:
-    best = pipeline_on(SLOW, SLOW, work=text_work(), fixed=Fixed(recompute=True))
+    best = pipeline_on(SLOW, SLOW, work=text_work(), fixed=Constraints(recompute=True))
     assert best.settings["train.recompute"] is True
 
 

@@ -18,7 +18,7 @@ def test_a_folder_gives_its_texts_and_counts_its_other_files(tmp_path: Path) -> 
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(content)
-    found, skipped = text.documents(str(tmp_path))
+    found, skipped = text.read_documents(str(tmp_path))
     assert found == {"a/one": b"text"}
     assert skipped == {"hidden": 1, "empty": 2, "binary, not text": 1, "not UTF-8 text": 1}
 
@@ -26,7 +26,7 @@ def test_a_folder_gives_its_texts_and_counts_its_other_files(tmp_path: Path) -> 
 def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"\0")
     with pytest.raises(ConfigError, match=r"no UTF-8 text .*\(1 binary"):
-        text.documents(str(tmp_path))
+        text.read_documents(str(tmp_path))
 
 
 def test_samples_of_a_table_on_disk_are_its_bytes_in_order(tmp_path: Path, monkeypatch) -> None:
@@ -35,9 +35,9 @@ def test_samples_of_a_table_on_disk_are_its_bytes_in_order(tmp_path: Path, monke
     lines = [f"This is line {number}." for number in range(9)]
     rows = "".join(json.dumps({"text": line}) + "\n" for line in lines)
     (tmp_path / "a.jsonl").write_text(rows)
-    found = text.load(DataConfig(path=str(tmp_path / "a.jsonl"), validation=0.2), 16)
+    found = text.load_text(DataConfig(path=str(tmp_path / "a.jsonl"), validation=0.2), 16)
     assert not isinstance(found.train, bytes)
-    batch = text.Samples(found.train, 16).batch(torch.tensor([2, 3]))
+    batch = text.ChunkSamples(found.train, 16).get_batch(torch.tensor([2, 3]))
     content = "\n\n".join(line for line in lines if line.encode() not in found.validation).encode()
     assert bytes(batch.inputs.flatten().tolist()) == content[32:64]
     assert bytes(batch.target.flatten().tolist()) == content[33:65]

@@ -10,13 +10,13 @@ from tests.test_plan import TIMES
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.planning.arrange.candidates import Fixed
-from thinwire.planning.arrange.fitting import fitted, for_precision
+from thinwire.planning.arrange.candidates import Constraints
+from thinwire.planning.arrange.fitting import fit_to_memory, set_autocast
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.pretrained.adapters import attention_targets
-from thinwire.tasks.pretrained.model import bare
+from thinwire.tasks.pretrained.model import build_meta_model
 from thinwire.tasks.registry import task_of
 
 
@@ -30,8 +30,8 @@ def run(tmp_path_factory: pytest.TempPathFactory):
     config.save_pretrained(folder)
     options = [f"--model.path={folder}", f"--data.path={saved.chats(folder / 'a.jsonl')}"]
     options += ["--lora.rank=2", "--model.context=32", "--train.batch=2", "--nproc=1"]
-    settings = resolved(read_arguments(options))
-    return settings, task_of(settings).load(settings)
+    settings = complete_config(read_arguments(options))
+    return settings, task_of(settings).load_data(settings)
 
 
 def machine(memory: float) -> Sites:
@@ -39,18 +39,21 @@ def machine(memory: float) -> Sites:
 
 
 def test_an_open_dtype_becomes_the_widest_that_fits(run) -> None:
-    assert fitted(*run, machine(700e6), Fixed(), is_open=True).config.model.dtype == "bfloat16"
+    assert (
+        fit_to_memory(*run, machine(700e6), Constraints(), can_narrow=True).config.model.dtype
+        == "bfloat16"
+    )
 
 
 def test_a_given_dtype_that_does_not_fit_is_refused_with_one_that_would(run) -> None:
     advice = r"float32 weights.* 700 MB on desk\. It would fit with --model.dtype bfloat16, or with"
     with pytest.raises(ConfigError, match=advice + r" 2\d\d MB more memory"):
-        fitted(*run, machine(700e6), Fixed(), is_open=False)
+        fit_to_memory(*run, machine(700e6), Constraints(), can_narrow=False)
 
 
 def test_a_refusal_names_more_machines_and_fewer_targets(run) -> None:
     with pytest.raises(ConfigError, match=r"more machines \(--nodes 2\) or fewer --lora.targets"):
-        fitted(*run, machine(1e6), Fixed(), is_open=True)
+        fit_to_memory(*run, machine(1e6), Constraints(), can_narrow=True)
 
 
 def test_adapters_leave_the_experts_alone_only_if_they_would_not_fit(tmp_path) -> None:
@@ -63,21 +66,23 @@ def test_adapters_leave_the_experts_alone_only_if_they_would_not_fit(tmp_path) -
     config.save_pretrained(tmp_path)
     options = [f"--model.path={tmp_path}", f"--data.path={saved.chats(tmp_path / 'a.jsonl')}"]
     options += ["--lora.rank=32", "--lora.targets=all-linear", "--model.context=32", "--nproc=1"]
-    settings = resolved(read_arguments(options))
-    data = task_of(settings).load(settings)
-    fewer = attention_targets(bare(settings))
+    settings = complete_config(read_arguments(options))
+    data = task_of(settings).load_data(settings)
+    fewer = attention_targets(build_meta_model(settings))
     assert fewer == "q_proj,k_proj,v_proj,o_proj"
     for memory, targets in ((400e6, fewer), (4e9, "all-linear")):
-        found = fitted(settings, data, machine(memory), Fixed(), True, fewer)
+        found = fit_to_memory(settings, data, machine(memory), Constraints(), True, fewer)
         assert found.config.lora.targets == targets
 
 
 def test_the_arrangement_counts_the_kernel_and_the_allocator_of_a_site(run) -> None:
-    work = fitted(*run, machine(2e9), Fixed(), is_open=False).work
-    candidate = Search(work, machine(2e9), ()).closest()
+    work = fit_to_memory(*run, machine(2e9), Constraints(), can_narrow=False).work
+    candidate = Search(work, machine(2e9), ()).find_closest_fit()
 
     def total(**facts) -> int:
-        (need,) = Search(work, machine(2e9).having(**facts), ()).balancer.needs(candidate)
+        (need,) = Search(work, machine(2e9).replace_all(**facts), ()).balancer.rank_memory(
+            candidate
+        )
         return need.total
 
     assert total(math_attention=("bfloat16",)) == total()
@@ -88,4 +93,4 @@ def test_the_arrangement_counts_the_kernel_and_the_allocator_of_a_site(run) -> N
 @pytest.mark.parametrize(("precision", "is_mixed"), [("bf16", True), ("fp32", False)])
 def test_a_given_precision_decides_on_autocast(precision: str, is_mixed: bool) -> None:
     config = by_name.build({"train.precision": precision})
-    assert for_precision(machine(1e9), config).sites[0].is_mixed is is_mixed
+    assert set_autocast(machine(1e9), config).sites[0].is_mixed is is_mixed

@@ -10,10 +10,10 @@ from tests.models import saved
 from tests.train.pretrained.test_memory import CPU, settings
 from thinwire.models.attention_kernels import Heads, heads_of
 from thinwire.planning.arrange.balancing import Balancer
-from thinwire.planning.arrange.candidates import Candidate, Fixed, Layout
+from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import example_inputs, in_blocks, work_of
+from thinwire.planning.estimate.work import estimate_work, example_inputs, split_per_block
 from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
@@ -24,19 +24,19 @@ ROWS, TOKENS = 3, 32
 
 
 def test_all_held_micro_batches_and_the_largest_pass_are_counted() -> None:
-    need = memory.combined(500, 25, 8, STAGES, "cuda", offloads=False)
-    assert need == memory.Need(500, 100, 200, 3 * 1010 + 2 * 2020 + 700)
+    need = memory.sum_memory(500, 25, 8, STAGES, "cuda", offloads=False)
+    assert need == memory.MemoryNeed(500, 100, 200, 3 * 1010 + 2 * 2020 + 700)
 
 
 @pytest.mark.parametrize(("device_type", "held"), [("cuda", 0), ("cpu", 7000), ("mps", 7000)])
 def test_offloading_frees_only_a_device_with_its_own_memory(device_type: str, held: int) -> None:
-    need = memory.combined(500, 25, 8, STAGES, device_type, offloads=True)
+    need = memory.sum_memory(500, 25, 8, STAGES, device_type, offloads=True)
     assert need.activations == held + 3 * 10 + 2 * 20 + 700
 
 
 def test_fixed_segments_get_a_reserve_for_the_activations_alone() -> None:
-    plain = memory.combined(500, 25, 8, STAGES, "cuda", False)
-    fixed = memory.combined(500, 25, 8, STAGES, "cuda", False, has_fixed_segments=True)
+    plain = memory.sum_memory(500, 25, 8, STAGES, "cuda", False)
+    fixed = memory.sum_memory(500, 25, 8, STAGES, "cuda", False, has_fixed_segments=True)
     assert fixed.total == plain.total + round(0.3 * plain.activations)
 
 
@@ -55,33 +55,35 @@ def test_the_heads_are_read_from_any_configuration(kind: str, heads: Heads | Non
 
 
 def test_the_update_on_a_gpu_needs_a_copy_of_the_parameters() -> None:
-    assert memory.combined(0, 10**6, 8, STAGES, "cuda", False).activations == 4 * 10**6
+    assert memory.sum_memory(0, 10**6, 8, STAGES, "cuda", False).activations == 4 * 10**6
 
 
 @pytest.mark.parametrize(("schedule", "held"), [("GPipe", [8] * 4), ("1F1B", [4, 3, 2, 1])])
 def test_a_stage_holds_the_micro_batches_of_its_schedule(schedule: str, held: list[int]) -> None:
-    assert [memory.held_at_once(schedule, None, stage, 4, 4, 8) for stage in range(4)] == held
+    assert [memory.max_in_flight(schedule, None, stage, 4, 4, 8) for stage in range(4)] == held
 
 
 @pytest.mark.parametrize(("tokens", "kept"), [(None, ()), (64, ()), (64, (16, 40))])
 def test_the_planner_and_the_run_count_the_same_memory(tokens, kept, tmp_path) -> None:
     layout = Layout((0, 1))
-    candidate = Candidate(layout, "1F1B", 4, (8,), (1, 2), bool(kept), tokens=tokens, kept=kept)
+    candidate = Candidate(
+        layout, "1F1B", 4, (8,), (1, 2), bool(kept), tokens=tokens, thresholds=kept
+    )
     words = [f"--{name}={value}" for name, value in candidate.settings.items()]
     words += [f"--data.path={saved.chats(tmp_path / 'chats.jsonl')}", "--train.batch=8"]
     words += ["--forward=raw", "--backward=raw"]
     config = settings(saved.save(tmp_path / "base", num_hidden_layers=2), *words)
-    data = task_of(config).load(config)
-    work, _ = work_of(in_blocks(config), data)
+    data = task_of(config).load_data(config)
+    work, _ = estimate_work(split_per_block(config), data)
     sites = Sites([Site("first"), Site("second")], [[0.0, 0.0]] * 2)
-    model = task_of(config).model(config, data)
-    of_run = [memory.need_of(config, model, rank, CPU, work.extent) for rank in range(2)]
-    assert Balancer(work, sites, Fixed()).needs(candidate) == of_run
+    model = task_of(config).build_model(config, data)
+    of_run = [memory.estimate_need(config, model, rank, CPU, work.extent) for rank in range(2)]
+    assert Balancer(work, sites, Constraints()).rank_memory(candidate) == of_run
 
 
 def kept_by_autograd(model: Pretrained) -> int:
     """Return the bytes, apart from weights, that the first stage saves for its backward pass."""
-    (stage,) = model.stages([0])
+    (stage,) = model.build_stages([0])
     storages = {}
 
     def note(tensor: torch.Tensor) -> torch.Tensor:
@@ -102,14 +104,14 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> Pretrained:
 
 
 def test_the_activations_of_a_dense_model_are_those_that_autograd_keeps(llama) -> None:
-    estimate = llama.activations(0, Load(ROWS, TOKENS))
+    estimate = llama.estimate_activations(0, Load(ROWS, TOKENS))
     assert estimate.held == pytest.approx(kept_by_autograd(llama), rel=0.05)
 
 
 def test_activation_checkpointing_holds_only_the_input_of_each_block(llama) -> None:
-    (stage,) = llama.stages([0])
+    (stage,) = llama.build_stages([0])
     blocks = sum(name.endswith("q_proj.weight") for name, _ in stage.named_parameters())
-    estimate = llama.activations(0, Load(ROWS, TOKENS, recomputes=True))
+    estimate = llama.estimate_activations(0, Load(ROWS, TOKENS, recomputes=True))
     assert estimate.boundary == 4 * ROWS * TOKENS * 64
     assert estimate.held == blocks * estimate.boundary
-    assert estimate.passing > llama.activations(0, Load(ROWS, TOKENS)).held / blocks
+    assert estimate.transient > llama.estimate_activations(0, Load(ROWS, TOKENS)).held / blocks

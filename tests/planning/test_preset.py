@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.models import saved
-from thinwire.planning.resolve.preset import _of_steps, preset
+from thinwire.planning.resolve.preset import _set_step_defaults, choose_preset
 
 
 @pytest.fixture(scope="module")
@@ -19,13 +19,13 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def defaults(model: str, data: str | Path, given: dict[str, Any] | None = None) -> dict[str, Any]:
     paths = {"model.path": model, "data.path": str(data), "out": "run", "device": "cpu"}
-    return preset(paths | (given or {}), is_arranged=True)[0]
+    return choose_preset(paths | (given or {}), is_arranged=True)[0]
 
 
 def of_steps(samples: int, given: dict[str, Any]) -> dict[str, Any]:
     """Return the defaults that follow from the number of samples, without writing so many."""
     values: dict[str, Any] = {}
-    _of_steps(samples, given, values)
+    _set_step_defaults(samples, given, values)
     return values
 
 

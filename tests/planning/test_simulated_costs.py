@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from thinwire.planning import measure
-from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed
+from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import BlockWork, CodingTimes, MachineCosts, Timing, Work
@@ -34,15 +34,15 @@ PIPELINE_S = 4 * (3 + 9 * 30) + 2 * 5
 def known_coding_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the measurement of codecs, whose times differ from run to run."""
     cost = measure.CodingCost(Edge(Message(CHANGE, 0.5, 0.25), Message(CHANGE, 2, 1)), overhead=7)
-    monkeypatch.setattr("thinwire.planning.estimate.work.coding", lambda *_: cost)
+    monkeypatch.setattr("thinwire.planning.estimate.work.measure_coding", lambda *_: cost)
 
 
 def replicas(every: int | None = None) -> Candidate:
     """Three replicas, of which one receives 1 Mbit/s. The farthest two are 3 seconds apart."""
     machines = [Site("a", 4e6, 8e6), Site("b", 2e6, 1e6), Site("c", 5e6, 5e6)]
-    sites = Sites(machines, [[0, 1, 3], [1, 0, 2], [3, 2, 0]]).having(times=TIMES)
-    fixed = Fixed(microbatches=1, replicas=3, every=every)
-    ways = Search(WORK, sites, [OFF], "raw", fixed).ways()
+    sites = Sites(machines, [[0, 1, 3], [1, 0, 2], [3, 2, 0]]).replace_all(times=TIMES)
+    fixed = Constraints(microbatches=1, replicas=3, every=every)
+    ways = Search(WORK, sites, [OFF], "raw", fixed).find_candidates()
     (found,) = (way for way in ways if way.every == (every or 1))
     return found
 
@@ -50,9 +50,9 @@ def replicas(every: int | None = None) -> Candidate:
 def pipeline(plan: tuple[str, str], work: Work = WORK) -> Candidate:
     """Two stages. Activations travel at 8,000 bit/s, and gradients at 2,000 bit/s."""
     machines = [Site("first", up=8000), Site("last", up=2000)]
-    sites = Sites(machines, [[0, 0], [0, 0]]).having(times=TIMES)
-    fixed = Fixed(microbatches=1, schedule="GPipe", replicas=1, starter=True)
-    ways = Search(work, sites, [plan], fixed=fixed).ways()
+    sites = Sites(machines, [[0, 0], [0, 0]]).replace_all(times=TIMES)
+    fixed = Constraints(microbatches=1, schedule="GPipe", replicas=1, starter=True)
+    ways = Search(work, sites, [plan], fixed=fixed).find_candidates()
     (found,) = (way for way in ways if way.cuts)
     return found
 
@@ -103,24 +103,24 @@ def test_a_run_takes_longer_by_the_larger_messages_of_its_first_epoch() -> None:
 
 def test_coding_costs_grow_with_the_rows_and_leave_out_the_padding() -> None:
     costs = MachineCosts(replace(WORK, extent=Extent(valid=0.75)))
-    edge = costs.edge(DELTA, cut=2, rows=4, first=False)
+    edge = costs.build_edge(DELTA, cut=2, rows=4, first=False)
     assert edge == Edge(Message(3 * CHANGE, 1.5, 0.75), Message(3 * CHANGE, 6, 3))
 
 
 def test_each_end_of_an_edge_codes_at_the_speed_of_its_own_machine() -> None:
     costs = MachineCosts(WORK)
-    costs.of_sites[DELTA] = [CodingTimes(1, 2, 3, 4, 5), CodingTimes(10, 20, 30, 40, 50)]
-    edge = costs.edge(DELTA, cut=2, rows=1, first=False, ends=(1, 0))
+    costs.site_times[DELTA] = [CodingTimes(1, 2, 3, 4, 5), CodingTimes(10, 20, 30, 40, 50)]
+    edge = costs.build_edge(DELTA, cut=2, rows=1, first=False, ends=(1, 0))
     assert edge == Edge(Message(CHANGE, 10, 2), Message(CHANGE, 3, 40))
 
 
 def test_a_machine_with_slow_codecs_slows_only_the_pipelines_that_it_is_part_of() -> None:
-    sites = Sites([Site("a"), Site("slow"), Site("c")], [[0] * 3] * 3).having(times=TIMES)
+    sites = Sites([Site("a"), Site("slow"), Site("c")], [[0] * 3] * 3).replace_all(times=TIMES)
     costs = MachineCosts(WORK)
     fast = CodingTimes(0, 0, 0, 0, 0)
-    costs.of_sites[DELTA] = [fast, CodingTimes(1, 2, 3, 4, 5), fast]
-    fixed = Fixed(microbatches=1, schedule="GPipe", replicas=1, starter=True)
-    ways = Search(WORK, sites, [DELTA], fixed=fixed, costs=costs).ways()
+    costs.site_times[DELTA] = [fast, CodingTimes(1, 2, 3, 4, 5), fast]
+    fixed = Constraints(microbatches=1, schedule="GPipe", replicas=1, starter=True)
+    ways = Search(WORK, sites, [DELTA], fixed=fixed, costs=costs).find_candidates()
     (of_two,) = (way for way in ways if len(way.layout.order) == 2)
     assert of_two.layout.order == (0, 2)
     assert of_two.step == pytest.approx(PIPELINE_S)
@@ -128,13 +128,13 @@ def test_a_machine_with_slow_codecs_slows_only_the_pipelines_that_it_is_part_of(
 
 def test_a_cut_sends_the_output_of_the_block_before_it() -> None:
     work = replace(WORK, blocks=[BLOCK, BLOCK._replace(shape=(5, 7)), BLOCK])
-    edge = MachineCosts(work).edge(OFF, cut=2, rows=3, first=False)
+    edge = MachineCosts(work).build_edge(OFF, cut=2, rows=3, first=False)
     assert edge.forward.nbytes == 3 * 5 * 7 * 4
 
 
 def test_no_compressed_gradient_is_sent_to_frozen_blocks() -> None:
     work = replace(WORK, blocks=[BLOCK._replace(has_gradients=False), BLOCK])
-    assert MachineCosts(work).edge(DELTA, cut=1, rows=3, first=False).backward == Message(0)
+    assert MachineCosts(work).build_edge(DELTA, cut=1, rows=3, first=False).backward == Message(0)
 
 
 def test_a_tied_matrix_counts_once_among_the_parameters() -> None:
@@ -142,10 +142,10 @@ def test_a_tied_matrix_counts_once_among_the_parameters() -> None:
 
 
 def test_a_host_has_the_bandwidth_of_its_fastest_connection_in_each_direction() -> None:
-    network = Network.of_links(3, [(0, 1, Route(0.1, 10, 70)), (1, 2, Route(0.2, 30, 50))])
+    network = Network.from_links(3, [(0, 1, Route(0.1, 10, 70)), (1, 2, Route(0.2, 30, 50))])
     assert network.hosts == [Host(up=10, down=70), Host(up=70, down=50), Host(up=50, down=30)]
 
 
 def test_a_direction_counts_as_slowed_by_the_other_only_below_70_percent() -> None:
-    route = Route(0.1, there=100, back=200, there_busy=71, back_busy=139)
-    assert Network.of_links(2, [(0, 1, route)]).busy == {(1, 0): 139}
+    route = Route(0.1, out=100, back=200, out_busy=71, back_busy=139)
+    assert Network.from_links(2, [(0, 1, route)]).busy == {(1, 0): 139}

@@ -13,7 +13,7 @@ from tests.planning.test_simulated_costs import DELTA, WORK
 from thinwire.network import TransportError
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
-from thinwire.planning.arrange.candidates import OFF, Fixed
+from thinwire.planning.arrange.candidates import OFF, Constraints
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import CodingTimes
 from thinwire.planning.measure import link, survey
@@ -27,7 +27,7 @@ SITES = Sites([Site("a"), Site("b"), Site("b", index=1)], [[0.0] * 3] * 3)
 
 def routes_of(ends):
     with ThreadPoolExecutor() as threads:
-        return [*threads.map(link.settled_route, ends, (1, 0))]
+        return [*threads.map(link.measure_route, ends, (1, 0))]
 
 
 @pytest.mark.long
@@ -67,7 +67,7 @@ def test_a_stall_at_the_start_does_not_lower_the_measured_bandwidth():
     ],
 )
 def test_a_line_is_full_once_two_streams_gain_nothing_from_more_connections(trials, is_full):
-    assert link._is_full(trials) == is_full
+    assert link._is_saturated(trials) == is_full
 
 
 @pytest.mark.parametrize("answer", [b"[NaN]", b"[-1.0]", b"[]", b'["1"]', b"{}", b"\xff"])
@@ -75,7 +75,7 @@ def test_invalid_numbers_from_the_other_end_are_refused(answer):
     own, other = endpoints.memory()
     other.send(0, 0, [answer])
     with pytest.raises(TransportError, match="1 has sent"):
-        link._End([own], 1).swap(1.0)
+        link._LinkEnd([own], 1).swap_numbers(1.0)
 
 
 def timed_codecs(rank, world_size):
@@ -83,10 +83,10 @@ def timed_codecs(rank, world_size):
     slower = 40.0 if rank else 1.0
     edge = Edge(Message(100, slower, 2 * slower), Message(100, 3 * slower, 4 * slower))
     cost = measure.CodingCost(edge, 5 * slower)
-    with mock.patch("thinwire.planning.estimate.work.coding", return_value=cost):
-        return survey.coding_costs(
-            WORK, SITES, [] if rank else [OFF, DELTA], Fixed(), None
-        ).of_sites
+    with mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost):
+        return survey.measure_codecs(
+            WORK, SITES, [] if rank else [OFF, DELTA], Constraints(), None
+        ).site_times
 
 
 def test_each_device_has_the_times_of_its_machine_for_the_plans_of_the_first_rank(pool):
@@ -96,7 +96,9 @@ def test_each_device_has_the_times_of_its_machine_for_the_plans_of_the_first_ran
 
 def really_timed_codecs(rank, world_size):
     with own_group() as group:
-        return survey.coding_costs(WORK, SITES, [] if rank else [DELTA], Fixed(), group).of_sites
+        return survey.measure_codecs(
+            WORK, SITES, [] if rank else [DELTA], Constraints(), group
+        ).site_times
 
 
 @pytest.mark.long
@@ -108,8 +110,8 @@ def test_a_rank_other_than_the_first_can_time_real_codecs(pool):
 
 def test_a_single_machine_times_no_codec_in_advance():
     alone = Sites([Site("a"), Site("a", index=1)], [[0.0] * 2] * 2)
-    with mock.patch("thinwire.planning.estimate.work.coding") as coding:
-        survey.coding_costs(WORK, alone, [DELTA], Fixed(), None)
+    with mock.patch("thinwire.planning.estimate.work.measure_coding") as coding:
+        survey.measure_codecs(WORK, alone, [DELTA], Constraints(), None)
     coding.assert_not_called()
 
 
@@ -129,7 +131,7 @@ def test_invalid_plans_and_times_of_another_rank_are_refused(plans, times):
     cost = measure.CodingCost(Edge(Message(1), Message(1)), 0.0)
     with (
         mock.patch.object(survey.ranks, "gather_json", side_effect=gathered),
-        mock.patch("thinwire.planning.estimate.work.coding", return_value=cost),
+        mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost),
         pytest.raises(LinkError, match="has sent invalid"),
     ):
-        survey.coding_costs(WORK, SITES, [DELTA], Fixed(), None)
+        survey.measure_codecs(WORK, SITES, [DELTA], Constraints(), None)

@@ -40,7 +40,7 @@ def step(link, visit, x, gradient, is_complete=True):
     link.begin(visit)
     data = on_the_wire(link.sender.encode(x, 0, visit))
     y = link.receiver.decode(off_the_wire(data), 0, visit)
-    link.sender._note_gradient(0, gradient)
+    link.sender.observe_gradient(0, gradient)
     if is_complete:
         link.sender.end_step()
         link.receiver.end_step()

@@ -196,7 +196,7 @@ def test_the_studies_that_come_with_it_can_be_read(
     assert bool(grid.not_run) == (name in ("resnet18", "gpt2"))
     for plan in grid.plans:
         config = by_name.build({**grid.case(plan, 0, None).settings, "data.path": "there"})
-        assert consistency.resolved(config).pipeline.stages == 4
+        assert consistency.complete_config(config).pipeline.stages == 4
 
 
 @pytest.mark.parametrize(

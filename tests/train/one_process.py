@@ -8,12 +8,12 @@ import torch
 from rich.console import Console
 
 from tests.distributed import runs
-from thinwire.cli.eval import read_eval
+from thinwire.cli.eval import parse_eval_args
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import run_folder
-from thinwire.train.jobs.evaluate import score
+from thinwire.train.jobs.evaluate import evaluate_run
 from thinwire.train.place import RankPlace
 
 ONLY_RANK = RankPlace(0, 1, torch.device("cpu"))
@@ -38,14 +38,16 @@ def summary_of(folder):
     return json.loads((folder / "summary.json").read_text())
 
 
-def evaluate(folder, *options, read=read_eval):
+def evaluate(folder, *options, read=parse_eval_args):
     """Return the JSON values and the text of ``thinwire eval``."""
     config, _, request = read([str(folder), *options])
-    config = consistency.resolved(config, 1)
-    data, shown = task_of(config).load(config), io.StringIO()
+    config = consistency.complete_config(config, 1)
+    data, shown = task_of(config).load_data(config), io.StringIO()
     with process_group():
-        stored = run_folder.visit(config, folder, 0, 0)
-        document = score(config, data, ONLY_RANK, stored, request, Console(file=shown, width=200))
+        stored = run_folder.open_read_only(config, folder, 0, 0)
+        document = evaluate_run(
+            config, data, ONLY_RANK, stored, request, Console(file=shown, width=200)
+        )
     return document, shown.getvalue()
 
 

@@ -9,12 +9,12 @@ import torch
 from tests.models import saved
 from tests.train.one_process import IN_MEMORY, ONLY_RANK, RAW, evaluate, summary_of, train
 from tests.train.pretrained.test_generation_settings import model_in
-from thinwire.cli.generate import read_generate
+from thinwire.cli.generate import parse_generate_args
 from thinwire.config.config import ConfigError
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import consistency
 from thinwire.train.checkpoint import run_folder
-from thinwire.train.jobs.generate import generate
+from thinwire.train.jobs.generate import run_generation
 
 QUESTIONS = ["red green", "blue", "old new", "warm", "one"]
 LIMIT = 64  # positions of the model
@@ -104,10 +104,12 @@ def test_a_run_shows_the_answers_before_and_after_training(run, answers):
 
 
 def generated(run, *words):
-    config, folder, request = read_generate([str(run), *words, "--nproc=1"])
-    config = consistency.resolved(config, 1)
+    config, folder, request = parse_generate_args([str(run), *words, "--nproc=1"])
+    config = consistency.complete_config(config, 1)
     with process_group():
-        return generate(config, ONLY_RANK, run_folder.visit(config, folder, 0, 0), request)
+        return run_generation(
+            config, ONLY_RANK, run_folder.open_read_only(config, folder, 0, 0), request
+        )
 
 
 def test_a_text_is_printed_once_with_its_continuation(run, model, capsys):

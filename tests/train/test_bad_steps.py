@@ -18,12 +18,12 @@ from tests.train import one_process
 from thinwire.cli.train import read_arguments
 from thinwire.data import large
 from thinwire.planning import precision
-from thinwire.planning.resolve.consistency import resolved
-from thinwire.tasks.origins import _origins
+from thinwire.planning.resolve.consistency import complete_config
+from thinwire.tasks.origins import describe_origins
 from thinwire.tasks.registry import task_of
-from thinwire.train.bad_steps import _NotFinite
+from thinwire.train.bad_steps import NotFinite
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.report.overview import results
+from thinwire.train.report.overview import format_results
 
 POISON = "!"
 LINE = 7  # of the text that has it
@@ -91,7 +91,7 @@ def optimizer_steps(folder):
     ids=["one stage", "default links", "references", "shared mask", "predictions"],
 )
 def test_a_bad_step_is_skipped_and_names_its_line(tmp_path, monkeypatch, more):
-    monkeypatch.setattr(precision, "_FIRST", 4.0)
+    monkeypatch.setattr(precision, "_INITIAL_SCALE", 4.0)
     outcome = one_process.train(tmp_path / "run", [*poisoned(tmp_path), *IN_MEMORY, *more])
     assert outcome.how == "complete"
     assert_skips_the_poison(tmp_path / "run", outcome.shown)
@@ -146,7 +146,7 @@ def test_a_bad_step_leaves_weights_and_running_statistics_as_they_were(tmp_path)
 
 
 def test_lowering_the_loss_scale_is_no_bad_step(tmp_path, monkeypatch):
-    monkeypatch.setattr(precision, "_FIRST", 2.0**28)
+    monkeypatch.setattr(precision, "_INITIAL_SCALE", 2.0**28)
     words = [*one_process.tiny_gpt(tmp_path), "--train.precision=fp16", "--steps=16"]
     one_process.train(tmp_path / "run", words)
     norms = [r["grad_norm"] for r in read_metrics(tmp_path / "run") if "grad_norm" in r]
@@ -163,13 +163,13 @@ def test_a_validation_loss_that_is_not_finite_is_null_and_never_the_best(tmp_pat
     assert summary["val_loss"] is summary["val_loss_codec"] is None
     assert "best_step" not in summary
     assert summary["steps"] == 6
-    assert results(summary) == ["validation loss is not finite for some of its samples"]
+    assert format_results(summary) == ["validation loss is not finite for some of its samples"]
 
 
 @pytest.mark.long
 def test_a_short_run_of_only_bad_steps_fails_without_blaming_the_learning_rate(tmp_path):
     words = [*poisoned(tmp_path, lines=range(13)), *IN_MEMORY, "--steps=2"]
-    with pytest.raises(_NotFinite, match=r"nothing was learned.*a\.jsonl lines") as caught:
+    with pytest.raises(NotFinite, match=r"nothing was learned.*a\.jsonl lines") as caught:
         one_process.train(tmp_path / "run", words)
     assert not caught.value.options
 
@@ -187,7 +187,7 @@ def test_a_short_run_of_only_bad_steps_fails_without_blaming_the_learning_rate(t
 )
 def test_the_remedy_for_a_run_that_has_diverged_works(tmp_path, more):
     words = [*one_process.tiny_gpt(tmp_path), "--train.lr=1e30", "--checkpoint.every=1", *more]
-    with pytest.raises(_NotFinite) as caught:
+    with pytest.raises(NotFinite) as caught:
         one_process.train(tmp_path / "run", words)
     outcome = one_process.train(tmp_path / "run", list(caught.value.options), resumed=True)
     assert "starts from scratch" in outcome.shown
@@ -196,7 +196,7 @@ def test_the_remedy_for_a_run_that_has_diverged_works(tmp_path, more):
 
 def test_an_optimizer_that_cannot_skip_ends_the_run_at_its_first_bad_step(tmp_path):
     words = [*one_process.tiny_gpt(tmp_path), "--train.optimizer=halp"]
-    with spoiled(torch.nn.Linear), pytest.raises(_NotFinite, match="can't skip a step"):
+    with spoiled(torch.nn.Linear), pytest.raises(NotFinite, match="can't skip a step"):
         one_process.train(tmp_path / "run", words)
 
 
@@ -207,7 +207,7 @@ def test_a_run_that_diverges_later_goes_on_from_its_last_sound_checkpoint(tmp_pa
     one_process.train(folder, words, stop_at=4)
     # Its losses are huge but finite at first, and its checkpoints would displace the sound one.
     one_process.train(folder, ["--train.lr=30"], resumed=True, stop_at=3)
-    with pytest.raises(_NotFinite) as caught:
+    with pytest.raises(NotFinite) as caught:
         one_process.train(folder, ["--train.lr=1e30"], resumed=True)
     outcome = one_process.train(folder, list(caught.value.options), resumed=True)
     assert caught.value.step == 4
@@ -275,11 +275,13 @@ def test_a_sample_is_traced_to_the_lines_of_its_texts(tmp_path, monkeypatch, is_
     path = write_texts(tmp_path / "a.jsonl", texts)
     path.write_text(f"\n{path.read_text()}")  # An empty line counts, as it does in an editor.
     words = [f"--model.path={saved.save(tmp_path / 'model')}", f"--data.path={path}", *more]
-    config = resolved(read_arguments([*words, "--model.context=10", "--data.validation=0"]))
-    data = task_of(config).load(config)
-    samples = task_of(config).split(config, data).training
-    inputs = samples.batch(torch.arange(len(samples))).inputs
+    config = complete_config(read_arguments([*words, "--model.context=10", "--data.validation=0"]))
+    data = task_of(config).load_data(config)
+    samples = task_of(config).build_splits(config, data).training
+    inputs = samples.get_batch(torch.arange(len(samples))).inputs
     number = int((inputs == saved.tokenizer().vocab[POISON]).nonzero()[0, 0])
-    name, *lines = re.split(r" lines? |-", _origins(data, samples, [number]).rpartition("/")[2])
+    name, *lines = re.split(
+        r" lines? |-", describe_origins(data, samples, [number]).rpartition("/")[2]
+    )
     assert name == "a.jsonl"
     assert 121 <= int(lines[0]) <= 122 <= int(lines[-1]) <= 123

@@ -21,12 +21,12 @@ def test_each_epoch_visits_each_sample_once_in_an_order_of_its_own() -> None:
 @given(count=st.integers(4, 100), batch=st.integers(4, 20), least=st.integers(1, 4))
 def test_only_a_rest_that_is_too_small_is_left_out(count: int, batch: int, least: int) -> None:
     course = batches.BatchSampler(count, batch, least)
-    steps = course.steps()
+    steps = course.iter_steps()
     sizes = [len(next(steps)[1][0]) for _ in range(course.steps_per_epoch)]
     assert next(steps)[0] == 1  # the next one is of the second epoch
     assert min(sizes) >= least
     assert count - sum(sizes) == (count % batch if count % batch < least else 0)
-    assert course.left_out == count - sum(sizes)
+    assert course.num_dropped == count - sum(sizes)
 
 
 @given(count=st.integers(8, 100), batch=st.integers(4, 20), least=st.integers(1, 4))
@@ -47,7 +47,7 @@ def epochs_of(
     course: batches.BatchSampler, epochs: int, done: int = 0
 ) -> list[list[list[list[int]]]]:
     """The samples of some epochs by step and replica."""
-    steps = course.steps(done)
+    steps = course.iter_steps(done)
     return [
         [[part.tolist() for part in next(steps)[1]] for _ in range(course.steps_per_epoch)]
         for _ in range(epochs)
@@ -71,7 +71,7 @@ def test_replicas_share_an_epoch_and_keep_their_samples(
     for steps in epochs_of(course, 2):
         assert all(len(parts) == replicas and 1 <= len(p) <= part for parts in steps for p in parts)
         seen = [n for parts in steps for p in parts for n in p]
-        assert len(seen) == len(set(seen)) == count - course.left_out
+        assert len(seen) == len(set(seen)) == count - course.num_dropped
         owned.append([{n for parts in steps for n in parts[r]} for r in range(replicas)])
     others = [(a, b) for a in range(replicas) for b in range(replicas) if a != b]
     if shards or fixed:  # at most one sample of each is left out, another one each time
@@ -82,7 +82,7 @@ def test_replicas_share_an_epoch_and_keep_their_samples(
 
 @given(count=st.integers(1, 50), batch=st.integers(4, 20), parts=st.integers(1, 4))
 def test_evaluation_counts_each_token_once(count: int, batch: int, parts: int) -> None:
-    samples = data.Samples(bytes(8 * count + 1), 8)
-    found = list(batches.evaluation_batches(samples, batch, parts))
+    samples = data.ChunkSamples(bytes(8 * count + 1), 8)
+    found = list(batches.iter_eval_batches(samples, batch, parts))
     assert sum(int((b.target != batches.IGNORED).sum()) for b in found) == 8 * count
     assert min(len(b.inputs) for b in found) >= parts

@@ -10,11 +10,11 @@ import torch
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import Config
 from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.tasks import batches
 from thinwire.tasks.gpt import text as data
 from thinwire.tasks.gpt.model import Gpt
-from thinwire.tasks.gpt.text import Samples
+from thinwire.tasks.gpt.text import ChunkSamples
 from thinwire.train.report import overview
 
 TEXT = data.Text(bytes(128 * 16 * 4), bytes(1024), "0" * 64, "a text")  # 4 steps an epoch
@@ -23,7 +23,7 @@ HALF = "--train.frozen=2"
 
 
 def config(*words: str) -> Config:
-    return consistency.resolved(read_arguments(words))
+    return consistency.complete_config(read_arguments(words))
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def config(*words: str) -> Config:
 )
 def test_the_default_scheme_is_told_with_the_reason(words: tuple[str, ...], line: str) -> None:
     told: list[str] = []
-    made = planned(config(*words), TEXT, told.append)
+    made = choose_defaults(config(*words), TEXT, told.append)
     assert told == [line]
     assert line.startswith(f"forward {made.plan.forward}, ")
 
@@ -68,27 +68,29 @@ def test_the_default_scheme_is_told_with_the_reason(words: tuple[str, ...], line
 def test_nothing_is_told_of_a_scheme_that_was_given() -> None:
     told: list[str] = []
     given = config("--forward=int4")
-    assert planned(given, TEXT, told.append).draft() == given
+    assert choose_defaults(given, TEXT, told.append).draft() == given
     assert not told
 
 
 def opening(*words: str, steps: int = 8) -> str:
     made = config(*words)
-    samples = batches.Split(Samples(bytes(128 * 64 + 1), 128), Samples(bytes(128 * 8 + 1), 128))
-    return "\n".join(overview.opening(made, TEXT, samples, Gpt(made), steps))
+    samples = batches.Splits(
+        ChunkSamples(bytes(128 * 64 + 1), 128), ChunkSamples(bytes(128 * 8 + 1), 128)
+    )
+    return "\n".join(overview.format_overview(made, TEXT, samples, Gpt(made), steps))
 
 
 def test_few_steps_are_warned_of_unless_they_were_asked_for() -> None:
-    samples = batches.Split(Samples(bytes(128 * 13 + 1), 128), Samples(bytes(129), 128))
+    samples = batches.Splits(ChunkSamples(bytes(128 * 13 + 1), 128), ChunkSamples(bytes(129), 128))
     made = config()
-    line = overview.few_steps(made, samples, 3)
+    line = overview.few_steps_warning(made, samples, 3)
     assert "only 3 optimizer steps, from 13 samples in batches of 16 for 3 epochs" in line
     assert line.endswith("; lower --train.batch or raise --train.epochs")
-    assert overview.few_steps(made, samples, 20) is None
-    assert overview.few_steps(config("--steps=3"), samples, 3) is None
-    assert overview.few_steps(config("--quick"), samples, 3) is None
+    assert overview.few_steps_warning(made, samples, 20) is None
+    assert overview.few_steps_warning(config("--steps=3"), samples, 3) is None
+    assert overview.few_steps_warning(config("--quick"), samples, 3) is None
     causal = dataclasses.replace(made, model=dataclasses.replace(made.model, kind="causal-lm"))
-    line = overview.few_steps(causal, samples, 3)
+    line = overview.few_steps_warning(causal, samples, 3)
     assert all(part in line for part in ("13 packed", "--data.pack false", "thinwire finetune"))
 
 
@@ -108,7 +110,7 @@ def test_one_of_a_kind_is_not_told_as_several() -> None:
 
 
 def test_throughput_counts_tokens_without_a_loss_but_no_padding() -> None:
-    samples = Samples(torch.ones(11), 8, counts=torch.arange(11) > 7)
+    samples = ChunkSamples(torch.ones(11), 8, loss_mask=torch.arange(11) > 7)
     both = torch.arange(2)
-    assert (samples.targets(both), samples.input_tokens(both)) == (3, 10)
-    assert batches.Samples.input_tokens(samples, both) == 10
+    assert (samples.count_targets(both), samples.count_tokens(both)) == (3, 10)
+    assert batches.Samples.count_tokens(samples, both) == 10

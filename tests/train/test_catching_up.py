@@ -8,13 +8,13 @@ import torch
 import thinwire as tw
 from tests.distributed.runs import entry_digest, text_in
 from tests.train.one_process import ONLY_RANK, on_ranks
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.registry import task_of
 from thinwire.train import elastic
-from thinwire.train.build import build
+from thinwire.train.build import build_run
 from thinwire.train.place import Roster
 
 
@@ -48,11 +48,15 @@ def replicas(tmp_path):
     transport, built = tw.MemoryTransport(2), []
 
     def build_both(*options):
-        config = resolve(read_train([*words, *options])[0], Launcher(nodes=2))
-        data = task_of(config).load(config)
+        config = resolve(parse_train_args([*words, *options])[0], Launcher(nodes=2))
+        data = task_of(config).load_data(config)
         for slot in range(2):
-            place = dataclasses.replace(ONLY_RANK, hub=Coordinator(slot, transport.endpoint(slot)))
-            built.append(build(planned(config, data), data, place, tmp_path / f"rank-{slot}"))
+            place = dataclasses.replace(
+                ONLY_RANK, coordinator=Coordinator(slot, transport.endpoint(slot))
+            )
+            built.append(
+                build_run(choose_defaults(config, data), data, place, tmp_path / f"rank-{slot}")
+            )
         return built
 
     with process_group():
@@ -69,12 +73,15 @@ def take_a_step(run):
 
 def join(old, new, step):
     """Return the step from which the ``new`` replica continues."""
-    work = [lambda: elastic.admit(old, step, is_last=False), lambda: elastic.enter(new, 0)]
+    work = [
+        lambda: elastic.admit_replicas(old, step, is_last=False),
+        lambda: elastic.join_replicas(new, 0),
+    ]
     return on_ranks(lambda rank: work[rank](), 2)[1]
 
 
 def digests(run):
-    return {name: entry_digest(entry) for name, entry in run.entries().items()}
+    return {name: entry_digest(entry) for name, entry in run.collect_state().items()}
 
 
 def test_a_new_replica_continues_with_the_step_weights_and_moments_of_the_old_one(replicas):
@@ -87,7 +94,7 @@ def test_a_new_replica_continues_with_the_step_weights_and_moments_of_the_old_on
 
 def test_a_new_replica_takes_the_loss_scale_of_the_old_one(replicas):
     old, new = replicas("--train.precision=fp16")
-    old.scale.fits(overflow=True)
+    old.scale.update(overflow=True)
     join(old, new, step=10)
     assert new.scale.value == 2**15
 
@@ -109,7 +116,7 @@ def test_with_local_steps_a_new_replica_begins_its_own_optimizer(replicas):
 )
 def test_replicas_are_admitted_only_when_no_exchange_is_under_way(options, steps, replicas):
     run, _ = replicas(*options)
-    run.place.hub.is_waiting = False
+    run.place.coordinator.is_waiting = False
     for step in range(1, 13):
-        elastic.admit(run, step, is_last=step == 12)
-    assert run.place.hub.asked == [*steps, "finish"]
+        elastic.admit_replicas(run, step, is_last=step == 12)
+    assert run.place.coordinator.asked == [*steps, "finish"]

@@ -31,11 +31,11 @@ BEST = "the model is that of step 4, the best in validation"
     ],
 )
 def test_the_last_note_reports_a_fact_of_the_summary(facts, part):
-    assert part in overview.notes(PLAIN | facts)[-1]
+    assert part in overview.format_final_notes(PLAIN | facts)[-1]
 
 
 def test_a_run_that_took_all_its_steps_has_not_stopped_early():
-    assert overview.notes(PLAIN | {"best_step": 4, "planned_steps": 10}) == [BEST]
+    assert overview.format_final_notes(PLAIN | {"best_step": 4, "planned_steps": 10}) == [BEST]
 
 
 @pytest.mark.parametrize(
@@ -48,14 +48,14 @@ def test_a_run_that_took_all_its_steps_has_not_stopped_early():
     ids=["better without", "hardly worse", "few tokens"],
 )
 def test_a_model_is_not_said_to_rely_on_its_codecs_without_evidence(facts):
-    assert overview.notes(PLAIN | facts) == []
+    assert overview.format_final_notes(PLAIN | facts) == []
 
 
 def zstd_note(codec_ms):
     """Sending 1500 instead of 2000 bytes takes 6 instead of 8 ms."""
     link = {"codec": "bf16:zstd", "values": 1000, "payload_bytes": 1500}
     bound = {"link_ms": 6.0, "codec_ms": codec_ms}
-    return overview.unpaid_zstd(PLAIN | {"links": [link], "bound": bound})
+    return overview.slow_zstd_note(PLAIN | {"links": [link], "bound": bound})
 
 
 def test_zstd_is_advised_against_only_if_it_takes_longer_than_it_saves():
@@ -65,7 +65,7 @@ def test_zstd_is_advised_against_only_if_it_takes_longer_than_it_saves():
 
 def test_a_loss_over_compressed_links_is_shown_only_where_it_differs():
     summary = {"val_loss": 1.0, "val_loss_codec": 1.5, "test_loss": 2.0, "test_loss_codec": 2.0}
-    assert overview.results(summary) == [
+    assert overview.format_results(summary) == [
         "validation loss 1.0000; over compressed links 1.5000",
         "test loss 2.0000",
     ]
@@ -74,7 +74,7 @@ def test_a_loss_over_compressed_links_is_shown_only_where_it_differs():
 def test_the_hit_rate_is_that_of_the_worst_link_with_a_cache():
     links = [{"hit_rate": rate} for rate in (0.75, None, 0.5)]
     summary = {"bits_per_value": {"forward": 4.25, "backward": None}, "links": links}
-    assert details.bits_sentence(summary).endswith(
+    assert details.describe_bits(summary).endswith(
         ": 4.25 bits a value forward; 50 % of visits hit the cache."
     )
 
@@ -84,9 +84,11 @@ def test_skipped_messages_are_counted_among_all_forward_messages():
         {"direction": "forward", "messages": 10, "rested": 30},
         {"direction": "backward", "messages": 7, "rested": 0},
     ]
-    assert details.skipped_sentence(links).startswith("Of 40 messages forward 30 were neither")
+    assert details.describe_skipped_messages(links).startswith(
+        "Of 40 messages forward 30 were neither"
+    )
 
 
 def test_shares_of_exchanges_are_listed_from_the_largest_without_negligible_ones():
     shares = {"int8": 0.25, "raw": 0.001, "int4": 0.749}
-    assert details.shares_text(shares) == "75 % in int4, 25 % in int8"
+    assert details.format_shares(shares) == "75 % in int4, 25 % in int8"

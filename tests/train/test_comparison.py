@@ -35,15 +35,15 @@ def test_the_comparison_gives_speed_ups_and_loss_differences() -> None:
         "fp32": summary(40, 15, 2.0, "raw"),
         "bf16": summary(20, 10, 2.0, "bf16"),
     }
-    found = compare.compared(runs)
+    found = compare.compare_summaries(runs)
     assert found["against_fp32"]["speedup_step"] == 4
     assert found["against_bf16"]["speedup_run"] == 2
     assert found["against_fp32"]["val_loss_difference"] == pytest.approx(0.001)
     assert found["against_fp32"]["traffic_ratio"] == 3
-    assert compare.sentence(runs) == (
+    assert compare.format_comparison(runs) == (
         "The same 648 steps: 5.0 s instead of 15.0 s uncompressed and 10.0 s in bf16; "
         "validation loss 2.0010 instead of 2.0000."
     )
     stream = io.StringIO()
-    Console(file=stream, width=80).print(compare.table(runs))
+    Console(file=stream, width=80).print(compare.build_table(runs))
     assert "3.00x" in stream.getvalue()

@@ -18,7 +18,7 @@ from thinwire.tasks.gpt import memory
 
 
 def test_no_arguments_give_the_documented_defaults() -> None:
-    resolved = consistency.resolved(read_arguments([]))
+    resolved = consistency.complete_config(read_arguments([]))
     assert (resolved.nproc, resolved.num_stages, resolved.pipeline.microbatches) == (2, 2, 8)
     assert (resolved.plan.forward, resolved.plan.backward) == ("default", "int8")
     assert (resolved.link.rate, resolved.link.transport) == ("100mbit", "gloo")
@@ -47,9 +47,9 @@ def test_skipping_frozen_stages_is_on_and_can_be_switched_off() -> None:
 
 
 def test_a_model_of_which_nothing_would_be_trained_is_refused() -> None:
-    assert consistency.resolved(read_arguments(["--train.frozen", "4"])).train.frozen == 4
+    assert consistency.complete_config(read_arguments(["--train.frozen", "4"])).train.frozen == 4
     with pytest.raises(ConfigError, match=r"train\.frozen is 5 but model\.layers 4: nothing would"):
-        consistency.resolved(read_arguments(["--train.frozen", "5"]))
+        consistency.complete_config(read_arguments(["--train.frozen", "5"]))
 
 
 RESNET = ["--model.kind=resnet8", "--data.path=images"]
@@ -57,7 +57,7 @@ RESNET = ["--model.kind=resnet8", "--data.path=images"]
 
 def test_defaults_are_those_of_the_model_and_the_optimizer() -> None:
     def trained(*words: str) -> tuple[object, ...]:
-        train = consistency.resolved(read_arguments(words)).train
+        train = consistency.complete_config(read_arguments(words)).train
         return train.optimizer, train.lr, train.weight_decay, train.batch, train.clip
 
     assert trained() == ("adamw", 1e-3, 0.1, 16, 1.0)
@@ -72,14 +72,16 @@ def test_defaults_are_those_of_the_model_and_the_optimizer() -> None:
 
 def test_a_file_of_an_earlier_version_gives_the_run_that_it_gave(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
-    lines = spelling.to_toml(consistency.resolved(Config())).splitlines()
+    lines = spelling.to_toml(consistency.complete_config(Config())).splitlines()
     file.write_text("\n".join(line for line in lines if "optimizer" not in line))
-    assert consistency.resolved(read_arguments([str(file)])) == consistency.resolved(Config())
+    assert consistency.complete_config(read_arguments([str(file)])) == consistency.complete_config(
+        Config()
+    )
 
 
 @pytest.mark.parametrize("words", [[], RESNET])
 def test_what_the_model_has_not_is_not_written(words: list[str], tmp_path: Path) -> None:
-    made = consistency.resolved(read_arguments(words))
+    made = consistency.complete_config(read_arguments(words))
     written = tomllib.loads(text := spelling.to_toml(made))
     assert ("layers" in written["model"]) == ("augment" not in written["data"]) == (not words)
     (tmp_path / "config.toml").write_text(text)
@@ -107,7 +109,7 @@ def test_none_unsets_an_optional_setting(tmp_path: Path) -> None:
 
 
 def test_what_is_written_is_read_back(tmp_path: Path) -> None:
-    given = consistency.resolved(
+    given = consistency.complete_config(
         dataclasses.replace(
             Config(),
             data=config.DataConfig(path='odd "name" \\ \x7f \u00e9 \U0001f600\n', validation=1e-05),
@@ -294,7 +296,7 @@ def test_settings_that_do_not_fit_are_refused_before_the_start(
     arguments: list[str], message: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:
-        consistency.resolved(read_arguments(arguments))
+        consistency.complete_config(read_arguments(arguments))
     assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -342,7 +344,7 @@ def test_several_machines_save_a_run_unless_told(words: str, every: int | None) 
 def test_processes_and_stages_follow_from_each_other(
     arguments: list[str], nproc: int, stages: int
 ) -> None:
-    resolved = consistency.resolved(read_arguments(arguments))
+    resolved = consistency.complete_config(read_arguments(arguments))
     assert (resolved.nproc, resolved.num_stages) == (nproc, stages)
 
 
@@ -372,21 +374,23 @@ def test_a_bare_link_has_no_emulated_latency() -> None:
 def test_a_run_folder_with_content_is_refused(tmp_path: Path) -> None:
     (tmp_path / "summary.json").write_text("{}")
     with pytest.raises(ConfigError, match="not empty"):
-        consistency.check_out(dataclasses.replace(Config(), out=str(tmp_path)))
+        consistency.check_out_folder(dataclasses.replace(Config(), out=str(tmp_path)))
     with pytest.raises(ConfigError, match="is a file"):
-        consistency.check_out(dataclasses.replace(Config(), out=str(tmp_path / "summary.json")))
-    consistency.check_out(dataclasses.replace(Config(), out=str(tmp_path / "new")))
+        consistency.check_out_folder(
+            dataclasses.replace(Config(), out=str(tmp_path / "summary.json"))
+        )
+    consistency.check_out_folder(dataclasses.replace(Config(), out=str(tmp_path / "new")))
 
 
 def test_a_run_folder_that_no_system_can_make_is_refused_in_a_line_of_bearable_length() -> None:
     with pytest.raises(ConfigError, match="too long") as caught:
-        consistency.check_out(dataclasses.replace(Config(), out="x" * 5000))
+        consistency.check_out_folder(dataclasses.replace(Config(), out="x" * 5000))
     assert len(str(caught.value)) < 700
 
 
 def test_the_default_model_fits_a_small_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "physical_memory", lambda: 10**9)
-    assert consistency.resolved(Config()).nproc == 2
+    assert consistency.complete_config(Config()).nproc == 2
 
 
 def test_a_plan_that_needs_what_the_data_do_not_have_is_refused() -> None:
@@ -427,14 +431,14 @@ def test_a_plan_that_needs_what_the_data_do_not_have_is_refused() -> None:
 )
 def test_replicas_that_do_not_fit_are_refused_in_one_line(words: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        consistency.resolved(read_arguments(words.split()))
+        consistency.complete_config(read_arguments(words.split()))
     assert message in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("spec", ["ef(int9)", "dgc:0.01", "nothing"])
 def test_gradients_that_cannot_be_averaged_are_refused(spec: str) -> None:
-    made = consistency.resolved(read_arguments(["--parallel.data=2", f"--gradients={spec}"]))
+    made = consistency.complete_config(read_arguments(["--parallel.data=2", f"--gradients={spec}"]))
     with pytest.raises(ConfigError, match="--gradients: "):
         resolve(made)
 
@@ -442,23 +446,31 @@ def test_gradients_that_cannot_be_averaged_are_refused(spec: str) -> None:
 def test_settings_of_local_steps_are_named_where_there_are_none() -> None:
     words = ["--parallel.data=2", "--parallel.outer-lr=1", "--parallel.outer-momentum=0"]
     unused = ["parallel.outer_lr", "parallel.outer_momentum"]
-    assert replication.unused_settings(read_arguments(words)) == unused
-    assert replication.unused_settings(read_arguments([*words, "--parallel.sync-every=4"])) == []
-    assert replication.unused_settings(read_arguments(["--parallel.overlap=2"])) == [
+    assert replication.unused_sync_settings(read_arguments(words)) == unused
+    assert (
+        replication.unused_sync_settings(read_arguments([*words, "--parallel.sync-every=4"])) == []
+    )
+    assert replication.unused_sync_settings(read_arguments(["--parallel.overlap=2"])) == [
         "parallel.overlap"
     ]
 
 
 def test_gossip_does_not_average_the_ends_of_a_tied_model_apart() -> None:
     words = ["--parallel.data=2", "--gradients=gossip(int8)", "--model.tied"]
-    spec_checks.check_plan(consistency.resolved(read_arguments(words)))  # both ends in a process
-    made = consistency.resolved(read_arguments([*words, "--pipeline.schedule=1F1B"]))
+    spec_checks.check_plan(
+        consistency.complete_config(read_arguments(words))
+    )  # both ends in a process
+    made = consistency.complete_config(read_arguments([*words, "--pipeline.schedule=1F1B"]))
     with pytest.raises(ConfigError, match=r"apart; leave out --model\.tied or --gradients"):
         resolve(made)
 
 
 def test_replicas_have_processes_of_their_own() -> None:
-    made = consistency.resolved(read_arguments(["--parallel.data=2", "--parallel.pipeline=3"]))
+    made = consistency.complete_config(
+        read_arguments(["--parallel.data=2", "--parallel.pipeline=3"])
+    )
     assert (made.nproc, made.num_stages, made.ranks, made.replica_batch) == (6, 3, 3, 8)
-    made = consistency.resolved(read_arguments(["--parallel.data=2", "--link.transport=memory"]))
+    made = consistency.complete_config(
+        read_arguments(["--parallel.data=2", "--link.transport=memory"])
+    )
     assert (made.nproc, made.num_stages, made.ranks) == (2, 2, 1)

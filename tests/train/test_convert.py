@@ -14,8 +14,8 @@ from thinwire.cli import main
 from thinwire.cli.train import read_arguments
 from thinwire.config import foreign
 from thinwire.config.config import ConfigError, TrainConfig
-from thinwire.planning.resolve.consistency import resolved
-from thinwire.train.loop import learning_rate
+from thinwire.planning.resolve.consistency import complete_config
+from thinwire.train.loop import compute_lr
 
 AXOLOTL = {"base_model": "a/model", "datasets": [{"path": "a/set", "type": "chat_template"}]}
 LORA = AXOLOTL | {"adapter": "lora"}
@@ -41,7 +41,7 @@ def with_data(**entry):
 def rates_of(values, steps):
     train = {name[6:]: value for name, value in values.items() if name.startswith("train.")}
     train.pop("router_loss", None)
-    return [learning_rate(step, steps, TrainConfig(**train)) for step in range(1, steps + 1)]
+    return [compute_lr(step, steps, TrainConfig(**train)) for step in range(1, steps + 1)]
 
 
 def rates_of_transformers(name, warmup, steps, options=None):
@@ -267,8 +267,8 @@ def test_the_notes_keep_changes_apart_and_show_no_secret(write, capsys):
 def test_the_printed_settings_are_the_files_and_pass_the_check(write, content, tmp_path, capsys):
     assert main(["convert", str(file := write(content))]) == 0
     (tmp_path / "run.toml").write_text(capsys.readouterr().out, encoding="utf-8")
-    config = resolved(read_arguments([str(tmp_path / "run.toml")]))
-    assert config == resolved(read_arguments([f"--config={file}"]))
+    config = complete_config(read_arguments([str(tmp_path / "run.toml")]))
+    assert config == complete_config(read_arguments([f"--config={file}"]))
 
 
 NAMES = st.sampled_from(

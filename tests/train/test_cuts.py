@@ -19,14 +19,18 @@ from thinwire.tasks.pretrained.model import Pretrained
 
 
 def resolved(*words: str) -> Config:
-    return consistency.resolved(read_arguments(["--model.layers=6", *words]))
+    return consistency.complete_config(read_arguments(["--model.layers=6", *words]))
 
 
 def test_a_cut_is_where_it_was_named_and_makes_as_many_stages_and_processes() -> None:
     config = resolved("--pipeline.cuts=1, 4")
     assert (config.nproc, config.num_stages) == (3, 3)
-    stops = cuts.stops(config, 6)
-    assert [cuts.span(stops, stage) for stage in range(3)] == [range(1), range(1, 4), range(4, 6)]
+    stops = cuts.stage_ends(config, 6)
+    assert [cuts.stage_blocks(stops, stage) for stage in range(3)] == [
+        range(1),
+        range(1, 4),
+        range(4, 6),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -62,7 +66,7 @@ def test_where_a_model_is_cut_changes_no_loss(pool: Pool, tmp_path: Path) -> Non
 def test_a_pretrained_model_is_cut_there_too(tmp_path: Path) -> None:
     model = saved.save(tmp_path / "model")
     config = read_arguments([f"--model.path={model}", "--pipeline.cuts=1", "--pipeline.stages=2"])
-    stages = Pretrained(config, 8, []).stages([0, 1])
+    stages = Pretrained(config, 8, []).build_stages([0, 1])
     x = tokens(2)
     with torch.no_grad():
         for stage in stages:

@@ -15,7 +15,7 @@ from thinwire.tasks.gpt import text as data
 
 
 def test_the_embedded_text_splits_by_topic_and_always_the_same_way() -> None:
-    one, two = data.load(DataConfig(), 128), data.load(DataConfig(), 128)
+    one, two = data.load_text(DataConfig(), 128), data.load_text(DataConfig(), 128)
     assert one == two
     # of every Python, and for ever: stored runs go on with it
     assert one.sha256 == "6bd3e74365a186f0895219b016ada33875bf14aff2c4394f822ef0a41c691c6e"
@@ -24,7 +24,7 @@ def test_the_embedded_text_splits_by_topic_and_always_the_same_way() -> None:
 
 
 def test_no_paragraph_of_the_validation_text_is_in_the_training_text() -> None:
-    text = data.load(DataConfig(), 128)
+    text = data.load_text(DataConfig(), 128)
     held = {p.strip() for p in text.validation.split(b"\n\n")}
     trained = {p.strip() for p in text.train.split(b"\n\n")}
     assert [p for p in held & trained if len(p) >= 80] == []
@@ -40,7 +40,7 @@ def test_line_ends_of_windows_split_texts_as_those_of_unix(count: int, tmp_path:
             text = f"Text {number}.\n\n{shared if number % 3 else ''}\n\nThe end of {number}.\n"
             (tmp_path / name / f"{number}.txt").write_bytes(text.replace("\n", end).encode())
         config = DataConfig(path=str(tmp_path / name), validation=0.3)
-        found = data.load(config, 16)
+        found = data.load_text(config, 16)
         parts.append([part.replace(b"\r\n", b"\n") for part in (found.train, found.validation)])
     assert parts[0] == parts[1]
 
@@ -52,17 +52,17 @@ ROWS = "text;stars\n" + "".join(
 
 def test_of_a_table_its_texts_are_trained_on(tmp_path: Path) -> None:
     (tmp_path / "reviews.csv").write_text(ROWS)
-    found = data.load(DataConfig(path=str(tmp_path / "reviews.csv")), 16)
+    found = data.load_text(DataConfig(path=str(tmp_path / "reviews.csv")), 16)
     texts = sorted((found.train + b"\n\n" + found.validation).decode().split("\n\n"))
     assert texts == sorted(f"Review {number}, which is long enough." for number in range(20))
     as_text = DataConfig(path=str(tmp_path / "reviews.csv"), format="text")
-    assert data.load(as_text, 16).train.startswith(b"text;stars\n")
+    assert data.load_text(as_text, 16).train.startswith(b"text;stars\n")
 
 
 def test_tables_beside_texts_are_left_out(tmp_path: Path) -> None:
     (tmp_path / "reviews.csv").write_text(ROWS)
     (tmp_path / "story.txt").write_text("Once upon a time, there was a text. " * 20)
-    found = data.load(DataConfig(path=str(tmp_path)), 16)
+    found = data.load_text(DataConfig(path=str(tmp_path)), 16)
     assert b"Review" not in found.train + found.validation
     assert found.skipped == {"tables beside texts": 1}
 
@@ -76,25 +76,27 @@ def test_a_table_splits_alike_wherever_it_is(
         (tmp_path / folder / "texts.csv").write_text("text\n" + rows)
     monkeypatch.chdir(tmp_path)
     paths = ["here/texts.csv", "there/texts.csv", str(tmp_path / "here" / "texts.csv")]
-    assert len({data.load(DataConfig(path=path), 32).sha256 for path in paths}) == 1
+    assert len({data.load_text(DataConfig(path=path), 32).sha256 for path in paths}) == 1
 
 
 def test_a_split_in_the_files_is_kept(tmp_path: Path) -> None:
     (tmp_path / "train.csv").write_text(ROWS)
     (tmp_path / "valid.csv").write_text(ROWS.replace("Review", "Opinion"))
-    found = data.load(DataConfig(path=str(tmp_path)), 16)
+    found = data.load_text(DataConfig(path=str(tmp_path)), 16)
     assert (b"Opinion" in found.train, b"Review" in found.validation) == (False, False)
 
 
 def test_another_seed_keeps_other_topics() -> None:
-    assert data.load(DataConfig(seed=1), 128).sha256 != data.load(DataConfig(), 128).sha256
+    assert (
+        data.load_text(DataConfig(seed=1), 128).sha256 != data.load_text(DataConfig(), 128).sha256
+    )
 
 
 @given(length=st.integers(2, 300), context=st.integers(1, 64))
 def test_chunks_cover_each_byte_once_and_never_overlap(length: int, context: int) -> None:
     text = bytes(i % 251 for i in range(length))
-    samples = data.Samples(text, context)
-    batch = samples.batch(torch.arange(len(samples)))
+    samples = data.ChunkSamples(text, context)
+    batch = samples.get_batch(torch.arange(len(samples)))
     valid = batch.target != IGNORED
     assert batch.inputs[valid].tolist() == list(text[:-1])
     assert batch.target[valid].tolist() == list(text[1:])
@@ -104,17 +106,17 @@ def test_chunks_cover_each_byte_once_and_never_overlap(length: int, context: int
 
 
 def test_a_sample_is_the_same_in_every_batch() -> None:
-    samples = data.Samples(bytes(range(200)), 16)
-    together = samples.batch(torch.tensor([3, 7]))
-    alone = samples.batch(torch.tensor([7]))
+    samples = data.ChunkSamples(bytes(range(200)), 16)
+    together = samples.get_batch(torch.tensor([3, 7]))
+    alone = samples.get_batch(torch.tensor([7]))
     assert torch.equal(together.inputs[1:], alone.inputs)
     assert torch.equal(together.target[1:], alone.target)
 
 
 def test_rows_that_fill_a_batch_count_nothing_and_have_ids_of_their_own() -> None:
-    samples = data.Samples(bytes(range(100)), 8)
-    batch = samples.batch(torch.tensor([3, 12]))
-    filled = samples.filled(batch, 5)
+    samples = data.ChunkSamples(bytes(range(100)), 8)
+    batch = samples.get_batch(torch.tensor([3, 12]))
+    filled = samples.pad_batch(batch, 5)
     assert filled.inputs.shape == filled.target.shape == (5, 8)
     assert torch.equal(filled.target[:2], batch.target)
     assert (filled.target[2:] == IGNORED).all()
@@ -125,7 +127,7 @@ def test_rows_that_fill_a_batch_count_nothing_and_have_ids_of_their_own() -> Non
 def test_a_single_file_is_cut_at_its_end(tmp_path: Path) -> None:
     file = tmp_path / "text.txt"
     file.write_bytes(bytes(range(65, 91)) * 100)
-    text = data.load(DataConfig(path=str(file), validation=0.1), 16)
+    text = data.load_text(DataConfig(path=str(file), validation=0.1), 16)
     assert text.train + text.validation == file.read_bytes()
     assert len(text.validation) == 260
 
@@ -137,7 +139,7 @@ def test_a_folder_is_read_in_order_without_what_is_not_text(tmp_path: Path) -> N
     (tmp_path / "sub" / "a.txt").write_text("a" * 300)
     (tmp_path / "picture.png").write_bytes(b"\x89PNG\x00\xff")
     (tmp_path / ".hidden" / "c.txt").write_text("c" * 300)
-    text = data.load(DataConfig(path=str(tmp_path), validation=0.1), 8)
+    text = data.load_text(DataConfig(path=str(tmp_path), validation=0.1), 8)
     assert text.train + text.validation == b"b" * 300 + b"\n\n" + b"a" * 300
 
 
@@ -147,7 +149,7 @@ def test_files_that_are_left_out_are_counted_by_the_reason(tmp_path: Path) -> No
     (tmp_path / "blob").write_bytes(bytes(range(256)) * 2)
     (tmp_path / "nothing.txt").touch()
     (tmp_path / ".hidden").write_text("c" * 300)
-    assert data.load(DataConfig(path=str(tmp_path), validation=0.1), 8).skipped == {
+    assert data.load_text(DataConfig(path=str(tmp_path), validation=0.1), 8).skipped == {
         "a picture": 1,
         "neither a table nor a text": 1,
         "empty": 1,
@@ -158,7 +160,7 @@ def test_files_that_are_left_out_are_counted_by_the_reason(tmp_path: Path) -> No
 def test_many_files_are_kept_whole(tmp_path: Path) -> None:
     for number in range(40):
         (tmp_path / f"{number:02}.txt").write_text(chr(65 + number) * 100)
-    text = data.load(DataConfig(path=str(tmp_path), validation=0.1), 16)
+    text = data.load_text(DataConfig(path=str(tmp_path), validation=0.1), 16)
     assert not set(text.train) & set(text.validation) - set(b"\n")
 
 
@@ -166,7 +168,7 @@ def test_many_files_of_which_one_is_nearly_all_are_cut_at_the_end(tmp_path: Path
     for number in range(12):
         (tmp_path / f"{number:02}.txt").write_text("small")
     (tmp_path / "large.txt").write_text("large" * 1000)
-    text = data.load(DataConfig(path=str(tmp_path), validation=0.1), 16)
+    text = data.load_text(DataConfig(path=str(tmp_path), validation=0.1), 16)
     assert len(text.validation) == pytest.approx(0.1 * 5100, abs=10)
 
 
@@ -185,12 +187,12 @@ def test_a_file_that_cannot_be_trained_on_is_one_line(
     file = tmp_path / "text"
     file.write_bytes(content)
     with pytest.raises(ConfigError, match=message):
-        data.load(DataConfig(path=str(file)), 128)
+        data.load_text(DataConfig(path=str(file)), 128)
 
 
 def test_a_missing_path_and_a_folder_without_text_are_one_line(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"there is no .*nowhere"):
-        data.load(DataConfig(path=str(tmp_path / "nowhere")), 128)
+        data.load_text(DataConfig(path=str(tmp_path / "nowhere")), 128)
     (tmp_path / "blob").write_bytes(b"\0" * 500)
     with pytest.raises(ConfigError, match=r"has nothing to read"):
-        data.load(DataConfig(path=str(tmp_path)), 128)
+        data.load_text(DataConfig(path=str(tmp_path)), 128)

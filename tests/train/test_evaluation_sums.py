@@ -8,13 +8,13 @@ import pytest
 import torch
 
 from thinwire.tasks.microbatches import Microbatching
-from thinwire.tasks.pretrained.samples import Samples
-from thinwire.tasks.pretrained.tokens import joined
+from thinwire.tasks.pretrained.samples import TextSamples
+from thinwire.tasks.pretrained.tokens import tokens_from_lists
 from thinwire.train.build import Run
 from thinwire.train.evaluation import evaluate
 
 #: Eleven samples, whose labels are their numbers.
-SAMPLES = Samples(joined([[5]] * 11), context=1, pad=0, labels=torch.arange(11))
+SAMPLES = TextSamples(tokens_from_lists([[5]] * 11), context=1, pad=0, labels=torch.arange(11))
 
 
 def scored(*inputs, target, **options):
@@ -33,7 +33,7 @@ def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     run.config.shares = shares
     run.config.data.own = own
     run.config.parallel.is_tolerant = is_tolerant
-    run.place.shard = shard
+    run.place.data_shard = shard
     run.pipeline.eval = scored
     run.evaluate_batch = functools.partial(Run.evaluate_batch, run)
     run.replicas.gather = lambda sums: [sums, *others]

@@ -12,7 +12,7 @@ from tests.distributed.pool import Pool
 from tests.distributed.runs import TINY, Ending, run, text_in
 from thinwire.cli import main
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
-from thinwire.train.jobs.inspect import specs_text
+from thinwire.train.jobs.inspect import format_specs
 
 
 def test_progress_checkpoints_references_and_traffic_are_shown(
@@ -73,7 +73,7 @@ def test_progress_checkpoints_references_and_traffic_are_shown(
 )
 def test_the_plan_names_what_the_run_sends(stages: int, replicas: int, shown: str) -> None:
     plan = {"forward": "tile", "backward": "int8", "gradients": "powergossip:ring"}
-    assert specs_text({"plan": plan, "stages": stages, "replicas": replicas}) == shown
+    assert format_specs({"plan": plan, "stages": stages, "replicas": replicas}) == shown
 
 
 @pytest.mark.parametrize("words", [["nowhere"], ["."], ["file"], [], [".", "--jsn"]])

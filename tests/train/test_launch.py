@@ -24,7 +24,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.launch.local import launcher
 from thinwire.train.jobs import inspect as inspection
-from thinwire.train.report.details import sentences
+from thinwire.train.report.details import describe_details
 
 TILE = "predicted(tile,by=token+previous)"
 TINY = ["--quick", "--steps", "4", "--threads", "1", "--model.dim", "32", "--model.context", "32"]
@@ -226,7 +226,9 @@ def test_frozen_blocks_are_neither_computed_nor_sent_again(pool: Pool, tmp_path:
     assert (backward["messages"], backward["payload_bytes"], backward["header_bytes"]) == (0, 0, 0)
     assert (off["links"][0]["messages"], off["links"][0]["rested"]) == (12 * 8, 0)
     assert "2 of 4 blocks frozen" in shown
-    assert "Of 96 messages forward 64 were neither computed nor sent" in "".join(sentences(on))
+    assert "Of 96 messages forward 64 were neither computed nor sent" in "".join(
+        describe_details(on)
+    )
 
 
 @pytest.mark.long
@@ -258,11 +260,11 @@ def test_a_network_on_images_trains_in_processes_and_tells_its_accuracy(tmp_path
     numbers = {"images", "images_per_s", "val_accuracy", "test_loss_codec", "test_accuracy_codec"}
     assert summary.keys() >= SUMMARY_KEYS - {"tokens", "tokens_per_s"} | numbers
     assert [link["values"] for link in summary["links"]] == [48 * 32 * 4 * 4] * 2
-    shown = inspection.describe(tmp_path / "run")
+    shown = inspection.describe_run(tmp_path / "run")
     assert (shown["step"], shown["complete"], shown["stages"]) == (3, True, 2)
     Path(words[2], "train-labels-idx1-ubyte").unlink()
     with pytest.raises(ConfigError, match="train-images-idx3-ubyte, but no labels beside it"):
-        launcher.run(read_arguments([*words, "--out", str(tmp_path / "other")]))
+        launcher.launch(read_arguments([*words, "--out", str(tmp_path / "other")]))
     assert not (tmp_path / "other").exists()
 
 
@@ -358,11 +360,11 @@ def test_a_run_that_goes_on_is_not_resumed_a_second_time(tmp_path: Path) -> None
         assert line.startswith("thinwire: error: rank 0: ")
         assert line.endswith(" is in use by a run in progress; wait until it ends, or stop it")
         assert process.poll() is None
-        assert inspection.describe(tmp_path / "run")["running"]
+        assert inspection.describe_run(tmp_path / "run")["running"]
         process.kill()
         process.communicate(timeout=30)
         time.sleep(1)
-        assert not inspection.describe(tmp_path / "run")["running"]
+        assert not inspection.describe_run(tmp_path / "run")["running"]
         (tmp_path / "run" / "metrics.jsonl").unlink()
     with long_run(tmp_path, "--resume", "run"):
         pass

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from thinwire.config.config import Config, ConfigError
-from thinwire.train.report.loggers import Loggers, requested
+from thinwire.train.report.loggers import Loggers, parse_logger_names
 
 
 class Client:
@@ -71,4 +71,4 @@ def test_a_service_prints_nothing_to_stdout(tmp_path, capsys):
 
 def test_a_misspelled_service_is_refused_with_the_right_name():
     with pytest.raises(ConfigError, match=r"unknown 'tensorbord'.*tensorboard"):
-        requested(Config(log="tensorbord"))
+        parse_logger_names(Config(log="tensorbord"))

@@ -19,9 +19,9 @@ from tests.distributed.pool import Pool, WorkerError
 from tests.distributed.runs import TINY, Ending, loaded, run, text_in
 from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.manifest import fault
+from thinwire.train.checkpoint.manifest import find_manifest_fault
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.checkpoint.run_folder import read
+from thinwire.train.checkpoint.run_folder import read_run_info
 
 
 @pytest.fixture(scope="module")
@@ -59,8 +59,8 @@ def places(values: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]
 
 @pytest.mark.long
 def test_no_value_of_another_type_passes(folder: Path) -> None:
-    manifest = checkpoint_part.read(folder / "rank-0" / "step-00000004").manifest
-    assert fault(manifest) is None
+    manifest = checkpoint_part.read_shard(folder / "rank-0" / "step-00000004").manifest
+    assert find_manifest_fault(manifest) is None
     wrong: Any
     for *path, last in places(manifest):
         if "plan" in path or last in ("format", "plan"):  # not read
@@ -73,7 +73,7 @@ def test_no_value_of_another_type_passes(folder: Path) -> None:
             for key in path:
                 inner = inner[key]
             inner[last] = wrong
-            assert fault(changed) is not None, (*path, last, wrong)
+            assert find_manifest_fault(changed) is not None, (*path, last, wrong)
 
 
 @pytest.mark.long_except("step-1000000000000000000000000000000", "step--1")
@@ -94,7 +94,7 @@ def test_a_forged_manifest_is_skipped_in_one_line(
     name: str, value: Any, folder: Path, pool: Pool
 ) -> None:
     part = folder / "rank-0" / "step-00000004"
-    manifest = checkpoint_part.read(part).manifest
+    manifest = checkpoint_part.read_shard(part).manifest
     if name == "files":
         (folder / "x").write_bytes(b"x")
     forge(part, {**manifest, name: value})
@@ -120,7 +120,7 @@ def test_forged_tensors_are_one_error_that_names_the_part(
     how: str, name: str, folder: Path, pool: Pool
 ) -> None:
     part = folder / "rank-0" / "step-00000004"
-    manifest = checkpoint_part.read(part).manifest
+    manifest = checkpoint_part.read_shard(part).manifest
     FORGED[how](part / f"{name}.safetensors")
     forge(part, manifest)
     if (name, how) == ("optimizer", "names"):
@@ -142,7 +142,7 @@ def test_only_a_damaged_line_of_the_metrics_is_lost(tmp_path: Path) -> None:
 def test_a_damaged_run_file_is_named(text: str, tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text(text)
     with pytest.raises(ConfigError, match=r"run\.json is damaged"):
-        read(tmp_path)
+        read_run_info(tmp_path)
 
 
 def test_what_lies_in_the_place_of_a_part_is_no_obstacle(tmp_path: Path) -> None:
@@ -155,10 +155,10 @@ def test_what_lies_in_the_place_of_a_part_is_no_obstacle(tmp_path: Path) -> None
     (own / ".step-00000004").symlink_to(elsewhere)
     (own / ".step-00000004.deleted").symlink_to(tmp_path / "nowhere")
     for step in (3, 4):
-        checkpoint_part.begin(own, step, lambda folder: {})()
+        checkpoint_part.begin_write(own, step, lambda folder: {})()
     assert elsewhere.is_dir()
     assert sorted(path.name for path in own.iterdir()) == ["step-00000003", "step-00000004"]
     (own / "step-00000003" / checkpoint_part.MANIFEST).unlink()
     os.mkfifo(own / "step-00000003" / checkpoint_part.MANIFEST)
     with pytest.raises(checkpoint_part.DamagedError, match="is no file"):
-        checkpoint_part.read(own / "step-00000003")
+        checkpoint_part.read_shard(own / "step-00000003")

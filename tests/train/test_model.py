@@ -7,7 +7,14 @@ import torch
 
 from thinwire.config.config import Config, ModelConfig, PipelineConfig, TrainConfig
 from thinwire.tasks import cuts
-from thinwire.tasks.gpt.model import Gpt, GptStage, build_stage, freeze, parameter_count, tie_local
+from thinwire.tasks.gpt.model import (
+    Gpt,
+    GptStage,
+    build_stage,
+    freeze_blocks,
+    parameter_count,
+    tie_embeddings,
+)
 
 SMALL = ModelConfig(layers=4, dim=32, heads=4, context=16)
 
@@ -60,7 +67,7 @@ def test_building_a_stage_leaves_the_global_generator_alone() -> None:
 @pytest.mark.parametrize("layers", [1, 4, 5, 7])
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_layers_are_shared_out_evenly_and_in_order(layers: int, number: int) -> None:
-    parts = [cuts.span(cuts.even(layers, number), index) for index in range(number)]
+    parts = [cuts.stage_blocks(cuts.split_evenly(layers, number), index) for index in range(number)]
     assert [layer for part in parts for layer in part] == list(range(layers))
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
@@ -71,7 +78,7 @@ def test_boundary_tensors_have_the_shapes_of_the_real_ones(index: int) -> None:
     parts = stages(3)
     for stage in parts[:index]:
         x = stage(x)
-    declared_in, declared_out = gpt(3).arguments(index, 3, 2)
+    declared_in, declared_out = gpt(3).main_stage_io(index, 3, 2)
     out = parts[index](x)
     assert (declared_in.shape, declared_in.dtype) == (x.shape, x.dtype)
     assert (declared_out.shape, declared_out.dtype) == (out.shape, out.dtype)
@@ -84,15 +91,15 @@ def test_stages_of_frozen_blocks_alone_need_no_gradient(frozen: int) -> None:
     for number in (1, 2, 4):
         parts = stages(number)
         for part in parts:
-            freeze(part, frozen, tied=False)
+            freeze_blocks(part, frozen, tied=False)
         trained = [n for part in parts for n, p in part.named_parameters() if p.requires_grad]
         blocks = {int(n.split(".")[1]) for n in trained if n.startswith("blocks")}
         assert blocks == set(range(frozen, 4))
         assert ("embedding.token.weight" in trained) == (frozen == 0)
         for index, part in enumerate(parts[:-1]):
             whole = gpt(number, frozen)
-            is_needed = whole.arguments(index, number, 2)[1].requires_grad
-            assert is_needed == whole.arguments(index + 1, number, 2)[0].requires_grad
+            is_needed = whole.main_stage_io(index, number, 2)[1].requires_grad
+            assert is_needed == whole.main_stage_io(index + 1, number, 2)[0].requires_grad
             learns = any(p.requires_grad for part in parts[: index + 1] for p in part.parameters())
             assert is_needed == learns
 
@@ -103,7 +110,7 @@ def test_a_tied_head_shares_the_embedding_in_one_process_and_equals_it_in_two() 
     assert first.embedding is not None
     assert last.head is not None
     assert torch.equal(first.embedding.token.weight, last.head.output.weight)
-    tie_local([first, last])
+    tie_embeddings([first, last])
     assert first.embedding.token.weight is last.head.output.weight
     whole = build_stage(tied, 0, 1, 0)
     assert sum(p.numel() for p in whole.parameters()) == parameter_count(tied)

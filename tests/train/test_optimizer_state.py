@@ -23,11 +23,14 @@ def take_step(named, optimizer, seed):
 
 
 def through_files(entries, folder):
-    return weights.read(folder, weights.write(entries, folder), entries)
+    return weights.read_entries(folder, weights.write_entries(entries, folder), entries)
 
 
 def through_bytes(entries, folder):
-    return {name: weights.from_bytes(weights.to_bytes(entry)) for name, entry in entries.items()}
+    return {
+        name: weights.deserialize_entry(weights.serialize_entry(entry))
+        for name, entry in entries.items()
+    }
 
 
 @pytest.mark.parametrize("carry", [through_files, through_bytes])
@@ -38,7 +41,9 @@ def test_an_optimizer_with_its_parameters_in_another_order_takes_the_same_step(c
         take_step(original, uninterrupted, seed)
     restored = parameters(0.0)
     resumed = adam(reversed(restored.values()))
-    weights.apply(carry(weights.collect(original, uninterrupted), tmp_path), restored, resumed)
+    weights.load_entries(
+        carry(weights.collect_entries(original, uninterrupted), tmp_path), restored, resumed
+    )
 
     take_step(original, uninterrupted, seed=3)
     take_step(restored, resumed, seed=3)
@@ -52,8 +57,8 @@ def test_state_that_is_a_plain_number_stays_with_its_parameter(carry, tmp_path):
         "second": weights.Entry(torch.ones(2), {"step": 5}),
     }
     found = carry(entries, tmp_path)
-    assert found["first"].kept == {"step": 3, "scale": 0.25}
-    assert found["second"].kept == {"step": 5}
+    assert found["first"].state == {"step": 3, "scale": 0.25}
+    assert found["second"].state == {"step": 5}
 
 
 def test_nothing_is_copied_if_the_state_of_a_later_parameter_has_another_shape():
@@ -63,5 +68,5 @@ def test_nothing_is_copied_if_the_state_of_a_later_parameter_has_another_shape()
         "second": weights.Entry(torch.ones(3), {"exp_avg": torch.ones(1)}),
     }
     with pytest.raises(ValueError, match="second/exp_avg"):
-        weights.fill(entries, tensors)
+        weights.copy_values(entries, tensors)
     assert tensors["first"].tolist() == [0, 0]

@@ -30,7 +30,7 @@ def test_eval_and_export_take_a_compensated_run(folder):
         abs(loss["compensated"] - loss["as trained"]) < abs(loss["bare"] - loss["as trained"]) / 2
     )
     assert told(folder, "eval", result["run"])["scores"][0]["loss"] == loss["compensated"]
-    (page,) = Runs([folder / result["run"]]).content()
+    (page,) = Runs([folder / result["run"]]).read_all()
     assert (f"{loss['compensated']:.4f}", "loss, compensated") in page["headline"]
     done("export", result["run"], "--to=safetensors", cwd=folder)
     assert "nothing to compensate" in done("compensate", result["run"], cwd=folder, code=2).stderr

@@ -15,7 +15,7 @@ LORA = {"model.kind": "causal-lm", "model.path": "base", "lora.rank": 8, "nproc"
 def ladder(values):
     """Return the settings of a run after each time that it runs out of memory."""
     configs = [by_name.build(values)]
-    while changes := out_of_memory.relief(configs[-1]):
+    while changes := out_of_memory.next_memory_saving(configs[-1]):
         values = values | changes
         configs.append(by_name.build(values))
     return configs
@@ -31,7 +31,7 @@ def test_relief_ends_with_single_samples_and_changes_only_what_a_resumed_run_may
 
 @pytest.mark.parametrize("config", [*ladder(LORA), by_name.build({})])
 def test_a_run_with_a_checkpoint_is_advised_only_what_it_accepts_and_lacks(config):
-    line = out_of_memory.explanation(ERROR, "--model.context", config, is_saved=True)
+    line = out_of_memory.explain_oom(ERROR, "--model.context", config, is_saved=True)
     named = {name.replace("-", "_") for name in re.findall(r"--([\w.-]+\w)", line)}
     for entry in by_name.settings():
         assert entry.name not in named or entry.resumable or entry.name.startswith("pipeline.")
@@ -39,12 +39,12 @@ def test_a_run_with_a_checkpoint_is_advised_only_what_it_accepts_and_lacks(confi
 
 
 def test_a_run_without_a_checkpoint_is_also_advised_a_narrower_dtype():
-    line = out_of_memory.explanation(ERROR, "--model.context", by_name.build(LORA))
+    line = out_of_memory.explain_oom(ERROR, "--model.context", by_name.build(LORA))
     assert line.endswith("set --model.dtype nf4, or lower --model.context")
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_offloading_is_the_last_advice_where_it_frees_memory(device):
     *_, last = ladder(LORA | {"device": device})
-    line = out_of_memory.explanation(ERROR, "--model.context", last, is_saved=True)
+    line = out_of_memory.explain_oom(ERROR, "--model.context", last, is_saved=True)
     assert ("--train.offload" in line) == (device == "cuda")

@@ -3,7 +3,7 @@
 import pytest
 
 from thinwire.cli.train import read_arguments
-from thinwire.train.replicas import exchange_of
+from thinwire.train.replicas import build_exchange
 
 
 @pytest.mark.parametrize(
@@ -16,5 +16,5 @@ from thinwire.train.replicas import exchange_of
 )
 def test_a_given_setting_of_the_outer_optimizer_replaces_only_its_own_default(options, expected):
     local = ["--parallel.data=2", "--parallel.sync-every=7", "--gradients=raw"]
-    exchange = exchange_of(read_arguments([*local, *options]))
+    exchange = build_exchange(read_arguments([*local, *options]))
     assert (exchange.lr, exchange.momentum) == expected

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config import config as configuration
 from thinwire.config.config import Config, ConfigError
@@ -18,7 +18,7 @@ def resumed(folder: Path, before: dict[str, Any], *words: str) -> Config:
     """The settings with which a run of the settings ``before`` goes on."""
     made = by_name.build({"nproc": 2, "plan.forward": "delta(int4)"} | before)
     (folder / "config.toml").write_text(spelling.to_toml(made))
-    return read_train([*words, "--resume", str(folder)])[0]
+    return parse_train_args([*words, "--resume", str(folder)])[0]
 
 
 def test_epochs_that_are_given_replace_the_steps_of_the_run(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_a_run_goes_on_by_the_rules_that_it_began_with(tmp_path: Path) -> None:
     before = stored.read_text()
     stored.write_text(before.replace(f"rules = {configuration.RULES}\n", ""))
     assert stored.read_text() != before
-    assert read_train(["--resume", str(tmp_path)])[0].data.rules == 1
+    assert parse_train_args(["--resume", str(tmp_path)])[0].data.rules == 1
     assert resumed_settings.evaluated(tmp_path, {}).data.rules == 1
     assert (
         resumed_settings.evaluated(tmp_path, {"data.path": "other"}).data.rules
@@ -48,7 +48,7 @@ def test_a_run_goes_on_by_the_rules_that_it_began_with(tmp_path: Path) -> None:
 def test_epochs_that_are_given_replace_the_steps_of_a_file(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text("[train]\nsteps = 9\n")
-    read = read_train([str(file), "--train.epochs=5"])[0].train
+    read = parse_train_args([str(file), "--train.epochs=5"])[0].train
     assert (read.epochs, read.steps) == (5, None)
 
 

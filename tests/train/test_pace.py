@@ -20,12 +20,12 @@ def config(*words: str) -> Config:
     for usual in ("--backward=int4", "--pipeline.schedule=GPipe"):
         if not any(word.startswith(usual.split("=")[0]) for word in words):
             small.append(usual)
-    return consistency.resolved(read_arguments([*small, *words]))
+    return consistency.complete_config(read_arguments([*small, *words]))
 
 
 def step_s(made: Config, room: float = 1.0) -> float:
     """Without compute: there are no stages to time."""
-    return step_time.least_step_s(made, Gpt(made), room, [], torch.device("cpu"))
+    return step_time.min_step_seconds(made, Gpt(made), room, [], torch.device("cpu"))
 
 
 @pytest.mark.parametrize(
@@ -63,13 +63,13 @@ def test_a_step_waits_for_the_latencies_of_its_schedule(words, count):
 
 def test_frozen_blocks_are_timed_without_a_backward(monkeypatch):
     made = config("--train.frozen=2", "--link.rate=none")
-    stages = Gpt(made).stages(range(2))
+    stages = Gpt(made).build_stages(range(2))
     for stage in stages:
         stage.requires_grad_(True)
-    monkeypatch.setattr(step_time, "_pass_seconds", lambda *_: (0.01, 0.0))
+    monkeypatch.setattr(step_time, "time_one_pass", lambda *_: (0.01, 0.0))
 
     def backwards():
-        costs = step_time.stage_costs(made, Gpt(made), stages, torch.device("cpu"))
+        costs = step_time.time_stages(made, Gpt(made), stages, torch.device("cpu"))
         return [cost.backward / cost.forward for cost in costs]
 
     assert backwards() == [2.0, 2.0]
@@ -81,4 +81,4 @@ def test_replicas_in_one_process_each_wait_for_each_other():
     alone = config("--link.transport=memory", "--pipeline.schedule=LoopedBFS")
     replicas = ("--parallel.data=2", "--train.batch=16")
     several = config("--link.transport=memory", "--pipeline.schedule=LoopedBFS", *replicas)
-    assert step_time.latencies(several) == step_time.latencies(alone) + 2
+    assert step_time.count_latencies(several) == step_time.count_latencies(alone) + 2

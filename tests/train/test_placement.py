@@ -7,7 +7,7 @@ import pytest
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve import consistency
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.tasks.gpt import text as data
 
 TEXT = data.Text(bytes(16 * 16 * 4), bytes(1024), "0" * 64, "a text")
@@ -18,7 +18,7 @@ SHORT = ("--model.tied", "--model.context=16", "--train.batch=8", "--model.dim=5
 def scheduled(*words: str) -> tuple[str, int, str | None]:
     """The schedule, the stages, and what is said of them."""
     told: list[str] = []
-    config = planned(consistency.resolved(read_arguments(words)), TEXT, told.append)
+    config = choose_defaults(consistency.complete_config(read_arguments(words)), TEXT, told.append)
     lines = [line for line in told if line.startswith("schedule")]
     return config.pipeline.schedule, config.num_stages, lines[0] if lines else None
 

@@ -15,16 +15,16 @@ from tests.forks import as_ranks, command
 from tests.test_plugins import SIGN, written
 from tests.train.test_launch import run, summary_of
 from thinwire.cli import main
-from thinwire.cli.eval import read_eval
-from thinwire.cli.recalibrate import read_recalibrate
-from thinwire.cli.train import read_arguments, read_train
+from thinwire.cli.eval import parse_eval_args
+from thinwire.cli.recalibrate import parse_recalibrate_args
+from thinwire.cli.train import parse_train_args, read_arguments
 from thinwire.config import by_name, plugins, spelling
 from thinwire.config.config import ConfigError
 from thinwire.config.spelling import to_toml
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.gpt import text as data
 from thinwire.train import data_ranks
-from thinwire.train.jobs.inspect import describe
+from thinwire.train.jobs.inspect import describe_run
 
 
 @pytest.mark.long
@@ -48,7 +48,7 @@ def test_a_run_with_a_codec_of_ones_own_goes_on_from_where_its_file_is_by_then(
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("thinwire: error: --resume run: its plugin ")
     assert line.endswith("sign.py is not there; name where it is with --plugin")
-    assert describe(Path("run"))["resumable_step"] == 4  # what is shown needs no plugin
+    assert describe_run(Path("run"))["resumable_step"] == 4  # what is shown needs no plugin
 
     words = ["--resume", "run", "--steps", "6", "--plugin", "moved/it.py"]
     as_ranks(partial(command, ("train", *words)), 2, tmp_path)
@@ -63,7 +63,7 @@ def test_files_are_given_one_by_one_and_written_as_a_list(
     monkeypatch.chdir(tmp_path)
     read = read_arguments(["--plugin", "a.py", "--plugin=b c.py", "--quick"])
     assert read.plugin == ("a.py", "b c.py")
-    resolved = consistency.resolved(read)
+    resolved = consistency.complete_config(read)
     assert resolved.plugin == (str(tmp_path / "a.py"), str(tmp_path / "b c.py"))
     (tmp_path / "run.toml").write_text(spelling.to_toml(resolved))
     assert read_arguments(["run.toml"]) == resolved
@@ -105,16 +105,16 @@ def test_ranks_whose_files_differ_refuse_to_train(
     monkeypatch.setattr("torch.distributed.all_gather", gather)
     monkeypatch.setattr("thinwire.ranks.gather_json", lambda value: [value, value])
     with pytest.raises(ConfigError, match="rank 1 has other plugins than rank 0"):
-        data_ranks.agree(config, text)
+        data_ranks.check_ranks_agree(config, text)
 
 
 def test_where_the_file_is_says_nothing_of_what_was_trained(tmp_path: Path) -> None:
     made = by_name.build({"nproc": 2, "plugin": ("/elsewhere/own.py",)})
     (tmp_path / "config.toml").write_text(spelling.to_toml(made))
     given = ["--resume", str(tmp_path), "--plugin", "here.py"]
-    assert read_train(given)[0].plugin == ("here.py",)
+    assert parse_train_args(given)[0].plugin == ("here.py",)
     with pytest.raises(ConfigError, match=r"plugin /elsewhere/own\.py is not there"):
-        read_train(given[:2])
+        parse_train_args(given[:2])
 
 
 def test_a_run_is_evaluated_with_its_own_plugins_and_those_that_are_given(tmp_path: Path) -> None:
@@ -122,8 +122,8 @@ def test_a_run_is_evaluated_with_its_own_plugins_and_those_that_are_given(tmp_pa
     made = by_name.build({"nproc": 2, "plugin": (str(there), gone)})
     (tmp_path / "config.toml").write_text(to_toml(made))
     with pytest.raises(ConfigError, match=r"plugin /elsewhere/own\.py is not there; name where"):
-        read_eval([str(tmp_path)])
+        parse_eval_args([str(tmp_path)])
     words = ["--plugin", "moved.py", "--codec", "sign"]
-    assert read_eval([str(tmp_path), *words])[0].plugin == (str(there), "moved.py")
+    assert parse_eval_args([str(tmp_path), *words])[0].plugin == (str(there), "moved.py")
     words = ["--plugin", f"elsewhere/{there.name}"]
-    assert read_recalibrate([str(tmp_path), *words])[0].plugin == (words[1],)
+    assert parse_recalibrate_args([str(tmp_path), *words])[0].plugin == (words[1],)

@@ -20,8 +20,8 @@ def own(tmp_path_factory):
     words = [f"--model.path={saved.save(folder / 'model')}", "--train.batch=8"]
     words += [f"--data.path={saved.chats(folder / 'chats.jsonl', 48)}", "--data.validation=0"]
     words += ["--data.own", "--data.pack=false", "--parallel.data=2", "--pipeline.stages=1"]
-    config = consistency.resolved(read_arguments([*words, "--nproc=2"]))
-    return config, task_of(config).load(config)
+    config = consistency.complete_config(read_arguments([*words, "--nproc=2"]))
+    return config, task_of(config).load_data(config)
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def pooled(own, monkeypatch):
         monkeypatch.setattr(own_data.ranks, "gather_json", lambda facts: [facts, facts | other])
         parallel = dataclasses.replace(config.parallel, shares=shares)
         with process_group():
-            return own_data.pooled(ResolvedConfig.of(config, parallel=parallel), data)
+            return own_data.pool_data_sizes(ResolvedConfig.of(config, parallel=parallel), data)
 
     return pool
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.models import saved
 from thinwire.cli import main
-from thinwire.cli.data import read_data
+from thinwire.cli.data import parse_data_args
 
 REVIEWS = "text;stars\nGood, not great;4\nDear;1\nFine;4\n;4\n"
 
@@ -42,7 +42,7 @@ def test_a_table_is_shown_as_it_is_trained_on(
 
 def test_settings_name_the_data_too(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('[data]\npath = "a.csv"\ntext = "body"\n')
-    config = read_data([str(tmp_path / "run.toml"), "--data.text", "title"])
+    config = parse_data_args([str(tmp_path / "run.toml"), "--data.text", "title"])
     assert (config.data.path, config.data.text) == ("a.csv", "title")
 
 

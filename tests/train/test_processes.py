@@ -14,11 +14,11 @@ BEGIN = """
 import os, signal, sys, time
 from pathlib import Path
 from thinwire.launch.local import processes
-processes.preload(["numpy"])
+processes.preload_modules(["numpy"])
 import torch
 drawn = torch.rand(1)
 def start(run, stderr=None, others=()):
-    return processes.start(["--version"], run, stderr, others)
+    return processes.start_worker(["--version"], run, stderr, others)
 """
 
 
@@ -78,7 +78,7 @@ print(third.wait(20))
 def test_a_copy_stands_by_until_it_is_told_or_left(tmp_path: Path) -> None:
     code = """
 def work():
-    processes.stand_by(["colorsys"])
+    processes.preload_and_wait(["colorsys"])
     return 3 if "colorsys" in sys.modules else 4
 told = start(work)
 left = start(work, others=[told.stdin])

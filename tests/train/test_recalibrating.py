@@ -7,8 +7,8 @@ from torch import nn
 
 from tests.images import idx_in
 from tests.train.one_process import IN_MEMORY, evaluate, summary_of, train
-from thinwire.cli.eval import read_eval
-from thinwire.cli.recalibrate import read_recalibrate
+from thinwire.cli.eval import parse_eval_args
+from thinwire.cli.recalibrate import parse_recalibrate_args
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.registry import task_of
@@ -27,7 +27,7 @@ def run(tmp_path_factory):
 @pytest.fixture(scope="module")
 def recalibrated(run):
     """The loss with new statistics, and the file that has them."""
-    document, _ = evaluate(run, read=read_recalibrate)
+    document, _ = evaluate(run, read=parse_recalibrate_args)
     return document["scores"][0]["loss"], run / "statistics-off.safetensors"
 
 
@@ -40,18 +40,20 @@ def test_eval_repeats_the_losses_of_the_summary_with_the_codec_off_and_on(run):
 
 
 def test_new_statistics_are_those_that_torch_takes_from_the_same_batch(run, recalibrated):
-    config = consistency.resolved(read_eval([str(run)])[0], 1)
+    config = consistency.complete_config(parse_eval_args([str(run)])[0], 1)
     task = task_of(config)
-    data = task.load(config)
-    model = task.model(config, data)
-    stages = model.stages([0, 1])
+    data = task.load_data(config)
+    model = task.build_model(config, data)
+    stages = model.build_stages([0, 1])
     network, tensors = nn.Sequential(*stages), model.named_tensors(stages)
     for layer in network.modules():
         layer.momentum = 1.0
     with torch.no_grad():
         for name, x in load_file(next(run.rglob("model.safetensors"))).items():
             tensors[name].copy_(x)
-        network.train()(task.split(config, data).training.batch(torch.arange(8), 0).inputs)
+        network.train()(
+            task.build_splits(config, data).training.get_batch(torch.arange(8), 0).inputs
+        )
     expected = {name: x for name, x in tensors.items() if "running_" in name}
     torch.testing.assert_close(load_file(recalibrated[1]), expected)
 

@@ -17,10 +17,15 @@ from thinwire.counters import LinkCounters
 from thinwire.planning.resolve import consistency
 from thinwire.train.checkpoint import metrics
 from thinwire.train.report import details, overview
-from thinwire.train.report.progress import Progress, interval
-from thinwire.train.report.step_costs import StepCosts, bound_sentence, next_flag, step_costs
-from thinwire.train.report.summary import cpu_costs
-from thinwire.train.report.traffic import total_of
+from thinwire.train.report.progress import Progress, default_log_interval
+from thinwire.train.report.step_costs import (
+    StepCosts,
+    compute_step_costs,
+    describe_bottleneck,
+    suggest_flag,
+)
+from thinwire.train.report.summary import cpu_costs_per_step
+from thinwire.train.report.traffic import sum_traffic
 from thinwire.utils.console.screen import LiveLine
 
 
@@ -51,7 +56,7 @@ def link(direction: str, payload: int, edge: int = 0) -> dict[str, Any]:
 
 
 LINKS = [link("forward", 1000), link("backward", 2000)]
-CONFIG = consistency.resolved(Config())
+CONFIG = consistency.complete_config(Config())
 
 
 def costs(**milliseconds: float) -> StepCosts:
@@ -61,7 +66,7 @@ def costs(**milliseconds: float) -> StepCosts:
 
 @pytest.mark.parametrize("part", ["compute", "link", "latency", "codec"])
 def test_the_sentence_names_the_largest_part_and_all_milliseconds(part: str) -> None:
-    sentence = bound_sentence(costs(**{f"{part}_ms": 77}), LINKS, CONFIG)
+    sentence = describe_bottleneck(costs(**{f"{part}_ms": 77}), LINKS, CONFIG)
     assert sentence.lower().removeprefix("the ").startswith(f"{part} bounds this run")
     assert "77 ms" in sentence
     assert "next try --" in sentence
@@ -81,14 +86,15 @@ def test_a_run_bound_by_the_link_should_narrow_its_slower_direction(
     plan: PlanConfig, expected: str
 ) -> None:
     config = dataclasses.replace(CONFIG, plan=plan)
-    assert next_flag(costs(link_ms=50), LINKS, config) == expected
+    assert suggest_flag(costs(link_ms=50), LINKS, config) == expected
 
 
 def test_a_narrower_scheme_keeps_its_other_options() -> None:
     config = dataclasses.replace(CONFIG, plan=PlanConfig("delta(int4:group=64,first=int8)"))
     links = [link("forward", 3000), link("backward", 2000)]
     assert (
-        next_flag(costs(link_ms=50), links, config) == "--forward 'delta(int3:group=64,first=int8)'"
+        suggest_flag(costs(link_ms=50), links, config)
+        == "--forward 'delta(int3:group=64,first=int8)'"
     )
 
 
@@ -101,7 +107,7 @@ def scheduled(
 ) -> Config:
     pipeline = PipelineConfig(schedule=schedule, microbatches=microbatches, stages=stages)
     link = LinkConfig(transport=transport)
-    return consistency.resolved(
+    return consistency.complete_config(
         dataclasses.replace(Config(), pipeline=pipeline, nproc=nproc, link=link)
     )
 
@@ -120,7 +126,7 @@ def scheduled(
 def test_a_run_bound_by_latency_should_send_all_micro_batches_ahead(
     config: Config, expected: str
 ) -> None:
-    assert next_flag(costs(latency_ms=50), LINKS, config) == expected
+    assert suggest_flag(costs(latency_ms=50), LINKS, config) == expected
 
 
 @pytest.mark.parametrize(
@@ -147,7 +153,9 @@ def test_the_latency_of_a_step_is_near_what_was_measured(
     config: Config, hops: int, measured: float
 ) -> None:
     ranks = [dict.fromkeys(("step_s", "compute_s", "codec_s", "wait_s", "link_s"), 1.0)]
-    assert step_costs(ranks, 1, hops, config).latency_ms / 5 == pytest.approx(measured, rel=0.2)
+    assert compute_step_costs(ranks, 1, hops, config).latency_ms / 5 == pytest.approx(
+        measured, rel=0.2
+    )
 
 
 def test_a_run_bound_by_compute_on_a_bare_link_is_not_told_to_emulate_one(
@@ -155,7 +163,7 @@ def test_a_run_bound_by_compute_on_a_bare_link_is_not_told_to_emulate_one(
 ) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 2)
     bare = dataclasses.replace(CONFIG, link=LinkConfig(rate="none"))
-    assert next_flag(costs(compute_ms=50), LINKS, bare) == "--pipeline.microbatches 16"
+    assert suggest_flag(costs(compute_ms=50), LINKS, bare) == "--pipeline.microbatches 16"
 
 
 @pytest.mark.parametrize("machines", [1, 2])
@@ -164,7 +172,7 @@ def test_only_a_run_on_one_machine_is_told_to_use_more_of_its_cores(
 ) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 64)
     config = dataclasses.replace(CONFIG.draft(), machines=machines, nproc=2 // machines)
-    flag = next_flag(costs(compute_ms=50), LINKS, config)
+    flag = suggest_flag(costs(compute_ms=50), LINKS, config)
     assert flag.startswith("--nproc") == (machines == 1)
 
 
@@ -172,7 +180,7 @@ def test_a_run_bound_by_compute_is_told_what_a_slower_link_would_show(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 2)
-    sentence = bound_sentence(costs(compute_ms=50, link_ms=10), LINKS, CONFIG)
+    sentence = describe_bottleneck(costs(compute_ms=50, link_ms=10), LINKS, CONFIG)
     assert "next try --link.rate 20mbit, to see where the link begins to bound." in sentence
 
 
@@ -180,7 +188,7 @@ def test_a_run_bound_by_compute_is_told_what_a_slower_link_would_show(
     "spec", ["predicted(entropy:3,by=token)", "predicted(entropy:3,by=token,weighted)"]
 )
 def test_prediction_is_advised_against_only_where_it_can_be_switched_off(spec: str) -> None:
-    sentence = bound_sentence(costs(compute_ms=50), [{**LINKS[0], "codec": spec}], CONFIG)
+    sentence = describe_bottleneck(costs(compute_ms=50), [{**LINKS[0], "codec": spec}], CONFIG)
     assert ("by=off" in sentence) == ("weighted" not in spec)
 
 
@@ -189,7 +197,7 @@ def test_costs_are_those_of_the_busiest_rank() -> None:
         {"step_s": 1.0, "compute_s": 0.5, "codec_s": 0.1, "wait_s": 0.4, "link_s": 0.2},
         {"step_s": 1.0, "compute_s": 0.7, "codec_s": 0.2, "wait_s": 0.1, "link_s": 0.3},
     ]
-    found = step_costs(ranks, steps=10, hops=1, config=CONFIG)
+    found = compute_step_costs(ranks, steps=10, hops=1, config=CONFIG)
     assert found.compute_ms == pytest.approx(70)
     assert found.codec_ms == pytest.approx(20)
     assert found.link_ms == pytest.approx(30)
@@ -198,9 +206,9 @@ def test_costs_are_those_of_the_busiest_rank() -> None:
 
 def test_what_compression_costs_is_told_of_the_rank_that_it_costs_most() -> None:
     ranks = [{"cpu_s": 1.2, "codec_s": 0.018}, {"cpu_s": 1.0, "codec_s": 0.02}]
-    found = cpu_costs(ranks, steps=10)
+    found = cpu_costs_per_step(ranks, steps=10)
     assert found[0] == pytest.approx({"step_ms": 120, "codec_ms": 1.8, "codec_share": 0.015})
-    assert details.compression_sentence(found) == (
+    assert details.describe_codec_cpu(found) == (
         "Compression took 2.0 % of a rank's CPU time: 2.0 ms of 100 ms a step."
     )
 
@@ -211,13 +219,15 @@ def test_on_a_bare_link_its_cost_is_what_even_the_least_waiting_rank_waited() ->
         {"step_s": 1.0, "compute_s": 0.5, "codec_s": 0.1, "wait_s": w, "link_s": 0.0}
         for w in (0.4, 0.2)
     ]
-    assert step_costs(ranks, steps=10, hops=1, config=bare).link_ms == pytest.approx(20)
+    assert compute_step_costs(ranks, steps=10, hops=1, config=bare).link_ms == pytest.approx(20)
 
 
 def test_a_run_without_links_is_bound_by_compute() -> None:
     bare = dataclasses.replace(CONFIG, link=LinkConfig(rate="none"))
     rank = {"step_s": 1.0, "compute_s": 0.5, "codec_s": 0.0, "wait_s": 0.9, "link_s": 0.0}
-    assert "Compute bounds" in bound_sentence(step_costs([rank], 10, 0, bare), [], bare)
+    assert "Compute bounds" in describe_bottleneck(
+        compute_step_costs([rank], 10, 0, bare), [], bare
+    )
 
 
 PROGRESS = Progress(1, 3, 162, 648, 2.5, 12345.6, "tokens", 23_456_789, 75.2)
@@ -275,7 +285,7 @@ def test_a_run_says_what_was_chosen_for_gradients_and_why(
     summary = {"exchanges": [sent], "config": {"plan": {"auto": auto}}}
     chosen = "raw" if spec == "raw" else "75 % in int3, 25 % in int5"
     expected = [] if why is None else [f"gradients: {chosen}", f"why: {why}"]
-    assert overview.gradients_sentences(summary) == expected
+    assert overview.explain_exchange_choice(summary) == expected
 
 
 def test_the_closing_table_has_every_kind_of_traffic_and_sums_it_in_80_columns() -> None:
@@ -292,11 +302,11 @@ def test_the_closing_table_has_every_kind_of_traffic_and_sums_it_in_80_columns()
         )
         counters.evaluation.add(2_000_000, 2_000_100, 2_000_000 if edge == 0 else 0)
         reports.append(counters.report())
-    total = total_of(reports)
+    total = sum_traffic(reports)
     each = 10_001_000 + 8 * 150 + 2_000_100 + 150
     assert total["sent_bytes"] == 4 * each
     assert total["uncompressed_bytes"] == 3 * 40_000_000 + 8_000_000
-    lines = drawn(overview.traffic_table(total), 80)
+    lines = drawn(overview.build_traffic_table(total), 80)
     kinds = ["activations", "tied gradients", "of a kind to come", "validation", "control messages"]
     assert [line[2:22].strip() for line in lines[1:]] == [*kinds, "total"]
     assert lines[-1].split()[1:] == ["48.0", "MB", "128.0", "MB", "2.7x", "less"]
@@ -304,7 +314,7 @@ def test_the_closing_table_has_every_kind_of_traffic_and_sums_it_in_80_columns()
 
 @pytest.mark.parametrize("steps", [1, 7, 20, 21, 648, 1000, 1001, 123_456])
 def test_a_run_without_a_terminal_has_at_most_some_twenty_lines(steps: int) -> None:
-    assert min(steps, 8) <= steps / interval(steps) <= 20
+    assert min(steps, 8) <= steps / default_log_interval(steps) <= 20
 
 
 def test_without_a_terminal_progress_is_plain_lines_once_a_log_interval() -> None:
@@ -317,7 +327,7 @@ def test_without_a_terminal_progress_is_plain_lines_once_a_log_interval() -> Non
 
 def test_the_table_has_each_link_and_each_kind_of_its_traffic() -> None:
     stream = io.StringIO()
-    Console(file=stream, width=80).print(details.link_table(LINKS))
+    Console(file=stream, width=80).print(details.build_link_table(LINKS))
     shown = stream.getvalue()
     for part in ("forward 0→1", "backward 1→0", "first", "change", "4.40"):
         assert part in shown
@@ -329,27 +339,27 @@ def test_the_table_has_each_link_and_each_kind_of_its_traffic() -> None:
 )
 def test_a_run_that_only_paid_first_visits_says_so(kinds: list[str], noted: bool) -> None:
     links: list[Any] = [link("forward", 1000) | {"kinds": {kind: {} for kind in kinds}}]
-    note = overview.first_visits_only({"links": links, "steps": 4})
+    note = overview.first_visits_note({"links": links, "steps": 4})
     assert bool(note) == noted
 
 
 def test_a_run_folder_is_claimed_by_one_run_only(tmp_path: Path) -> None:
     config = dataclasses.replace(Config(), out=str(tmp_path / "run"))
-    metrics.create_folder(config)
+    metrics.create_run_folder(config)
     with pytest.raises(ConfigError, match="in use by another run"):
-        metrics.create_folder(config)
+        metrics.create_run_folder(config)
 
 
 def test_an_empty_folder_that_exists_is_claimed_like_a_new_one(tmp_path: Path) -> None:
     config = dataclasses.replace(Config(), out=str(tmp_path))
-    assert metrics.create_folder(config) == tmp_path
+    assert metrics.create_run_folder(config) == tmp_path
     with pytest.raises(ConfigError, match="in use by another run"):
-        metrics.create_folder(config)
+        metrics.create_run_folder(config)
 
 
 def test_default_run_folders_never_collide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    folders = {metrics.create_folder(Config()) for _ in range(3)}
+    folders = {metrics.create_run_folder(Config()) for _ in range(3)}
     assert len(folders) == 3
     assert all("default-int8" in folder.name for folder in folders)
 

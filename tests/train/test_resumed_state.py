@@ -42,7 +42,7 @@ def values_of(folder, name):
 
 
 def last_shard(folder):
-    return list(checkpoint_part.parts(folder / "rank-0"))[-1]
+    return list(checkpoint_part.iter_shards(folder / "rank-0"))[-1]
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_a_run_is_not_resumed_on_other_data(copy):
 
 
 def test_a_resumed_run_goes_on_with_its_loss_scale(tmp_path, monkeypatch):
-    monkeypatch.setattr(precision, "_FIRST", 2.0**40)  # so that every step overflows
+    monkeypatch.setattr(precision, "_INITIAL_SCALE", 2.0**40)  # so that every step overflows
     options = [*tiny_gpt(tmp_path), "--steps=3", "--train.precision=fp16", "--pipeline.stages=1"]
     train(tmp_path / "run", options, stop_at=1)
     train(tmp_path / "run", [], resumed=True, stop_at=1)
@@ -114,7 +114,7 @@ def test_a_rare_checkpoint_is_completed_while_the_run_goes_on(tmp_path):
 def test_a_shard_under_the_name_of_another_step_is_damaged(copy):
     folder = last_shard(copy).folder
     with pytest.raises(DamagedError, match="is that of step 3"):
-        checkpoint_part.read(folder.rename(folder.with_name("step-00000004")))
+        checkpoint_part.read_shard(folder.rename(folder.with_name("step-00000004")))
 
 
 def test_a_shard_with_half_a_manifest_is_passed_over(copy):
@@ -135,8 +135,8 @@ def test_the_clock_counts_the_cpu_time_of_an_exchange_as_coding_and_the_rest_as_
     timers |= {"exchange_s": 96, "average_s": 32, "hidden_s": 5}
     clock = Clock()
     for _ in range(2):
-        clock.add(tokens=10, step_s=127, cpu_s=47, link_s=7, timers=timers)
-    of_a_step = {name: seconds / 2 for name, seconds in clock.sums().items()}
+        clock.add_step(tokens=10, step_s=127, cpu_s=47, link_s=7, timers=timers)
+    of_a_step = {name: seconds / 2 for name, seconds in clock.seconds_by_activity().items()}
     assert of_a_step == {
         "step_s": 127,
         "cpu_s": 47,

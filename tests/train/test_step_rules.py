@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from thinwire.config.config import ParallelConfig, TrainConfig
-from thinwire.planning.precision import Scale
+from thinwire.planning.precision import LossScale
 from thinwire.train import rounds
-from thinwire.train.loop import learning_rate
+from thinwire.train.loop import compute_lr
 from thinwire.train.rounds import Effort, TimedRounds
 
 
@@ -22,7 +22,7 @@ from thinwire.train.rounds import Effort, TimedRounds
 )
 def test_the_learning_rate_rises_and_then_decays_without_reaching_its_floor(settings, rates):
     config = TrainConfig(lr=4.0, warmup=0.5, **settings)
-    assert [learning_rate(step, 4, config) for step in (1, 2, 3, 4)] == pytest.approx(rates)
+    assert [compute_lr(step, 4, config) for step in (1, 2, 3, 4)] == pytest.approx(rates)
 
 
 @pytest.mark.parametrize(
@@ -39,25 +39,25 @@ def test_the_learning_rate_rises_and_then_decays_without_reaching_its_floor(sett
 )
 def test_the_warm_up_is_rounded_and_limited_as_its_settings_say(settings, first_at_peak):
     config = TrainConfig(lr=1.0, schedule="constant", **settings)
-    rates = [learning_rate(step, 100, config) for step in range(1, 101)]
+    rates = [compute_lr(step, 100, config) for step in range(1, 101)]
     assert rates.index(1.0) + 1 == first_at_peak
 
 
 def take_good_steps(scale, count):
     for _ in range(count):
-        assert scale.fits(overflow=False)
+        assert scale.update(overflow=False)
 
 
 def test_an_overflow_skips_the_step_and_halves_the_loss_scale():
-    scale = Scale(needed=True)
-    assert not scale.fits(overflow=True)
+    scale = LossScale(enabled=True)
+    assert not scale.update(overflow=True)
     assert scale.value == 2**15
 
 
 def test_the_loss_scale_doubles_after_every_2000_steps_without_an_overflow():
-    scale = Scale(needed=True)
+    scale = LossScale(enabled=True)
     take_good_steps(scale, 500)
-    scale.fits(overflow=True)
+    scale.update(overflow=True)
     take_good_steps(scale, 1999)
     assert scale.value == 2**15
     take_good_steps(scale, 2001)
@@ -65,24 +65,24 @@ def test_the_loss_scale_doubles_after_every_2000_steps_without_an_overflow():
 
 
 def test_the_loss_scale_never_falls_below_1():
-    scale = Scale(needed=True)
+    scale = LossScale(enabled=True)
     for _ in range(20):
-        scale.fits(overflow=True)
+        scale.update(overflow=True)
     assert scale.value == 1
 
 
 def test_a_restored_loss_scale_doubles_when_the_saved_one_would_have():
-    saved, restored = Scale(needed=True), Scale(needed=True)
+    saved, restored = LossScale(enabled=True), LossScale(enabled=True)
     take_good_steps(saved, 3999)
-    restored.load(saved.state())
+    restored.load_state(saved.to_tensor())
     take_good_steps(restored, 1)
     assert restored.value == 2**18
 
 
 @pytest.mark.parametrize(("needed", "value"), [(True, 2**16), (False, None)])
 def test_the_loss_scale_of_another_precision_is_not_restored(needed, value):
-    scale = Scale(needed)
-    scale.load(Scale(not needed).state())
+    scale = LossScale(needed)
+    scale.load_state(LossScale(not needed).to_tensor())
     assert scale.value == value
 
 
@@ -130,7 +130,7 @@ def test_an_automatic_round_lasts_as_long_as_that_of_the_fastest_replica(monkeyp
     replica = Replica(monkeypatch, sync_seconds="auto")
     assert len(replica.train(8)) == 8
     own = replica.rounds.effort
-    replica.rounds.exchanged(own, [own, Effort(steps=8, targets=80, step_s=0.5)])
+    replica.rounds.record_exchange(own, [own, Effort(steps=8, targets=80, step_s=0.5)])
     assert replica.train(16) == [9, 10, 11, 16]
 
 
@@ -139,5 +139,5 @@ def test_steps_during_an_exchange_count_for_the_next_one(monkeypatch):
     replica.train(8)
     sent = replica.rounds.effort
     replica.train(11)
-    replica.rounds.exchanged(sent, [sent])
+    replica.rounds.record_exchange(sent, [sent])
     assert replica.rounds.effort == Effort(steps=3, targets=30, step_s=1.0)

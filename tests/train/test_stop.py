@@ -14,9 +14,9 @@ from rich.console import Console
 from tests.distributed import runs
 from tests.distributed.pool import Pool
 from tests.train.test_launch import long_run, run
-from thinwire.launch.messages import Phase, aborted_line, resume_command, torchrun_command
+from thinwire.launch.messages import Phase, format_aborted, resume_command, torchrun_resume_command
 from thinwire.train.checkpoint.stop import Stop
-from thinwire.utils.signals import SIGNALS, heeded
+from thinwire.utils.signals import SIGNALS, active_signals
 
 
 @pytest.mark.long
@@ -56,7 +56,7 @@ def watched() -> Any:
     """A ``Stop`` that has this process's signals."""
     before = {number: signal.getsignal(number) for number in SIGNALS}
     watching = Stop()
-    watching.watch()
+    watching.install_handlers()
     yield watching
     for number, handler in before.items():
         signal.signal(number, handler)
@@ -66,11 +66,11 @@ def test_a_signal_that_torchrun_passes_on_is_the_one_that_the_terminal_sent(
     watched: Stop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pipeline: Any = Pipeline()
-    with watched.training(pipeline, tmp_path):
+    with watched.track_training(pipeline, tmp_path):
         os.kill(os.getpid(), signal.SIGINT)
         os.kill(os.getpid(), signal.SIGTERM)  # by the agent
         os.kill(os.getpid(), signal.SIGINT)
-        assert (pipeline.asked, watched.number) == (1, signal.SIGINT)
+        assert (pipeline.asked, watched.signum) == (1, signal.SIGINT)
         later = time.monotonic() + 2.1
         monkeypatch.setattr(time, "monotonic", lambda: later)
         with pytest.raises(KeyboardInterrupt):
@@ -83,7 +83,7 @@ def test_a_signal_ends_a_run_at_once_where_nothing_can_be_lost(
     with pytest.raises(KeyboardInterrupt):
         os.kill(os.getpid(), signal.SIGINT)
     pipeline: Any = Pipeline()
-    with watched.training(pipeline, tmp_path):
+    with watched.track_training(pipeline, tmp_path):
         pass
     assert watched.phase == "closing"
     with pytest.raises(KeyboardInterrupt):
@@ -94,9 +94,9 @@ def test_a_signal_ends_a_run_at_once_where_nothing_can_be_lost(
 def test_a_run_that_is_asked_before_its_first_step_stops_after_it(tmp_path: Path) -> None:
     notes: list[tuple[str, Path]] = []
     early = Stop(lambda phase, folder: notes.append((phase, folder)))
-    early.ask(signal.SIGTERM)
+    early.request(signal.SIGTERM)
     pipeline: Any = Pipeline()
-    with early.training(pipeline, tmp_path):
+    with early.track_training(pipeline, tmp_path):
         assert pipeline.asked == 1
     assert notes == [("training", tmp_path), ("closing", tmp_path)]
 
@@ -127,22 +127,22 @@ def test_a_run_is_complete_once_it_has_its_summary(pool: Pool, tmp_path: Path) -
 )
 def test_a_complete_run_is_not_to_be_gone_on_with(phase: str | None, line: str) -> None:
     known = None if phase is None else Phase(phase, Path("run"))
-    assert aborted_line(signal.SIGINT, known, lambda folder: f"RESUME {folder}") == line
+    assert format_aborted(signal.SIGINT, known, lambda folder: f"RESUME {folder}") == line
 
 
 def test_a_hangup_that_nohup_has_ignored_stays_so() -> None:
-    assert signal.SIGHUP in heeded()
+    assert signal.SIGHUP in active_signals()
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        assert heeded() == [signal.SIGINT, signal.SIGTERM]
+        assert active_signals() == [signal.SIGINT, signal.SIGTERM]
     finally:
         signal.signal(signal.SIGHUP, before)
 
 
 def test_under_torchrun_the_command_to_resume_is_torchruns() -> None:
-    one = torchrun_command(Path("runs/a b"), 2, 2)
+    one = torchrun_resume_command(Path("runs/a b"), 2, 2)
     assert one == "torchrun --nproc-per-node 2 -m thinwire train --resume 'runs/a b'"
-    several = torchrun_command(Path("run"), 4, 2)
+    several = torchrun_resume_command(Path("run"), 4, 2)
     assert several == "torchrun --nnodes 2 --nproc-per-node 2 … -m thinwire train --resume run"
 
 
@@ -150,6 +150,6 @@ def test_a_stop_before_the_export_says_how_to_export(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("config.toml").write_text('export_to = "tuned"\n[lora]\nrank = 8\n')
     Path(".tuned.part").mkdir()
-    line = aborted_line(signal.SIGINT, Phase("complete", Path()), resume_command)
+    line = format_aborted(signal.SIGINT, Phase("complete", Path()), resume_command)
     assert line.endswith("its export is not; finish it with: thinwire train --resume .")
     assert not Path(".tuned.part").exists()

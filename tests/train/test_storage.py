@@ -8,7 +8,13 @@ from thinwire.cli.train import read_arguments
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.quantities import parse_size
 from thinwire.planning.estimate import step_time, storage
-from thinwire.planning.estimate.storage import StorageNeed, need_of, sentence, slow_disk, storage_of
+from thinwire.planning.estimate.storage import (
+    StorageNeed,
+    choose_storage,
+    describe_references,
+    estimate_storage,
+    slow_disk_warning,
+)
 from thinwire.planning.resolve import consistency
 from thinwire.store.slots import slot_size
 from thinwire.tasks.gpt.model import Gpt
@@ -19,7 +25,7 @@ SLOT = slot_size(ROW)
 
 def config(*words: str) -> Config:
     small = ["--model.dim=32", "--model.context=64", "--forward=delta(int4)", "--train.batch=8"]
-    return consistency.resolved(read_arguments([*small, *words]))
+    return consistency.complete_config(read_arguments([*small, *words]))
 
 
 @pytest.mark.parametrize(
@@ -40,7 +46,9 @@ def test_sizes_are_read_with_their_units(text, size):
 @pytest.mark.parametrize("text", ["2", "gb", "2tb2", "-1gb", "1e400gb", "2gbit", "nan b"])
 def test_anything_else_is_refused_by_the_name_of_its_setting(text):
     with pytest.raises(ConfigError, match=r"^--ref\.budget"):
-        consistency.resolved(read_arguments([f"--ref.budget={text}", "--forward=delta(int4)"]))
+        consistency.complete_config(
+            read_arguments([f"--ref.budget={text}", "--forward=delta(int4)"])
+        )
 
 
 @pytest.mark.parametrize(
@@ -58,7 +66,7 @@ def test_anything_else_is_refused_by_the_name_of_its_setting(text):
 def test_a_rank_remembers_at_its_ends_of_links(words, ends):
     made = config(*words)
     for rank, count in enumerate(ends):
-        need = need_of(made, Gpt(made), rank, 100)
+        need = estimate_storage(made, Gpt(made), rank, 100)
         assert need.ends == count
         assert need.total == 100 * count * ROW
         assert need.step_bytes == 8 * count * ROW
@@ -66,10 +74,10 @@ def test_a_rank_remembers_at_its_ends_of_links(words, ends):
 
 def test_without_a_budget_all_is_in_ram(tmp_path):
     made = config()
-    need = need_of(made, Gpt(made), 0, 100)
-    kept = storage_of(made, need, tmp_path, 2)
+    need = estimate_storage(made, Gpt(made), 0, 100)
+    kept = choose_storage(made, need, tmp_path, 2)
     assert kept == tw.Storage()
-    text = sentence(made, Gpt(made), need, kept, [], torch.device("cpu"))
+    text = describe_references(made, Gpt(made), need, kept, [], torch.device("cpu"))
     assert text is not None
     assert text.startswith(
         "references: 100 samples at one end of a link, 214 kB a rank. They are in RAM"
@@ -104,13 +112,13 @@ FOLDERS = {  # settings, samples: what is said of them
 def test_what_lies_where_and_how_much_is_written_a_day_is_told(case, tmp_path, monkeypatch):
     words, where = FOLDERS[case]
     made, folder = config(*words.split()), tmp_path / "references"
-    need = need_of(made, Gpt(made), 0, 100)
-    monkeypatch.setattr(storage, "_free", lambda _: 7 * 10**9)
+    need = estimate_storage(made, Gpt(made), 0, 100)
+    monkeypatch.setattr(storage, "free_disk_bytes", lambda _: 7 * 10**9)
     monkeypatch.setattr(storage, "available_memory", lambda: None)
-    kept = storage_of(made, need, folder, 2)
-    monkeypatch.setattr(step_time, "least_step_s", lambda *_: 0.1)
-    text = sentence(made, Gpt(made), need, kept, [], torch.device("cpu"))
-    a_day = storage.bytes_text(storage.written_a_step(made, need, kept) * 864_000)
+    kept = choose_storage(made, need, folder, 2)
+    monkeypatch.setattr(step_time, "min_step_seconds", lambda *_: 0.1)
+    text = describe_references(made, Gpt(made), need, kept, [], torch.device("cpu"))
+    a_day = storage.bytes_text(storage.disk_bytes_per_step(made, need, kept) * 864_000)
     assert text == (
         "references: 100 samples at one end of a link, 214 kB a rank. "
         + where.format(folder)
@@ -144,17 +152,17 @@ def test_a_step_writes_what_does_not_stay_in_ram_and_what_a_checkpoint_lacks(
     words, written, tmp_path
 ):
     made = config(*words.split())
-    need = need_of(made, Gpt(made), 0, 100)
-    kept = storage_of(made, need, tmp_path, 2)
-    assert storage.written_a_step(made, need, kept) == pytest.approx(written)
+    need = estimate_storage(made, Gpt(made), 0, 100)
+    kept = choose_storage(made, need, tmp_path, 2)
+    assert storage.disk_bytes_per_step(made, need, kept) == pytest.approx(written)
 
 
 def test_a_disk_of_0_bounds_what_is_remembered_by_ram(tmp_path):
     made = config("--ref.budget=100kb", "--ref.disk=0")
-    need = need_of(made, Gpt(made), 0, 100)
-    kept = storage_of(made, need, tmp_path, 2)
+    need = estimate_storage(made, Gpt(made), 0, 100)
+    kept = choose_storage(made, need, tmp_path, 2)
     assert kept == tw.Storage(100_000)
-    text = sentence(made, Gpt(made), need, kept, [], torch.device("cpu"))
+    text = describe_references(made, Gpt(made), need, kept, [], torch.device("cpu"))
     assert text is not None
     assert "there is room for 43 % of the samples" in text
 
@@ -163,13 +171,13 @@ def test_a_bound_of_the_disk_counts_wherever_the_references_lie(tmp_path):
     bounds = set()
     for budget in ("none", "100kb", "1gb"):
         made = config(f"--ref.budget={budget}", f"--ref.disk={4 * 50 * SLOT}b")
-        kept = storage_of(made, need_of(made, Gpt(made), 0, 100), tmp_path, 2)
+        kept = choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2)
         bounds.add(kept.capacity)
     assert bounds == {50 * SLOT}
     made = config(f"--ref.disk={4 * 50 * SLOT}b")
-    need = need_of(made, Gpt(made), 0, 100)
-    text = sentence(
-        made, Gpt(made), need, storage_of(made, need, tmp_path, 2), [], torch.device("cpu")
+    need = estimate_storage(made, Gpt(made), 0, 100)
+    text = describe_references(
+        made, Gpt(made), need, choose_storage(made, need, tmp_path, 2), [], torch.device("cpu")
     )
     assert text is not None
     assert "there is room for 50 % of the samples. They are in RAM" in text
@@ -177,14 +185,16 @@ def test_a_bound_of_the_disk_counts_wherever_the_references_lie(tmp_path):
 
 def test_without_a_disk_checkpoints_bound_nothing(tmp_path):
     made = config("--ref.disk=0", "--checkpoint.every=5")
-    assert storage_of(made, need_of(made, Gpt(made), 0, 100), tmp_path, 2) == tw.Storage()
+    assert (
+        choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2) == tw.Storage()
+    )
 
 
 @pytest.mark.parametrize("budget", ["none", "1gb"])
 def test_rows_that_lie_on_disk_are_found_though_all_would_fit_into_ram(budget, tmp_path):
     (tmp_path / "0-forward-0-sender-2304.rows").touch()
     made = config(f"--ref.budget={budget}")
-    kept = storage_of(made, need_of(made, Gpt(made), 0, 100), tmp_path, 2)
+    kept = choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2)
     assert kept.folder == tmp_path
 
 
@@ -200,13 +210,13 @@ def test_rows_that_lie_on_disk_are_found_though_all_would_fit_into_ram(budget, t
 def test_what_does_not_fit_asks_for_the_setting_that_would_help(tmp_path, words, samples, asks):
     made = config(*words)
     with pytest.raises(ConfigError, match=asks):
-        storage_of(made, need_of(made, Gpt(made), 0, samples), tmp_path, 2)
+        choose_storage(made, estimate_storage(made, Gpt(made), 0, samples), tmp_path, 2)
 
 
 def test_a_disk_that_does_not_keep_up_is_told_with_numbers():
     facts = {"stalled_s": 0.0, "read_bytes": 10**9, "written_bytes": 5 * 10**8}
-    assert slow_disk([facts], 100.0) is None
-    line = slow_disk([facts, facts | {"stalled_s": 20.0}], 100.0)
+    assert slow_disk_warning([facts], 100.0) is None
+    line = slow_disk_warning([facts, facts | {"stalled_s": 20.0}], 100.0)
     assert line is not None
     assert "waited 20.0 s of 100.0 s for references (1.5 GB read and written)" in line
 
@@ -233,37 +243,37 @@ def summary(**kinds: int):
 
 def test_what_went_to_disk_is_told_at_the_end():
     found = summary()
-    assert storage.disk_sentence(found) == "Written to disk: 3 MB in 1 checkpoint."
+    assert storage.describe_disk_writes(found) == "Written to disk: 3 MB in 1 checkpoint."
     found["references"] = [{"written_bytes": 10**9}, {"written_bytes": 5 * 10**8}]
     found["checkpoints"]["count"] = 2
     expected = "Written to disk: 3 MB in 2 checkpoints, 1.5 GB of references."
-    assert storage.disk_sentence(found) == expected
+    assert storage.describe_disk_writes(found) == expected
 
 
 def test_visits_for_which_there_was_no_room_are_told_at_the_end():
-    assert storage.no_room(summary(first=50, change=50)) is None
-    assert "at 100.0 % of visits" in str(storage.no_room(summary(value=100)))
+    assert storage.full_cache_warning(summary(first=50, change=50)) is None
+    assert "at 100.0 % of visits" in str(storage.full_cache_warning(summary(value=100)))
     stateless = summary(value=100)
     stateless["config"]["plan"]["forward"] = "int4"
-    assert storage.no_room(stateless) is None
+    assert storage.full_cache_warning(stateless) is None
     found = summary(first=50, change=25, value=25)
-    line = storage.no_room(found)
+    line = storage.full_cache_warning(found)
     assert line is not None
     assert line.startswith("There was no room to cache the sample at 25.0 % of visits")
     assert "raise --ref.budget" in line
     found["config"]["ref"]["disk"] = "1gb"
-    assert "raise --ref.disk" in str(storage.no_room(found))
+    assert "raise --ref.disk" in str(storage.full_cache_warning(found))
 
 
 def test_a_disk_without_room_for_a_sample_is_refused(tmp_path):
     made = config(f"--ref.disk={4 * SLOT - 1}b")
     with pytest.raises(ConfigError, match=r"--ref.disk \d+b has room for no sample: one takes"):
-        storage_of(made, need_of(made, Gpt(made), 0, 100), tmp_path, 2)
+        choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2)
 
 
 def test_a_run_that_remembers_nothing_says_nothing():
     assert (
-        sentence(
+        describe_references(
             config(),
             Gpt(config()),
             StorageNeed(10, 0, 0, 0, 0),

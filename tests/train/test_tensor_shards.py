@@ -10,7 +10,7 @@ import thinwire as tw
 from tests.train.one_process import on_ranks
 from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve import consistency
-from thinwire.tasks.base import SlicedLayer
+from thinwire.tasks.base import ShardedLayer
 from thinwire.train.checkpoint.weights import Entry
 from thinwire.train.slices import Slices
 
@@ -23,13 +23,13 @@ def whole():
 
 def on_shards(whole, work, fused=1):
     """Return the result of ``work(rank, slices, model)`` on two shards of ``whole``."""
-    config = consistency.resolved(read_arguments(["--forward=raw", "--backward=raw"]))
+    config = consistency.complete_config(read_arguments(["--forward=raw", "--backward=raw"]))
     transport = tw.MemoryTransport(2)
     endpoints = [transport.endpoint(rank) for rank in range(2)]
 
     def on_shard(rank):
         model = copy.deepcopy(whole)
-        layers = [SlicedLayer(model[0], 0, fused), SlicedLayer(model[2], 1, fused)]
+        layers = [ShardedLayer(model[0], 0, fused), ShardedLayer(model[2], 1, fused)]
         return work(rank, Slices(config, layers, endpoints[rank]), model)
 
     return on_ranks(on_shard, 2)
@@ -62,7 +62,7 @@ def assert_equal_entries(found, expected):
 
 def test_a_checkpoint_of_shards_has_whole_weights_and_moments(whole):
     def save(rank, slices, model):
-        return slices.whole(entries_of(model), dict(model.named_parameters()))
+        return slices.gather_entries(entries_of(model), dict(model.named_parameters()))
 
     for saved in on_shards(whole, save, fused=2):
         assert_equal_entries(saved, entries_of(whole))
@@ -70,7 +70,9 @@ def test_a_checkpoint_of_shards_has_whole_weights_and_moments(whole):
 
 def test_a_shard_resumes_with_its_own_part_of_weights_and_moments(whole):
     def load(rank, slices, model):
-        return slices.own(entries_of(whole), dict(model.named_parameters())), entries_of(model)
+        return slices.shard_entries(entries_of(whole), dict(model.named_parameters())), entries_of(
+            model
+        )
 
     for loaded, expected in on_shards(whole, load, fused=2):
         assert_equal_entries(loaded, expected)
@@ -90,7 +92,7 @@ def test_aligning_overwrites_only_the_tensors_that_are_not_sharded(whole):
     def align(rank, slices, model):
         for parameter in model.parameters():
             nn.init.constant_(parameter, rank)
-        slices.align(dict(model.named_parameters()))
+        slices.broadcast_unsharded(dict(model.named_parameters()))
         return {name: x.mean().item() for name, x in model.named_parameters()}
 
     assert on_shards(whole, align)[1] == {"0.weight": 1, "0.bias": 1, "2.weight": 1, "2.bias": 0}

@@ -36,13 +36,13 @@ def trace_of_rank_1(monkeypatch, link):
 @pytest.mark.parametrize("ahead", [7.0, -7.0])
 def test_a_rank_reads_the_time_of_rank_0_by_its_fastest_round_trip(ahead, monkeypatch):
     link = LinkToRank0(ahead, replies=[0.3, 0.01, 0.2])
-    microseconds = trace_of_rank_1(monkeypatch, link)._now()
+    microseconds = trace_of_rank_1(monkeypatch, link)._now_us()
     assert microseconds == pytest.approx(1e6 * (link.now + ahead), abs=1)
 
 
 def test_clocks_that_differ_by_less_than_a_message_takes_count_as_one(monkeypatch):
     link = LinkToRank0(ahead=0.008, replies=[0.01])
-    microseconds = trace_of_rank_1(monkeypatch, link)._now()
+    microseconds = trace_of_rank_1(monkeypatch, link)._now_us()
     assert microseconds == pytest.approx(1e6 * link.now, abs=1)
 
 
@@ -50,7 +50,7 @@ def test_clocks_that_differ_by_less_than_a_message_takes_count_as_one(monkeypatc
 def events_of_a_message():
     sent = Span("send", "stage 0 → 1", step=4, microbatch=0, begin=1000, end=1010)
     received = Span("receive", "stage 0 → 1", step=4, microbatch=0, begin=1002, end=1050)
-    return list(trace._events([[0, "here", [sent]], [1, "there", [received]]]))
+    return list(trace._to_chrome_events([[0, "here", [sent]], [1, "there", [received]]]))
 
 
 def test_operations_are_shown_on_their_ranks_from_time_0_on(events_of_a_message):

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from thinwire.planning.widening import Widened
+from thinwire.planning.widening import UpcastMode
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -16,7 +16,7 @@ def test_gradients_are_near_those_of_float32_and_no_wide_weight_is_kept(dtype) -
     half = nn.Sequential(nn.Conv1d(5, 5, 1), block).to(dtype)
     whole, x, kept = copy.deepcopy(half).float(), torch.randn(3, 5, 16).to(dtype), []
     keeping = torch.autograd.graph.saved_tensors_hooks(lambda t: kept.append(t) or t, lambda t: t)
-    with Widened(), keeping:
+    with UpcastMode(), keeping:
         half(x).square().sum().backward()
         assert torch.equal(x[0] @ x[1].T, (x[0].float() @ x[1].float().T).to(dtype))
     whole(x.float()).square().sum().backward()

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from thinwire.data.record import Record
-from thinwire.tasks.pretrained.tags import ordered, tagged
+from thinwire.tasks.pretrained.tags import sort_tags, tokenize_tagged
 
 NO = -100  # the target that torch's cross entropy ignores
 TAGS = ["O", "B-LOC", "B-PER"]
@@ -15,9 +15,9 @@ WORDS = (0, 4, "B-PER"), (5, 7, "O"), (8, 12, "B-LOC"), (12, 13, "O")
 
 def targets(offsets, words=WORDS):
     encoded = {"input_ids": [[7] * len(offsets)], "offset_mapping": [offsets]}
-    tokenizer = SimpleNamespace(own=Mock(is_fast=True, return_value=encoded))
+    tokenizer = SimpleNamespace(hf=Mock(is_fast=True, return_value=encoded))
     record = Record("Anna in Rome.", None, "words.conll", tags=words)
-    tokens, _ = tagged(tokenizer, [record], TAGS, most=16)
+    tokens, _ = tokenize_tagged(tokenizer, [record], TAGS, limit=16)
     return tokens.targets.tolist()
 
 
@@ -42,5 +42,5 @@ def test_text_around_the_tagged_words_has_no_target():
 
 
 def test_tags_are_ordered_by_their_type_after_the_outside_tag():
-    tags = ordered(["I-PER", "B-PER", "O", "I-LOC", "B-LOC"])
+    tags = sort_tags(["I-PER", "B-PER", "O", "I-LOC", "B-LOC"])
     assert tags == ["O", "B-LOC", "I-LOC", "B-PER", "I-PER"]

@@ -21,7 +21,7 @@ def failed_allocation() -> RuntimeError:
 
 
 def test_a_failed_allocation_is_a_line_that_says_what_was_asked_for() -> None:
-    failure = worker._failure(failed_allocation(), rank=1, to_lower="--model.dim")
+    failure = worker.make_failure(failed_allocation(), rank=1, to_lower="--model.dim")
     assert failure.expected
     assert failure.why.startswith("rank 1: out of memory: there is no room for 1,000,000.0")
     assert "lower --model.dim" in failure.why
@@ -30,13 +30,13 @@ def test_a_failed_allocation_is_a_line_that_says_what_was_asked_for() -> None:
 def test_a_failed_allocation_is_found_below_the_errors_that_it_led_to() -> None:
     outer = RuntimeError("stage 0 failed in forward")
     outer.__cause__ = failed_allocation()
-    assert "out of memory" in worker._failure(outer, 0, "--model.dim").why
+    assert "out of memory" in worker.make_failure(outer, 0, "--model.dim").why
 
 
 def test_errors_that_cause_each_other_are_reported():
     lost, wrapped = tw.LinkError("no sums from rank 1"), RuntimeError("stage 0 failed in forward")
     lost.__cause__, wrapped.__cause__ = wrapped, lost
-    assert worker._failure(lost, 0, "--model.dim").why == "rank 0: no sums from rank 1"
+    assert worker.make_failure(lost, 0, "--model.dim").why == "rank 0: no sums from rank 1"
 
 
 @pytest.mark.parametrize(("cores", "threads"), [(8, 4), (2, 1), (1, 1)])
@@ -44,17 +44,17 @@ def test_stages_in_one_process_get_the_threads_of_as_many_processes(
     cores: int, threads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(cores)))
+    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(cores)))
     memory = dataclasses.replace(Config(), link=LinkConfig(transport="memory"))
-    assert run_threads.default_threads(consistency.resolved(memory), 1) == threads
-    assert run_threads.default_threads(consistency.resolved(Config()), 2) == threads
+    assert run_threads.default_threads(consistency.complete_config(memory), 1) == threads
+    assert run_threads.default_threads(consistency.complete_config(Config()), 2) == threads
 
 
 def test_threads_that_the_environment_asks_for_are_taken_unless_torchrun_did(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(8)))
-    config = consistency.resolved(Config())
+    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(8)))
+    config = consistency.complete_config(Config())
     monkeypatch.delenv("TORCHELASTIC_RUN_ID", raising=False)
     for asked, threads in (("3", 3), ("1", 1), ("3,2", 3), ("many", 4), ("0", 4), ("", 4)):
         monkeypatch.setenv("OMP_NUM_THREADS", asked)
@@ -70,10 +70,10 @@ def test_ranks_of_one_host_share_its_idle_cores(ranks, busy, threads, monkeypatc
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     ticks = iter([(0, 0), (15 * busy, 15 * 8)])
     elsewhere = ["another host", [0, 1]]
-    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(8)))
-    monkeypatch.setattr(run_threads, "_ticks", lambda cores: next(ticks))
+    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(8)))
+    monkeypatch.setattr(run_threads, "_read_cpu_times", lambda cores: next(ticks))
     monkeypatch.setattr(run_threads.ranks, "gather_json", lambda own: [own] * ranks + [elsewhere])
-    assert run_threads.beside_other_work(consistency.resolved(Config()), 1) == threads
+    assert run_threads.share_idle_cores(consistency.complete_config(Config()), 1) == threads
 
 
 @pytest.fixture(autouse=True)
@@ -87,6 +87,6 @@ def quota(monkeypatch, tmp_path):
 
 def test_a_container_has_no_more_threads_than_its_quota(quota, monkeypatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setattr(run_threads, "_cores", lambda: set(range(64)))
+    monkeypatch.setattr(run_threads, "_allowed_cores", lambda: set(range(64)))
     quota.write_text("400000 100000\n")
-    assert run_threads.default_threads(consistency.resolved(Config()), 2) == 2
+    assert run_threads.default_threads(consistency.complete_config(Config()), 2) == 2

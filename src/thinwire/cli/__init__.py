@@ -17,8 +17,8 @@ from types import FrameType
 from typing import NamedTuple, NoReturn
 
 from thinwire.utils.console import outcome, wrapping
-from thinwire.utils.console.streams import _erasing, drop
-from thinwire.utils.signals import handled
+from thinwire.utils.console.streams import drop, erase_on_output
+from thinwire.utils.signals import handle_signals
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -32,11 +32,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _restart_in_utf8(words)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # the user's texts may have letters that it lacks
-    outcome.expect(_asks_for_summary(words))
+    outcome.expect(_needs_json_summary(words))
     code = 1  # of an exception that is not handled
-    with handled(_leave, _SIGNALS), _erasing():
+    with handle_signals(_handle_exit_signal, _SIGNALS), erase_on_output():
         try:
-            code = _guarded(words)
+            code = _run_and_report_errors(words)
         except SystemExit as end:
             code = end.code if isinstance(end.code, int) else 0
             raise
@@ -49,33 +49,33 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code
 
 
-def _guarded(words: list[str]) -> int:
+def _run_and_report_errors(words: list[str]) -> int:
     """Run the command, and turn what the user has caused into a line and an exit code."""
     from thinwire.utils.console.errors import ConfigError
 
     try:
-        code = _run(words)
+        code = _run_command(words)
         sys.stdout.flush()
         return code
     except BrokenPipeError:
         drop(sys.stdout)  # what is left would be written at the exit
-        return _UNREAD
+        return _SIGPIPE_CODE
     except ConfigError as error:
-        _say(f"error: {error}")
+        _print_message(f"error: {error}")
         return 2
     except ModuleNotFoundError as error:
         if importlib.util.find_spec("torch"):
             raise
-        _say(
+        _print_message(
             f"error: {error.name} is not installed; without its dependencies, thinwire only relays"
         )
         return 2
     except KeyboardInterrupt:
-        _say("stopped")
+        _print_message("stopped")
         return 130
 
 
-def _say(line: str) -> None:
+def _print_message(line: str) -> None:
     outcome.note(line)
     wrapping.to_stderr(f"thinwire: {line}")
 
@@ -93,52 +93,56 @@ def _restart_in_utf8(words: list[str]) -> None:
         os.execve(sys.executable, arguments, os.environ | {"PYTHONUTF8": "1"})
 
 
-def _asks_for_summary(words: list[str]) -> bool:
+def _needs_json_summary(words: list[str]) -> bool:
     """Return whether a command runs a model and has ``--json``, also if it can't be parsed."""
     commands = ("finetune", "train", "start", "chat", "generate")
     if not words or words[0] not in commands or words[1:2] == ["doctor"]:
         return False
-    is_asked = False
-    for word, following in zip(words, [*words[1:], ""], strict=True):
+    has_json = False
+    for word, next_word in zip(words, [*words[1:], ""], strict=True):
         if word == "--":  # The rest is for a script.
             break
         name, _, value = word.partition("=")
         if name == "--json":
-            is_asked = (value or following).lower() != "false"
-    return is_asked
+            has_json = (value or next_word).lower() != "false"
+    return has_json
 
 
 class Command(NamedTuple):
     """A command, whose module is imported only when it is called.
 
     Attributes:
-        does: Its line in ``thinwire --help``.
+        summary: Its line in ``thinwire --help``.
         function: The ``module:function`` that is given the words after the command's name.
-        is_run: Whether it starts processes and links, which are tested only under Linux.
+        starts_ranks: Whether it starts processes and links, which are tested only under Linux.
     """
 
-    does: str
+    summary: str
     function: str
-    is_run: bool = False
+    starts_ranks: bool = False
 
 
-_MEETING = "thinwire.cli.start_join"
+_START_JOIN = "thinwire.cli.start_join"
 COMMANDS = {
     "finetune": Command(
         "fine-tune a model on a file of chats, on one machine or several",
         "thinwire.cli.finetune:finetune",
-        is_run=True,
+        starts_ranks=True,
     ),
     "train": Command(
         "train a model in pipeline stages whose links are compressed",
         "thinwire.cli.train:run",
-        is_run=True,
+        starts_ranks=True,
     ),
     "start": Command(
-        "train on machines that join this one, over one port", f"{_MEETING}:start", is_run=True
+        "train on machines that join this one, over one port",
+        f"{_START_JOIN}:start",
+        starts_ranks=True,
     ),
     "join": Command(
-        "take part in the run that another machine has started", f"{_MEETING}:join", is_run=True
+        "take part in the run that another machine has started",
+        f"{_START_JOIN}:join",
+        starts_ranks=True,
     ),
     "relay": Command(
         "let machines meet that have no open port, on any public host",
@@ -147,15 +151,15 @@ COMMANDS = {
     "eval": Command(
         "evaluate a run with its codecs on the links, without, or with others",
         "thinwire.cli.eval:run",
-        is_run=True,
+        starts_ranks=True,
     ),
     "chat": Command(
         "talk to the model of a run, on one machine or several",
         "thinwire.cli.chat:run",
-        is_run=True,
+        starts_ranks=True,
     ),
     "generate": Command(
-        "continue a text with the model of a run", "thinwire.cli.generate:run", is_run=True
+        "continue a text with the model of a run", "thinwire.cli.generate:run", starts_ranks=True
     ),
     "export": Command(
         "write the model of a run as other libraries read it", "thinwire.cli.export:run"
@@ -163,7 +167,7 @@ COMMANDS = {
     "recalibrate": Command(
         "estimate the statistics of a run's batch normalizations again",
         "thinwire.cli.recalibrate:run",
-        is_run=True,
+        starts_ranks=True,
     ),
     "compensate": Command("repair a run for use without its codec", "thinwire.cli.compensate:run"),
     "shrink": Command("prune and decompose a model to a budget", "thinwire.cli.shrink:run"),
@@ -173,7 +177,7 @@ COMMANDS = {
     "doctor": Command(
         "measure the machines, links and stages of a run, and say what is wrong with them",
         "thinwire.cli.doctor:run",
-        is_run=True,
+        starts_ranks=True,
     ),
     "data": Command(
         "show the training samples, and how the data was read", "thinwire.cli.data:run"
@@ -204,11 +208,11 @@ COMMANDS = {
         "thinwire.tools.selftest.command:run",
     ),
 }
-_TRIED = {
+_PLATFORM_NOTES = {
     "darwin": "macOS was tested only in a simulation under Linux; see docs/reference/machines.md",
     "win32": "Windows was tested only under Wine; see docs/reference/machines.md",
 }
-_UNTRIED = "this system is untested; see docs/reference/machines.md"
+_UNTESTED_NOTE = "this system is untested; see docs/reference/machines.md"
 _EXAMPLES = """
 examples:
   thinwire train                                    the embedded text on two processes
@@ -217,9 +221,9 @@ examples:
 """
 
 
-def _run(words: list[str]) -> int:
+def _run_command(words: list[str]) -> int:
     if not words or words[0].startswith("-"):
-        return _about(words[:1])
+        return _print_help_or_version(words[:1])
     name, *arguments = words
     if name not in COMMANDS:
         from thinwire.utils.console.errors import ConfigError
@@ -229,22 +233,22 @@ def _run(words: list[str]) -> int:
     command = COMMANDS[name]
     module, _, function = command.function.partition(":")
     # Under torchrun every rank runs this command, and only the first one prints the note.
-    if command.is_run and sys.platform != "linux" and os.environ.get("RANK", "0") == "0":
-        _say(f"note: {_TRIED.get(sys.platform, _UNTRIED)}")
+    if command.starts_ranks and sys.platform != "linux" and os.environ.get("RANK", "0") == "0":
+        _print_message(f"note: {_PLATFORM_NOTES.get(sys.platform, _UNTESTED_NOTE)}")
     code: int = getattr(importlib.import_module(module), function)(arguments)
     return code
 
 
-def _about(options: Sequence[str]) -> int:
+def _print_help_or_version(options: Sequence[str]) -> int:
     """Show the version or the list of commands."""
     from thinwire import __version__
     from thinwire.utils.console.parser import Parser
 
-    described = "\n".join(f"  {name}  {command.does}" for name, command in COMMANDS.items())
+    listing = "\n".join(f"  {name}  {command.summary}" for name, command in COMMANDS.items())
     parser = Parser(
         prog="thinwire",
         usage="thinwire COMMAND [options]",
-        description=f"Train PyTorch models over slow networks.\n\ncommands:\n{described}",
+        description=f"Train PyTorch models over slow networks.\n\ncommands:\n{listing}",
         epilog=_EXAMPLES,
     )
     parser.add_argument("--version", action="version", version=f"thinwire {__version__}")
@@ -253,18 +257,18 @@ def _about(options: Sequence[str]) -> int:
     return 0
 
 
-_UNREAD = 141  # as a shell says of a process that SIGPIPE has ended
+_SIGPIPE_CODE = 141  # as a shell says of a process that SIGPIPE has ended
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
-def _leave(number: int, frame: FrameType | None) -> NoReturn:
+def _handle_exit_signal(signum: int, frame: FrameType | None) -> NoReturn:
     """Until there is something to clean up, a signal ends the process where it stands.
 
     An exception would come out as a traceback, or be lost, in the middle of an import.
     """
-    by = "" if number == signal.SIGINT else f" by {signal.Signals(number).name}"
-    below = "\n" if os.isatty(2) else ""  # The cursor may stand in the transient line.
-    os.write(2, f"{below}thinwire: stopped{by}\n".encode())
-    outcome.note(f"stopped{by}")
-    outcome.print_failure(128 + number)
-    os._exit(128 + number)
+    cause = "" if signum == signal.SIGINT else f" by {signal.Signals(signum).name}"
+    newline = "\n" if os.isatty(2) else ""  # The cursor may stand in the transient line.
+    os.write(2, f"{newline}thinwire: stopped{cause}\n".encode())
+    outcome.note(f"stopped{cause}")
+    outcome.print_failure(128 + signum)
+    os._exit(128 + signum)

@@ -23,7 +23,7 @@ _DEFAULTS = GenerateRequest("", tokens=1024, chat=True, converses=True)
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire chat`` with these arguments, and return its exit code."""
-    parser = generate._parser("chat", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
+    parser = generate.build_parser("chat", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     options = vars(parser.read(arguments))
-    with stdin.lent():
-        return generate._launch(options, _DEFAULTS, ["chat", *arguments])
+    with stdin.share_with_workers():
+        return generate.launch_generation(options, _DEFAULTS, ["chat", *arguments])

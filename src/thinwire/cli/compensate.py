@@ -6,10 +6,10 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.arguments import _loading
-from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, help_of, run_of
+from thinwire.cli.arguments import show_torch_loading
+from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, get_help, load_run_config
 from thinwire.config.config import PLUGIN_HELP, Config
-from thinwire.train.checkpoint.new_folder import unused
+from thinwire.train.checkpoint.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 
 _EXAMPLES = """examples:
@@ -20,14 +20,14 @@ _EXAMPLES = """examples:
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire compensate`` with these arguments, and return its exit code."""
-    request = read_compensate(arguments)
-    with _loading():
-        from thinwire.train.jobs.compensate import compensate
+    request = parse_compensate_args(arguments)
+    with show_torch_loading():
+        from thinwire.train.jobs.compensate import compensate_run
 
-    return compensate(*request)
+    return compensate_run(*request)
 
 
-def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Namespace]:
+def parse_compensate_args(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Namespace]:
     """Parse the arguments of ``thinwire compensate``: settings, the run's folder, its options."""
     parser = Parser(
         "thinwire compensate",
@@ -51,10 +51,12 @@ def read_compensate(arguments: Sequence[str]) -> tuple[Config, Path, argparse.Na
     add("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
     parser.add_json()
     for name in LOCAL_SETTINGS:
-        add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=help_of(name))
+        add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=get_help(name))
     options = parser.read(arguments)
     # Here --out names the repaired run, and must not be taken for the stored run's setting.
-    config, folder = run_of({name: value for name, value in vars(options).items() if name != "out"})
+    config, folder = load_run_config(
+        {name: value for name, value in vars(options).items() if name != "out"}
+    )
     codec = "".join(character if character.isalnum() else "-" for character in options.to)
-    options.out = unused(options.out, folder / f"compensated-{codec}")
+    options.out = require_new_path(options.out, folder / f"compensated-{codec}")
     return config, folder, options

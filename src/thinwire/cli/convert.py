@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.arguments import _converted
+from thinwire.cli.arguments import convert_yaml
 from thinwire.config import foreign, spelling
 from thinwire.utils.console.parser import Parser
 
@@ -26,7 +26,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("config", metavar="CONFIG.yml", type=Path, help="the file to convert")
     parser.add_json()
     options = parser.read(arguments)
-    values, left_out = _converted(options.config)
+    values, left_out = convert_yaml(options.config)
     changes = [line for line in left_out if not foreign.is_harmless(line)]
     if options.json:
         report = {"settings": values, "changes_result": changes, "left_out": left_out}

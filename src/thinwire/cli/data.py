@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.arguments import _FILE, in_file, read_settings
+from thinwire.cli.arguments import FILE_HELP, load_settings, parse_settings
 from thinwire.config import by_name, foreign
 from thinwire.config.config import Config
 
@@ -22,22 +22,22 @@ _COMMON = (
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire data`` with these arguments, and return its exit code."""
-    from thinwire.train.jobs.preview import preview  # which imports numpy
+    from thinwire.train.jobs.preview import preview_data  # which imports numpy
 
-    return preview(read_data(arguments))
+    return preview_data(parse_data_args(arguments))
 
 
-def read_data(arguments: Sequence[str]) -> Config:
+def parse_data_args(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire data``: a path to data, or a settings file with one."""
-    path, values, _ = read_settings(
+    path, values, _ = parse_settings(
         arguments,
         "data",
         "Preview the training data and how it is read.",
         _EXAMPLES,
         common=_COMMON,
-        operand=("FILE", f"data, or {_FILE}"),
+        operand=("FILE", f"data, or {FILE_HELP}"),
     )
     if path is not None and Path(path).suffix not in (".toml", *foreign.SUFFIXES):
         values = {"data.path": path, **values}
         path = None
-    return by_name.build(in_file(path, values))
+    return by_name.build(load_settings(path, values))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from thinwire.cli.arguments import in_file, read_settings
+from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.config import by_name
 from thinwire.config.config import Config
 from thinwire.config.requests import DoctorRequest
-from thinwire.launch.agent.mistakes import telling
+from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 
 _EXAMPLES = """examples:
@@ -25,12 +25,14 @@ _COMMON = (
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire doctor`` with these arguments, and return its exit code."""
     words = ["doctor", *arguments]
-    with telling(words):
-        return launcher.run(read_doctor(arguments), None, DoctorRequest(), words)
+    with share_config_errors(words):
+        return launcher.launch(parse_doctor_args(arguments), None, DoctorRequest(), words)
 
 
-def read_doctor(arguments: Sequence[str]) -> Config:
+def parse_doctor_args(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire doctor``; links are emulated only on request."""
-    described = "Measure machines, links and stages as a run would use them, and report problems."
-    path, values, _ = read_settings(arguments, "doctor", described, _EXAMPLES, common=_COMMON)
-    return by_name.build(in_file(path, values) | {"link.rate": values.get("link.rate", "none")})
+    summary = "Measure machines, links and stages as a run would use them, and report problems."
+    path, values, _ = parse_settings(arguments, "doctor", summary, _EXAMPLES, common=_COMMON)
+    return by_name.build(
+        load_settings(path, values) | {"link.rate": values.get("link.rate", "none")}
+    )

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.stored_run import SAMPLES, SPLITS, count_of, parser_of, run_of
+from thinwire.cli.stored_run import SAMPLES, SPLITS, build_run_parser, load_run_config, parse_count
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import AS_TRAINED, OFF, EvalRequest
-from thinwire.launch.agent.mistakes import telling
+from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 
 _EXAMPLES = """examples:
@@ -25,14 +25,16 @@ _PROMPT_COUNT = 200
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire eval`` with these arguments, and return its exit code."""
     words = ["eval", *arguments]
-    with telling(words):
-        config, folder, request = read_eval(arguments)
-        return launcher.run(config, folder, request, words)
+    with share_config_errors(words):
+        config, folder, request = parse_eval_args(arguments)
+        return launcher.launch(config, folder, request, words)
 
 
-def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
+def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     """Parse the arguments of ``thinwire eval``: settings, the run's folder, and the request."""
-    parser = parser_of("eval", "Evaluate a trained run with any codec on its links.", _EXAMPLES)
+    parser = build_run_parser(
+        "eval", "Evaluate a trained run with any codec on its links.", _EXAMPLES
+    )
     parser.add_argument(
         "--codec",
         action="append",
@@ -59,17 +61,17 @@ def read_eval(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     options = vars(parser.read(arguments))
     if options.get("statistics") and options.get("recalibrate"):
         raise ConfigError("--statistics and --recalibrate exclude each other; give one")
-    prompts = count_of(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
+    prompts = parse_count(options.pop("prompts", None), "prompts", _PROMPT_COUNT)
     if not prompts and options.get("generate"):
         prompts = _PROMPT_COUNT
     request = EvalRequest(
         tuple(dict.fromkeys(options.pop("codec", None) or (OFF, AS_TRAINED))),
         options.pop("split"),
         options.pop("statistics", None),
-        count_of(options.pop("recalibrate", None)),
+        parse_count(options.pop("recalibrate", None)),
         generate=prompts,
     )
-    config, folder = run_of(options)
+    config, folder = load_run_config(options)
     if request.generate and config.model.kind != "causal-lm":
         raise ConfigError(
             f"--generate needs a pretrained causal language model, but the run has "

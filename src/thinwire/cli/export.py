@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.arguments import _loading
-from thinwire.cli.stored_run import help_of
+from thinwire.cli.arguments import show_torch_loading
+from thinwire.cli.stored_run import get_help
 from thinwire.config import resumed_settings
 from thinwire.config.config import PUSH_HELP, Config
 from thinwire.tasks.pretrained import gguf
-from thinwire.train.checkpoint.new_folder import unused
+from thinwire.train.checkpoint.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
 
 _EXAMPLES = """examples:
@@ -19,19 +19,21 @@ _EXAMPLES = """examples:
   thinwire export runs/one --to gguf              for llama.cpp and Ollama
   thinwire export runs/one --to gguf --dtype q4_0
 """
-FORMS = ("hf", "adapter", "safetensors", *gguf.FORMS)
+FORMATS = ("hf", "adapter", "safetensors", *gguf.FORMS)
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire export`` with these arguments, and return its exit code."""
-    request = read_export(arguments)
-    with _loading():
-        from thinwire.train.jobs.export import export
+    request = parse_export_args(arguments)
+    with show_torch_loading():
+        from thinwire.train.jobs.export import export_run
 
-    return export(*request)
+    return export_run(*request)
 
 
-def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str | None, int | None]:
+def parse_export_args(
+    arguments: Sequence[str],
+) -> tuple[Config, Path, str, Path, str | None, int | None]:
     """Parse the arguments into the settings, the run's folder, format, output, dtype and step."""
     parser = Parser(
         prog="thinwire export",
@@ -41,8 +43,8 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_argument(
         "--to",
-        choices=FORMS,
-        default=FORMS[0],
+        choices=FORMATS,
+        default=FORMATS[0],
         help="hf: a folder of the transformers library, adapters merged; adapter: PEFT's alone; "
         "safetensors: the weights by their names here; gguf: a file for llama.cpp and Ollama, "
         "adapters merged; gguf-adapter: the adapter alone as such a file (default hf)",
@@ -51,10 +53,10 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
     parser.add_argument(
         "--dtype",
         type=str.lower,  # llama.cpp and the hub write Q4_K_M.
-        choices=[*dict.fromkeys([*gguf.DTYPES, *gguf.DTYPES.values(), *gguf._BELOW_8_BITS])],
+        choices=[*dict.fromkeys([*gguf.DTYPES, *gguf.DTYPES.values(), *gguf.BELOW_8_BITS])],
         metavar="TYPE",
         help="the type of the weights: float32 (f32), bfloat16 (bf16), float16 (f16) or, for GGUF, "
-        f"q8_0, q5_0, q4_0 and, if llama.cpp is installed, {', '.join(gguf._MIXES)} "
+        f"q8_0, q5_0, q4_0 and, if llama.cpp is installed, {', '.join(gguf.MIXED_TYPES)} "
         "(default: f16 for GGUF; with --to hf, float32 for a merge, else as trained)",
     )
     parser.add_argument(
@@ -62,11 +64,11 @@ def read_export(arguments: Sequence[str]) -> tuple[Config, Path, str, Path, str 
         type=within(1, 10**12),
         help="the step of a checkpoint to export instead of the run's result",
     )
-    parser.add_argument("--model.path", dest="model", help=help_of("model.path"))
+    parser.add_argument("--model.path", dest="model", help=get_help("model.path"))
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
     options = parser.read(arguments)
     folder = Path(options.run)
-    out = unused(options.out, folder / f"export-{options.to}")
-    moved = {} if options.model is None else {"model.path": options.model}
-    config = resumed_settings.evaluated(folder, moved | {"push": options.push})
+    out = require_new_path(options.out, folder / f"export-{options.to}")
+    overrides = {} if options.model is None else {"model.path": options.model}
+    config = resumed_settings.evaluated(folder, overrides | {"push": options.push})
     return config, folder, options.to, out, options.dtype, options.step

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli.arguments import in_file, operands, read_settings
-from thinwire.cli.finishing import finish
+from thinwire.cli.arguments import load_settings, parse_settings, split_operands
+from thinwire.cli.finishing import finish_export
 from thinwire.config import adapter_config, by_name, resumed_settings, spelling
 from thinwire.config.config import CAUSAL, KINDS, ConfigError
 from thinwire.config.requests import ArrangeRequest, Reason
@@ -21,7 +21,7 @@ from thinwire.data import files
 from thinwire.launch import preparing
 from thinwire.launch.local import launcher, processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import _watched
+from thinwire.launch.messages import show_activity
 from thinwire.planning.resolve import consistency
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, say, waiting
@@ -59,40 +59,46 @@ _COMMON = {
     "device": "cpu, cuda, cuda:N, mps or xpu. Default: an accelerator if there is one",
     "verbose": "",
 }
-_OF_MEETING = ("send", "via", "listen")
+_NETWORK_OPTIONS = ("send", "via", "listen")
 
 
 def finetune(arguments: Sequence[str]) -> int:
     """Run ``thinwire finetune`` with these arguments, and return its exit code."""
-    named, arguments = operands(arguments, 2, _OPTIONS)
-    path, values, own = read_settings(
+    positional, arguments = split_operands(arguments, 2, _OPTIONS)
+    path, values, options = parse_settings(
         arguments, "finetune", _DESCRIPTION, _EXAMPLES, _OPTIONS, common=_COMMON, usage=_USAGE
     )
-    if "resume" in own:
-        if named or path:
-            raise ConfigError(f"--resume has the run's own settings; leave {(*named, path)[0]} out")
-        start_join.arranges(own, values)
-        return _resume(Path(own["resume"]), values, own)
-    values = in_file(path, values)
+    if "resume" in options:
+        if positional or path:
+            raise ConfigError(
+                f"--resume has the run's own settings; leave {(*positional, path)[0]} out"
+            )
+        start_join.should_arrange(options, values)
+        return _resume_run(Path(options["resume"]), values, options)
+    values = load_settings(path, values)
     outcome.expect(bool(values.get("json")))  # A file of settings may ask for it too.
-    values = _with_operands(values, named)
-    nodes = start_join.nodes_of(own.setdefault("nodes", str(values.pop("machines", None) or 1)))
-    names = [name for name in (*_OF_MEETING, "address") if name in own or name in values]
+    values = _add_model_and_data(values, positional)
+    nodes = start_join.parse_nodes(
+        options.setdefault("nodes", str(values.pop("machines", None) or 1))
+    )
+    names = [name for name in (*_NETWORK_OPTIONS, "address") if name in options or name in values]
     if nodes == 1 and names:
         raise ConfigError(f"--{names[0]} is for several machines; set --nodes to their number")
-    if launcher.under_torchrun():
+    if launcher.is_torchrun():
         raise ConfigError("thinwire finetune starts its own processes; run it without torchrun")
-    watching = _watched(bool(values.get("json")), "starting", bool(values.get("verbose")))
+    watching = show_activity(bool(values.get("json")), "starting", bool(values.get("verbose")))
     with scratch_folder() as scratch, watching:
-        return _begin(values, own, nodes, scratch)
+        return _start_new_run(values, options, nodes, scratch)
 
 
-def _begin(given: dict[str, Any], own: dict[str, str], nodes: int, scratch: Path) -> int:
+def _start_new_run(
+    overrides: dict[str, Any], options: dict[str, str], nodes: int, scratch: Path
+) -> int:
     """Read the data into ``scratch``, choose the defaults that suit them, and start the run."""
-    layout = start_join.laid_out(given)
-    own.setdefault("arrange", "none" if layout else "auto")
-    is_arranged = start_join.arranges(own, given)
-    values, lines, fewer_targets = _preset(given, is_arranged, scratch)
+    layout = start_join.find_layout_setting(overrides)
+    options.setdefault("arrange", "none" if layout else "auto")
+    is_arranged = start_join.should_arrange(options, overrides)
+    values, lines, fewer_targets = _apply_preset(overrides, is_arranged, scratch)
     if layout:
         lines.append(f"{Reason.ARRANGEMENT} none, since --{layout} is given")
     if nodes == 1:
@@ -107,15 +113,17 @@ def _begin(given: dict[str, Any], own: dict[str, str], nodes: int, scratch: Path
 
         show_preset(console(bool(values.get("json"))), lines)
     if nodes > 1:
-        own.setdefault("send", _sent(values))
-        code = start_join.lead(values, own, request, scratch=scratch, command="finetune")
+        options.setdefault("send", _default_send_option(values))
+        code = start_join.coordinate_run(
+            values, options, request, scratch=scratch, command="finetune"
+        )
     else:
         config = by_name.build(request.of_survey if request else values)
-        code = launcher.run(config, request=request, scratch=scratch, command="finetune")
-    return _concluded(code, Path(values["out"]), values)
+        code = launcher.launch(config, request=request, scratch=scratch, command="finetune")
+    return _print_next_commands(code, Path(values["out"]), values)
 
 
-def _sent(values: Mapping[str, Any]) -> str:
+def _default_send_option(values: Mapping[str, Any]) -> str:
     """Return the default of ``--send``; each machine fetches a model on the hub by itself."""
     sent = []
     if not values.get("data.own"):
@@ -125,23 +133,23 @@ def _sent(values: Mapping[str, Any]) -> str:
     return ",".join(sent)
 
 
-def _with_operands(values: dict[str, Any], named: Sequence[str]) -> dict[str, Any]:
+def _add_model_and_data(values: dict[str, Any], positional: Sequence[str]) -> dict[str, Any]:
     """Return the settings with MODEL and DATA, which options may have given instead."""
     names = ["model.path", "data.path"]
-    if len(named) < len(names):
+    if len(positional) < len(names):
         if values.get("model.path") or values.get("lora.adapter"):
             names.remove("model.path")
         if values.get("data.path") or values.get("data.mix"):
             names.remove("data.path")
-    if len(named) != len(names):
+    if len(positional) != len(names):
         raise ConfigError(
             "name a model and its data, as in: thinwire finetune "
             "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl"
         )
-    typed = dict(zip(names, named, strict=True))
-    if "model.path" in typed and adapter_config.is_adapter(typed["model.path"]):
-        typed["lora.adapter"] = typed.pop("model.path")  # --model.path may name its base.
-    values = adapter_config.completed(values | typed)
+    paths = dict(zip(names, positional, strict=True))
+    if "model.path" in paths and adapter_config.is_adapter(paths["model.path"]):
+        paths["lora.adapter"] = paths.pop("model.path")  # --model.path may name its base.
+    values = adapter_config.completed(values | paths)
     if Path(values["model.path"]).is_file():
         raise ConfigError(
             f"{values['model.path']} is a file, but MODEL is a folder or an id on the hub; write "
@@ -156,69 +164,71 @@ def _with_operands(values: dict[str, Any], named: Sequence[str]) -> dict[str, An
     return values
 
 
-def _preset(
-    given: dict[str, Any], is_arranged: bool, scratch: Path
+def _apply_preset(
+    overrides: dict[str, Any], is_arranged: bool, scratch: Path
 ) -> tuple[dict[str, Any], list[str], str | None]:
     """Return the settings with the preset's defaults, their reasons, and ``fewer_targets``."""
-    name = re.sub(r"[^\w.]+", "-", Path(given["model.path"]).absolute().name)[:40]
+    name = re.sub(r"[^\w.]+", "-", Path(overrides["model.path"]).absolute().name)[:40]
     out = Path("runs", f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{name}")
-    given = {"device": "auto"} | given | {"out": given.get("out") or str(out)}
-    screen = console(bool(given.get("json")))
-    processes.preload(["numpy"])  # without its threads, so that this process can fork
-    with waiting(screen, "loading torch …"), processes.importing():
-        config = by_name.build({"lora.rank": 16} | given)
-        consistency.check_out(config)
-        processes.preload(preparing.modules_of(config))
-        from thinwire.planning.resolve.preset import FEWER_TARGETS, preset
+    overrides = {"device": "auto"} | overrides | {"out": overrides.get("out") or str(out)}
+    screen = console(bool(overrides.get("json")))
+    processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
+    with waiting(screen, "loading torch …"), processes.lean_imports():
+        config = by_name.build({"lora.rank": 16} | overrides)
+        consistency.check_out_folder(config)
+        processes.preload_modules(preparing.slow_imports(config))
+        from thinwire.planning.resolve.preset import FEWER_TARGETS, choose_preset
     with waiting(screen, "reading the data …"):
-        defaults, lines = processes.apart(lambda: preset(given, is_arranged, scratch))
+        defaults, lines = processes.run_in_fork(
+            lambda: choose_preset(overrides, is_arranged, scratch)
+        )
     fewer_targets = defaults.pop(FEWER_TARGETS, None)
-    values = defaults | given
+    values = defaults | overrides
     if "lora.tokens" in defaults:  # They include those that were given.
         values["lora.tokens"] = defaults["lora.tokens"]
     return values, lines, fewer_targets
 
 
-def _resume(folder: Path, values: dict[str, Any], own: dict[str, str]) -> int:
+def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -> int:
     resumed_settings.evaluated(folder, {})  # which refuses what is no run folder
     stored = spelling.read_toml(folder / spelling.CONFIG_FILE)
     settings = stored | values
     outcome.expect(bool(settings.get("json")))
-    nodes = start_join.nodes_of(own.get("nodes") or str(stored.get("machines") or 1))
+    nodes = start_join.parse_nodes(options.get("nodes") or str(stored.get("machines") or 1))
     # A run that others could join may begin with one machine: in elastic training, or if its
     # arrangement has left the others out. The line that it prints still says how to meet.
-    was_led = "meeting" in resumed_settings._facts(folder)
-    meets = bool(settings.get("address")) or "via" in own or "listen" in own
-    if nodes > 1 or (was_led and (meets or settings.get("parallel.elastic"))):
-        values, own = start_join.meeting_as_before(folder, values, own)
-        own.setdefault("send", _sent(stored))
-        code = start_join.lead(values, own, command="finetune")
+    was_joinable = "meeting" in resumed_settings.read_run_facts(folder)
+    has_address = bool(settings.get("address")) or "via" in options or "listen" in options
+    if nodes > 1 or (was_joinable and (has_address or settings.get("parallel.elastic"))):
+        values, options = start_join.restore_network_options(folder, values, options)
+        options.setdefault("send", _default_send_option(stored))
+        code = start_join.coordinate_run(values, options, command="finetune")
     else:
         config = resumed_settings.resumed(folder, values, None)
-        is_finished = finish(config, folder, "finetune")
-        code = 0 if is_finished else launcher.run(config, folder, command="finetune")
-    return _concluded(code, folder, settings)
+        is_finished = finish_export(config, folder, "finetune")
+        code = 0 if is_finished else launcher.launch(config, folder, command="finetune")
+    return _print_next_commands(code, folder, settings)
 
 
-def _concluded(code: int, folder: Path, values: Mapping[str, Any]) -> int:
+def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> int:
     """Show the commands with which the model of a complete run is used."""
     if not code:
         # The result may be on another machine, and the run has then said so.
         with contextlib.suppress(OSError, ValueError, KeyError):
-            for line in _next_commands(folder):
+            for line in _suggest_next_commands(folder):
                 say(console(bool(values.get("json"))), line)
     return code
 
 
-def _next_commands(folder: Path) -> Iterator[str]:
+def _suggest_next_commands(folder: Path) -> Iterator[str]:
     from thinwire.tasks.pretrained.gguf import can_export
 
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
     is_causal = KINDS[config.model.kind] == CAUSAL
     if is_causal:
-        machines = resumed_settings._machines_of_a_replica(config)
+        machines = resumed_settings.count_machines(config)
         nodes = ["--nodes", str(machines)] if machines > 1 else []
-        if config.data.loss == "assistant" or resumed_settings._facts(folder).get("system"):
+        if config.data.loss == "assistant" or resumed_settings.read_run_facts(folder).get("system"):
             yield f"to talk to the model: {shell_line('thinwire', 'chat', str(folder), *nodes)}"
         else:
             line = shell_line("thinwire", "generate", str(folder), "PROMPT", *nodes)

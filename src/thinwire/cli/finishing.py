@@ -11,15 +11,15 @@ from pathlib import Path
 from thinwire.config import by_name, spelling
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, aborted_line, resume_hint, say_ending
+from thinwire.launch.messages import Phase, format_aborted, resume_hint, say_ending
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.words import shell_line
-from thinwire.utils.signals import handled, run_cleanups
+from thinwire.utils.signals import handle_signals, run_cleanups
 
 
-def finish(
+def finish_export(
     config: Config, folder: Path, command: str, is_alone: bool = True, fetches: bool = False
 ) -> bool:
     """Export a complete run if that is left to do; returns whether nothing is left to resume.
@@ -40,69 +40,71 @@ def finish(
     if not (folder / SUMMARY).exists() or not (config.export_to or fetches):
         return False
     stored = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-    if _length(config) != _length(stored):
+    if _get_run_limits(config) != _get_run_limits(stored):
         return False
     with waiting(console(config.json), "loading torch …"):
-        processes.preload(["numpy", "thinwire.train.jobs.export"])  # so that this process can fork
+        processes.preload_modules(
+            ["numpy", "thinwire.train.jobs.export"]
+        )  # so that this process can fork
     from thinwire.train.jobs import export, result
 
     # A run drops export_to from its settings once the export and the upload are done.
-    is_due = stored.export_to or config.push or not export._is_current(config, folder)
+    is_due = stored.export_to or config.push or not export.is_export_current(config, folder)
     if config.export_to and not is_due:
         if not is_alone:
             return False  # The ranks say on every machine that the run is complete.
         raise ConfigError(
             f"--resume {folder} is complete, and its result is in {config.export_to}; raise "
-            f"{_longer(stored)} to train longer"
+            f"{_format_limit_flags(stored)} to train longer"
         )
-    is_here = result.is_here(folder)
-    if is_here and not config.export_to:
+    is_local = result.has_local_result(folder)
+    if is_local and not config.export_to:
         return False
-    if not (is_here and is_alone):
+    if not (is_local and is_alone):
         (folder / SUMMARY).unlink(missing_ok=True)
         return False
-    export.check_targets(config, folder)
-    with told_if_unfinished(folder, command):
-        export.export_copy(config, folder)
+    export.check_destinations(config, folder)
+    with hint_resume_on_abort(folder, command):
+        export.export_local_copy(config, folder)
     if config.json:
         outcome.print_result(json.loads((folder / SUMMARY).read_bytes()))
     return True
 
 
 @contextlib.contextmanager
-def told_if_unfinished(folder: Path, command: str) -> Iterator[None]:
+def hint_resume_on_abort(folder: Path, command: str) -> Iterator[None]:
     """If an error or a signal ends the closing export, say that ``command`` resumes it.
 
     A signal ends the process at once, after the command's temporary folder is deleted.
     """
     phase = Phase("complete", folder)
 
-    def again(folder: Path) -> str:
+    def format_resume(folder: Path) -> str:
         return shell_line("thinwire", command, "--resume", str(folder))
 
-    def end(number: int, frame: object) -> None:
+    def abort_on_signal(signum: int, frame: object) -> None:
         try:
             # Passing the signal on would print a second line, and lose the exit code of SIGHUP.
             run_cleanups()
-            say_ending(aborted_line(number, phase, again))
-            outcome.print_failure(128 + number)
+            say_ending(format_aborted(signum, phase, format_resume))
+            outcome.print_failure(128 + signum)
         finally:
             # This may run inside a finalizer, where Python would print SystemExit and discard it.
-            os._exit(128 + number)
+            os._exit(128 + signum)
 
     try:
-        with handled(end):
+        with handle_signals(abort_on_signal):
             yield
     except ConfigError as error:
-        raise ConfigError(f"{error}{resume_hint(phase, again)}") from None
+        raise ConfigError(f"{error}{resume_hint(phase, format_resume)}") from None
 
 
-def _length(config: Config) -> tuple[int | None, ...]:
+def _get_run_limits(config: Config) -> tuple[int | None, ...]:
     train = config.train
     return train.steps or None, None if train.steps else train.epochs, train.early_stopping_patience
 
 
-def _longer(config: Config) -> str:
+def _format_limit_flags(config: Config) -> str:
     if config.train.early_stopping_patience:
         return "--train.early-stopping-patience, --train.epochs or --train.steps"
     return "--train.epochs or --train.steps"

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli.stored_run import help_of, parser_of, settings_among
+from thinwire.cli.stored_run import build_run_parser, extract_settings, get_help
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
-from thinwire.launch.agent.mistakes import telling
+from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 from thinwire.utils.console.parser import Parser
 
@@ -28,7 +28,7 @@ _DESCRIPTION = (
     "the time per token, and how much of it is spent on the links."
 )
 _DEFAULTS = GenerateRequest("")
-_MEETING = {
+_NETWORK_OPTIONS = {
     "nodes": "the number of machines, this one included; the others type thinwire join, and "
     "meet this one as in training",
     "via": start_join.OPTIONS["via"],
@@ -40,30 +40,32 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire generate`` with these arguments, and return its exit code."""
     words = ["generate", *arguments]
     is_joined = any(
-        word.partition("=")[0][2:] in _MEETING for word in arguments if word[:2] == "--"
+        word.partition("=")[0][2:] in _NETWORK_OPTIONS for word in arguments if word[:2] == "--"
     )
     # Under --address alone, the same line is typed on machines that wait for this one.
-    with contextlib.nullcontext() if is_joined else telling(words):
-        return _launch(_options(arguments), _DEFAULTS, words)
+    with contextlib.nullcontext() if is_joined else share_config_errors(words):
+        return launch_generation(_parse_options(arguments), _DEFAULTS, words)
 
 
-def read_generate(arguments: Sequence[str]) -> tuple[Config, Path, GenerateRequest]:
-    """Parse the arguments of ``thinwire generate``; returns the same as ``read_eval``."""
-    values, folder, request = _understood(_options(arguments), _DEFAULTS)
-    return _settings(folder, values, request), folder, request
+def parse_generate_args(arguments: Sequence[str]) -> tuple[Config, Path, GenerateRequest]:
+    """Parse the arguments of ``thinwire generate``; returns the same as ``parse_eval_args``."""
+    values, folder, request = _build_request(_parse_options(arguments), _DEFAULTS)
+    return _load_config(folder, values, request), folder, request
 
 
-def _options(arguments: Sequence[str]) -> dict[str, Any]:
-    parser = _parser("generate", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
+def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
+    parser = build_parser("generate", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     parser.add_argument("prompt", metavar="PROMPT", help="the text to continue")
     parser.add_argument("--chat", action="store_true", help="send the prompt as a chat message")
     return vars(parser.read(arguments))
 
 
-def _parser(command: str, description: str, examples: str, defaults: GenerateRequest) -> Parser:
+def build_parser(
+    command: str, description: str, examples: str, defaults: GenerateRequest
+) -> Parser:
     """Return a parser with the options that ``generate`` and ``chat`` share."""
     nproc = "processes to start, each with a stage (default: as in training)"
-    parser = parser_of(command, description, examples, nproc)
+    parser = build_run_parser(command, description, examples, nproc)
     system = "a system prompt; it implies --chat"
     codec = "as in evaluation, but int8 instead of entropy"
     if defaults.converses:
@@ -81,29 +83,29 @@ def _parser(command: str, description: str, examples: str, defaults: GenerateReq
         text = f"{meaning} (default {getattr(defaults, name)})"
         parser.add_argument(*flags, dest=name, type=kind, metavar="VALUE", help=text)
     parser.add_argument("--codec", help=f"codec for hidden states (default: {codec})")
-    for name, text in _MEETING.items():
+    for name, text in _NETWORK_OPTIONS.items():
         parser.add_argument(f"--{name}", metavar="VALUE", help=text)
     parser.add_argument(
-        "--link.ports", dest="link.ports", metavar="VALUE", help=help_of("link.ports")
+        "--link.ports", dest="link.ports", metavar="VALUE", help=get_help("link.ports")
     )
     return parser
 
 
-def _understood(
+def _build_request(
     options: dict[str, Any], defaults: GenerateRequest
 ) -> tuple[dict[str, Any], Path, GenerateRequest]:
     """Return the settings among the options, the run's folder, and the request."""
-    given = {name: options.pop(name) for name in vars(defaults) if name in options}
-    if given.get("codec") == OFF:
-        given["codec"] = "raw"
-    if "system" in given:
-        given["chat"] = True
-    request = dataclasses.replace(defaults, **given)
-    _check(request)
-    return settings_among(options), Path(options["run"]), request
+    fields = {name: options.pop(name) for name in vars(defaults) if name in options}
+    if fields.get("codec") == OFF:
+        fields["codec"] = "raw"
+    if "system" in fields:
+        fields["chat"] = True
+    request = dataclasses.replace(defaults, **fields)
+    _validate_request(request)
+    return extract_settings(options), Path(options["run"]), request
 
 
-def _settings(folder: Path, values: dict[str, Any], request: GenerateRequest) -> Config:
+def _load_config(folder: Path, values: dict[str, Any], request: GenerateRequest) -> Config:
     config = resumed_settings.continued(folder, values)
     if request.base and config.lora.rank is None:
         raise ConfigError(f"--base is for adapters, but {folder} has trained all weights")
@@ -115,39 +117,41 @@ def _settings(folder: Path, values: dict[str, Any], request: GenerateRequest) ->
     return config
 
 
-def _launch(options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]) -> int:
+def launch_generation(
+    options: dict[str, Any], defaults: GenerateRequest, words: Sequence[str]
+) -> int:
     """Generate on this machine, or with those that join it; returns the exit code."""
-    own = {name: options.pop(name) for name in _MEETING if name in options}
-    values, folder, request = _understood(options, defaults)
-    stored = by_name.build(resumed_settings._values(folder, ""))
+    network = {name: options.pop(name) for name in _NETWORK_OPTIONS if name in options}
+    values, folder, request = _build_request(options, defaults)
+    stored = by_name.build(resumed_settings.read_values(folder, ""))
     if request.converses:
         values.setdefault("link.rate", "none")  # Nobody wants to talk over an emulated link.
-    meets = bool(own.keys() - {"nodes"}) or (request.converses and "address" in values)
-    usual = max(2, resumed_settings._machines_of_a_replica(stored)) if meets else 1
-    nodes = start_join.nodes_of(own.get("nodes", str(usual)))
+    has_address = bool(network.keys() - {"nodes"}) or (request.converses and "address" in values)
+    default_nodes = max(2, resumed_settings.count_machines(stored)) if has_address else 1
+    nodes = start_join.parse_nodes(network.get("nodes", str(default_nodes)))
     if nodes == 1:
-        if meets:
+        if has_address:
             raise ConfigError(
                 "--via, --address and --listen are for several machines; raise --nodes"
             )
         if request.converses:  # Further processes are of use only for further GPUs.
             ranks = min(stored.ranks, len(stored.ranks_on(0)))
             values.setdefault("nproc", 1 if stored.device == "cpu" else ranks)
-        return launcher.run(_settings(folder, values, request), folder, request, words)
-    values, own = start_join.meeting_as_before(folder, values, own)
-    config = _settings(folder, values | {"machines": nodes, "address": "any"}, request)
-    return start_join._lead_generation(config, folder, request, values.get("address"), own)
+        return launcher.launch(_load_config(folder, values, request), folder, request, words)
+    values, network = start_join.restore_network_options(folder, values, network)
+    config = _load_config(folder, values | {"machines": nodes, "address": "any"}, request)
+    return start_join.coordinate_generation(config, folder, request, values.get("address"), network)
 
 
-def _check(request: GenerateRequest) -> None:
+def _validate_request(request: GenerateRequest) -> None:
     """Raise ConfigError if a number is out of its range, or the prompt is no text."""
-    for name, fits, expected in (
+    for name, is_valid, expected in (
         ("tokens", 0 < request.tokens < 2**31, "a number above 0"),
         ("temperature", 0 <= request.temperature < math.inf, "a number from 0 on"),
         ("top_p", 0 < request.top_p <= 1, "above 0, and at most 1"),
         ("seed", 0 <= request.seed < 2**63, "a number from 0 on"),
     ):
-        if not fits:
+        if not is_valid:
             raise ConfigError(f"--{name} is {getattr(request, name)}; write {expected}")
     if not (request.prompt or request.converses):
         raise ConfigError("the prompt is empty; write how the text begins")

@@ -24,6 +24,6 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
     options = parser.read(arguments)
-    from thinwire.train.jobs.inspect import inspect  # which imports torch
+    from thinwire.train.jobs.inspect import inspect_run  # which imports torch
 
-    return inspect(Path(options.run), options.json, resume_command)
+    return inspect_run(Path(options.run), options.json, resume_command)

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import in_file, read_settings
+from thinwire.cli.arguments import load_settings, parse_settings
 from thinwire.config.by_name import build
 from thinwire.config.config import Config
-from thinwire.launch.agent.mistakes import telling
+from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.console.errors import ConfigError
@@ -60,14 +60,14 @@ _COMMON = (
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire plan`` with these arguments and return its exit code. Raises ConfigError."""
     description = "Find out on which machines to train a model, and how, before anything is run."
-    with telling(arguments):
-        path, values, options = read_settings(
+    with share_config_errors(arguments):
+        path, values, options = parse_settings(
             arguments, "plan", description, _EXAMPLES, _OPTIONS, common=_COMMON
         )
         links = options.get("links")
         if links not in (None, _MEASURED) and not Path(links).exists():  # torch takes seconds
             raise ConfigError(f"--links: can't read {links}: No such file or directory")
-        settings = in_file(path, values)
+        settings = load_settings(path, values)
         with waiting(console(to_stderr=True), "loading torch …"):
             config = resolve(build(settings))
             check_machine(config)
@@ -76,10 +76,10 @@ def run(arguments: Sequence[str]) -> int:
     measured = _run_doctor(arguments) if links == _MEASURED else None
     if measured == {}:  # the first machine has the measurements, and prints the plan
         return 0
-    return _plan(config, settings, links, measured, arguments)
+    return _search_and_print_plan(config, settings, links, measured, arguments)
 
 
-def _busy_note(config: Config) -> str | None:
+def _format_load_warning(config: Config) -> str | None:
     """Return a warning if this machine is too busy to time a model on it."""
     load = os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
     cores = os.cpu_count() or 1
@@ -92,7 +92,7 @@ def _busy_note(config: Config) -> str | None:
     )
 
 
-def _plan(
+def _search_and_print_plan(
     config: Config,
     settings: Mapping[str, Any],
     links: str | None,
@@ -101,36 +101,39 @@ def _plan(
 ) -> int:
     """Search for the best arrangement and print it, with the command that trains with it."""
     from thinwire.planning.arrange import report, sites
-    from thinwire.planning.arrange.described import searched
+    from thinwire.planning.arrange.described import prepare_search
 
     screen = console(to_stderr=config.json)
     if links is None:
-        machines = sites.of_config(config)
+        machines = sites.from_config(config)
     elif measured is not None:
-        machines = sites.of_measured(measured)
+        machines = sites.from_measurements(measured)
     else:
-        machines, measured = sites.read(Path(links))
-    busy_note = _busy_note(config) if measured is None else None
+        machines, measured = sites.read_links_file(Path(links))
+    busy_note = _format_load_warning(config) if measured is None else None
     with waiting(console(to_stderr=True), "reading the data, and timing the model …"):
-        search, changes = searched(config, settings, machines, measured)
-        candidates = search.ways()
-        best = search.chosen(candidates)
+        search, changes = prepare_search(config, settings, machines, measured)
+        candidates = search.find_candidates()
+        best = search.choose_simplest(candidates)
     if config.json:
-        print(json.dumps(report.document(search, candidates, best, changes), indent=1))
+        print(json.dumps(report.results_to_dict(search, candidates, best, changes), indent=1))
         return 0
     replaced = ["links", "json", "machines", "address", "nproc", *best.settings, *changes]
-    repeated = [*_without_options(arguments, *replaced), *_resets(settings, best.settings)]
+    repeated = [
+        *_remove_options(arguments, *replaced),
+        *_build_reset_options(settings, best.settings),
+    ]
     for name, value in changes.items():
         repeated += [f"--{name}", str(value)]
-    report.show(screen, machines, candidates, best, shell_line(*repeated))
-    needs = [bytes_text(need.total) for need in search.balancer.needs(best)]
+    report.print_results(screen, machines, candidates, best, shell_line(*repeated))
+    needs = [bytes_text(need.total) for need in search.balancer.rank_memory(best)]
     dtype = changes.get("model.dtype", config.model.dtype)
     say(
         screen,
         f"It needs about {listed(needs)} of memory beside the libraries, with {dtype} weights.",
     )
     if config.lora.rank is not None and len(machines.sites) > 1:
-        say(screen, report.on_adapters(search.work, candidates, dtype))
+        say(screen, report.compare_for_lora(search.work, candidates, dtype))
     if busy_note is not None:
         say(screen, busy_note)
     return 0
@@ -139,7 +142,7 @@ def _plan(
 def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:
     """Run ``thinwire doctor`` with the same settings and return its output, which is empty on all
     machines but the first."""
-    options = _without_options(arguments, "links", "json")
+    options = _remove_options(arguments, "links", "json")
     process = subprocess.run(
         [sys.executable, "-m", "thinwire", "doctor", *options, "--json"],
         stdout=subprocess.PIPE,
@@ -151,14 +154,16 @@ def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:
     return document
 
 
-def _resets(requested: Mapping[str, Any], settings: Mapping[str, Any]) -> Iterator[str]:
+def _build_reset_options(
+    requested: Mapping[str, Any], settings: Mapping[str, Any]
+) -> Iterator[str]:
     """Return options that reset requested settings which the plan does not use."""
     for name, default in _DEFAULTS.items():
         if requested.get(name) not in (None, default) and name not in settings:
             yield from (f"--{name}", str(default or "none"))
 
 
-def _without_options(arguments: Sequence[str], *names: str) -> list[str]:
+def _remove_options(arguments: Sequence[str], *names: str) -> list[str]:
     """Return the arguments without some options and their values."""
     words = []
     rest = list(arguments)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.stored_run import SAMPLES, count_of, parser_of, run_of
+from thinwire.cli.stored_run import SAMPLES, build_run_parser, load_run_config, parse_count
 from thinwire.config.config import Config
 from thinwire.config.requests import OFF, EvalRequest
-from thinwire.launch.agent.mistakes import telling
+from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 
 _EXAMPLES = """examples:
@@ -20,14 +20,14 @@ _EXAMPLES = """examples:
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire recalibrate`` with these arguments, and return its exit code."""
     words = ["recalibrate", *arguments]
-    with telling(words):
-        config, folder, request = read_recalibrate(arguments)
-        return launcher.run(config, folder, request, words)
+    with share_config_errors(words):
+        config, folder, request = parse_recalibrate_args(arguments)
+        return launcher.launch(config, folder, request, words)
 
 
-def read_recalibrate(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
-    """Parse the arguments of ``thinwire recalibrate``; returns the same as ``read_eval``."""
-    parser = parser_of(
+def parse_recalibrate_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
+    """Parse the arguments of ``thinwire recalibrate``; returns the same as ``parse_eval_args``."""
+    parser = build_run_parser(
         "recalibrate",
         "Re-estimate a run's batch normalization statistics for a codec that it was not trained "
         "with, and save them in its folder.",
@@ -37,6 +37,6 @@ def read_recalibrate(arguments: Sequence[str]) -> tuple[Config, Path, EvalReques
     parser.add_argument("--samples", default=str(SAMPLES), help=f"default {SAMPLES}")
     options = vars(parser.read(arguments))
     request = EvalRequest(
-        (options.pop("codec"),), "val", None, count_of(options.pop("samples")), save=True
+        (options.pop("codec"),), "val", None, parse_count(options.pop("samples")), save=True
     )
-    return *run_of(options), request
+    return *load_run_config(options), request

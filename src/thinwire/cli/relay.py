@@ -19,9 +19,11 @@ from thinwire.utils.console.parser import Parser, within
 from thinwire.utils.console.words import counted
 
 TOKEN = "THINWIRE_RELAY_TOKEN"
-_LEAST_LETTERS = 8
-_ENOUGH_LETTERS = 16
-_WEAK = f"{TOKEN} is easy to guess; use {_ENOUGH_LETTERS} random characters, or leave it out"
+_MIN_TOKEN_CHARS = 8
+_SAFE_TOKEN_CHARS = 16
+_WEAK_TOKEN = (
+    f"{TOKEN} is easy to guess; use {_SAFE_TOKEN_CHARS} random characters, or leave it out"
+)
 _SPARE_FILES = 32
 _EPILOG = f"""examples:
   thinwire relay --address relay.example.org        on a host whose port {PORT} is open
@@ -32,12 +34,12 @@ The token is taken from {TOKEN}; without one, a new one is shown.
 """
 
 
-def given_token() -> str:
+def read_env_token() -> str:
     """Return the token in the environment, or "" if there is none."""
     return os.environ.get(TOKEN, "").strip().strip("'\"")
 
 
-def _read_options(arguments: Sequence[str]) -> argparse.Namespace:
+def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
     description = "Join machines that can't reach each other, without reading what they send."
     parser = Parser("thinwire relay", description, epilog=_EPILOG)
     add = parser.add_argument
@@ -59,16 +61,16 @@ def _read_options(arguments: Sequence[str]) -> argparse.Namespace:
 
 def run(arguments: Sequence[str]) -> int:
     """Serve until a signal ends the process. Raises ConfigError."""
-    options = _read_options(arguments)
-    point = parse(options.address, may_be_here=True)
-    given = given_token()
-    if 0 < len(given) < _LEAST_LETTERS:
-        raise ConfigError(_WEAK)
-    token = given or secrets.token_urlsafe(18).replace("-", "x")
+    options = _parse_args(arguments)
+    address = parse(options.address, may_be_here=True)
+    env_token = read_env_token()
+    if 0 < len(env_token) < _MIN_TOKEN_CHARS:
+        raise ConfigError(_WEAK_TOKEN)
+    token = env_token or secrets.token_urlsafe(18).replace("-", "x")
     # For a name, or an IP address that this host doesn't have, it listens on all interfaces.
-    is_literal = not point.host.strip("0123456789.") or ":" in point.host
-    host = point.host if is_literal and is_here([(point.host, 0)]) else ""
-    port = point.port
+    is_literal = not address.host.strip("0123456789.") or ":" in address.host
+    host = address.host if is_literal and is_here([(address.host, 0)]) else ""
+    port = address.port
     if options.listen:
         host, port = listen_at(options.listen)
     try:
@@ -76,40 +78,40 @@ def run(arguments: Sequence[str]) -> int:
     except OSError as error:
         place = f"port {port} of {host}" if host else f"port {port}"
         raise ConfigError(f"can't listen at {place}: {sockets.reason(error)}") from None
-    connections = _room_for(options.max_connections, door.STRANGERS + options.max_runs)
+    connections = _raise_file_limit(options.max_connections, door.STRANGERS + options.max_runs)
 
-    def say(line: str) -> None:
+    def log(line: str) -> None:
         with contextlib.suppress(OSError):  # Nobody reads the log any more.
             print(f"thinwire: {line}", file=sys.stderr, flush=True)
 
-    async def serve() -> int:
-        relay.Relay(listener, token, say, options.max_runs, connections, options.max_idle)
-        say(
+    async def serve_forever() -> int:
+        relay.Relay(listener, token, log, options.max_runs, connections, options.max_idle)
+        log(
             f"relaying at port {port}, for at most {counted(options.max_runs, 'run')} and "
             f"{connections} connections; a connection may be idle for {options.max_idle:g} s"
         )
-        shown = "…" if given else token
-        is_wildcard = point.host in ("0.0.0.0", "::")
-        via = f"THIS-HOST:{point.port}" if is_wildcard else shlex.quote(point.typed)
+        shown = "…" if env_token else token
+        is_wildcard = address.host in ("0.0.0.0", "::")
+        via = f"THIS-HOST:{address.port}" if is_wildcard else shlex.quote(address.typed)
         command = f"thinwire finetune MODEL DATA --nodes 2 --via {via}"
-        say(f"start a run with: {TOKEN}={shown} {command}")
-        say("thinwire start takes the same token and --via")
-        if len(token) < _ENOUGH_LETTERS or is_weak(token):
-            say(f"note: {_WEAK}")
+        log(f"start a run with: {TOKEN}={shown} {command}")
+        log("thinwire start takes the same token and --via")
+        if len(token) < _SAFE_TOKEN_CHARS or is_weak(token):
+            log(f"note: {_WEAK_TOKEN}")
         return await asyncio.Future[int]()  # which never completes
 
-    return sockets.run(serve())
+    return sockets.run(serve_forever())
 
 
-def _room_for(connections: int, others: int) -> int:
+def _raise_file_limit(connections: int, reserved: int) -> int:
     """Raise the limit of open files; returns how many connections fit beside so many others."""
     if sys.platform == "win32":  # whose event loop watches 512 sockets at most
-        return max(2, min(connections, 512 - others - _SPARE_FILES))
+        return max(2, min(connections, 512 - reserved - _SPARE_FILES))
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = connections + others + _SPARE_FILES
+    needed = connections + reserved + _SPARE_FILES
     allowed = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
     if 0 <= soft < allowed:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    return max(2, allowed - others - _SPARE_FILES)
+    return max(2, allowed - reserved - _SPARE_FILES)

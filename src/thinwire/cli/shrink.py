@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.arguments import _loading, read_settings
+from thinwire.cli.arguments import parse_settings, show_torch_loading
 from thinwire.config.config import ConfigError
-from thinwire.train.checkpoint.new_folder import unused
+from thinwire.train.checkpoint.new_folder import require_new_path
 
 _EXAMPLES = """examples:
   thinwire shrink runs/one --budget 0.5             into one-shrunk/, using the run's data
@@ -16,7 +16,7 @@ _EXAMPLES = """examples:
 """
 _COMMON = ("data.path", "out", "train.batch", "model.context", "device", "json")
 #: The prefixes of the settings that ``--help-all`` shows.
-_LISTED = (
+_HELP_PREFIXES = (
     "data.",
     "model.kind",
     "model.context",
@@ -34,25 +34,27 @@ _OPTIONS = {
 
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire shrink`` with these arguments, and return its exit code."""
-    described = "Prune and decompose a model to a share of its FLOPs, for thinwire train."
-    source, values, own = read_settings(
+    summary = "Prune and decompose a model to a share of its FLOPs, for thinwire train."
+    source, values, options = parse_settings(
         arguments,
         "shrink",
-        described,
+        summary,
         _EXAMPLES,
         _OPTIONS,
         common=_COMMON,
         operand=("MODEL", "a run's folder, or a pretrained model"),
-        listed=_LISTED,
+        prefixes=_HELP_PREFIXES,
     )
     if source is None:
         raise ConfigError("name a run's folder or a pretrained model, as thinwire shrink runs/one")
     try:
-        budget = float(own.get("budget", 0.5))
+        budget = float(options.get("budget", 0.5))
     except ValueError:
-        raise ConfigError(f"--budget {own['budget']} is no number; write 0.5 for half") from None
-    out = unused(values.pop("out", None), Path(f"{Path(source).absolute().name}-shrunk"))
-    with _loading():
-        from thinwire.train.jobs.shrink import shrink
+        raise ConfigError(
+            f"--budget {options['budget']} is no number; write 0.5 for half"
+        ) from None
+    out = require_new_path(values.pop("out", None), Path(f"{Path(source).absolute().name}-shrunk"))
+    with show_torch_loading():
+        from thinwire.train.jobs.shrink import shrink_model
 
-    return shrink(source, values, budget, own.get("method", "both"), out)
+    return shrink_model(source, values, budget, options.get("method", "both"), out)

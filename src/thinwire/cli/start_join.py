@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import relay
-from thinwire.cli.arguments import in_file, operands, read_settings
-from thinwire.cli.finishing import finish, told_if_unfinished
+from thinwire.cli.arguments import load_settings, parse_settings, split_operands
+from thinwire.cli.finishing import finish_export, hint_resume_on_abort
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.address import MeetingPoint, listen_at, parse
 from thinwire.config.config import Config, ConfigError, Typed
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, from_json
 from thinwire.launch import preparing
-from thinwire.launch.messages import _watched
+from thinwire.launch.messages import show_activity
 from thinwire.launch.script import entry_point
 from thinwire.utils.console import outcome
 from thinwire.utils.console.errors import UnknownOptionError
@@ -66,123 +66,125 @@ _RESOLVED = (
     *("model.path", "data.path", "data.validation", "data.mix"),
     *("data.chat_template", "lora.adapter", "plugin"),
 )
-_DEADLINE_S = 600.0  # long enough for a machine to boot and join again
+_TIMEOUT_S = 600.0  # long enough for a machine to boot and join again
 
 
 def start(arguments: Sequence[str]) -> int:
     """Run ``thinwire start`` with these arguments, and return its exit code."""
-    examines = [*arguments[:1]] == ["doctor"]
-    words, passed = _split(arguments[1:] if examines else arguments)
-    described = "Train on machines that join this one, over one port and encrypted links."
-    script, words = _script_among(words, passed)
+    is_doctor = [*arguments[:1]] == ["doctor"]
+    words, script_args = _split_script_args(arguments[1:] if is_doctor else arguments)
+    summary = "Train on machines that join this one, over one port and encrypted links."
+    script, words = _extract_script(words, script_args)
     try:
-        path, values, own = read_settings(
-            words, "start", described, _EXAMPLES, OPTIONS, common=_COMMON
+        path, values, options = parse_settings(
+            words, "start", summary, _EXAMPLES, OPTIONS, common=_COMMON
         )
     except UnknownOptionError as error:
-        if script and not passed:
+        if script and not script_args:
             raise ConfigError(f"{error}; the script's own options follow after --") from None
         raise
     if script and entry_point.is_file(script[0]) and not Path(script[0]).is_file():
         raise ConfigError(f"there is no {script[0]}")
     if script[1:] in (["--help"], ["-h"]):
-        entry_point.check(script[0], Config())
+        entry_point.check_program(script[0], Config())
         sys.path.insert(0, str(Path.cwd()))
-        entry_point.run(script[0], script[1:])
+        entry_point.run_as_main(script[0], script[1:])
         return 0
-    if "resume" in own and (path or script):
-        named = path or entry_point.name_of(script[0])
-        raise ConfigError(f"--resume {own['resume']} has its own settings; leave {named} out")
-    values = in_file(path, values)
-    if examines:
+    if "resume" in options and (path or script):
+        source = path or entry_point.display_name(script[0])
+        raise ConfigError(f"--resume {options['resume']} has its own settings; leave {source} out")
+    values = load_settings(path, values)
+    if is_doctor:
         values["parallel.elastic"] = False
-    if passed and not script:
+    if script_args and not script:
         raise ConfigError("the words after -- are for a script; name a .py file, or -m MODULE")
-    is_arranged = arranges(own, values)
-    if is_arranged and (script or examines):
+    is_arranged = should_arrange(options, values)
+    if is_arranged and (script or is_doctor):
         raise ConfigError("--arrange auto is for training, not for a script or the doctor")
-    if "resume" in own:
-        values, own = meeting_as_before(Path(own["resume"]), values, own)
-    return lead(values, own, ArrangeRequest(values) if is_arranged else None, script, examines)
+    if "resume" in options:
+        values, options = restore_network_options(Path(options["resume"]), values, options)
+    return coordinate_run(
+        values, options, ArrangeRequest(values) if is_arranged else None, script, is_doctor
+    )
 
 
-def _script_among(words: list[str], passed: list[str]) -> tuple[list[str], list[str]]:
+def _extract_script(words: list[str], script_args: list[str]) -> tuple[list[str], list[str]]:
     """Return the program to run with its arguments, if one is named, and thinwire's own words."""
     module = []
-    place = next((k for k, word in enumerate(words) if word in ("-m", "--module")), None)
-    if place is not None:
-        name = "".join(words[place + 1 : place + 2])
+    index = next((k for k, word in enumerate(words) if word in ("-m", "--module")), None)
+    if index is not None:
+        name = "".join(words[index + 1 : index + 2])
         if not name or name.startswith("-"):
             raise ConfigError("-m needs the name of a module, such as trl.scripts.sft")
         module = [entry_point.MODULE + name]
-        words = [*words[:place], *words[place + 2 :]]
-    named, others = operands(words, len(words), OPTIONS)
-    script = entry_point.of_command([*module, *named], passed)
-    return script, others if script else words
+        words = [*words[:index], *words[index + 2 :]]
+    positional, rest = split_operands(words, len(words), OPTIONS)
+    script = entry_point.parse_command([*module, *positional], script_args)
+    return script, rest if script else words
 
 
-def _split(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+def _split_script_args(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the words before ``--``, and those after it, which are for a script."""
     words = [*arguments]
     end = words.index("--") if "--" in words else len(words)
     return words[:end], words[end + 1 :]
 
 
-def arranges(own: Mapping[str, str], values: Mapping[str, Any]) -> bool:
-    """Return whether a command's ``own`` options have ``--arrange auto``. Raises ConfigError."""
-    how = own.get("arrange", "none")
-    if how not in ("auto", "none"):
-        raise ConfigError(f"--arrange {how}: write auto or none")
-    if how == "auto" and "resume" in own:
+def should_arrange(options: Mapping[str, str], values: Mapping[str, Any]) -> bool:
+    """Return whether a command's ``options`` options have ``--arrange auto``. Raises ConfigError."""
+    mode = options.get("arrange", "none")
+    if mode not in ("auto", "none"):
+        raise ConfigError(f"--arrange {mode}: write auto or none")
+    if mode == "auto" and "resume" in options:
         raise ConfigError("a resumed run keeps its arrangement; leave --arrange out")
-    name = laid_out(values)
-    if how == "auto" and name:
+    name = find_layout_setting(values)
+    if mode == "auto" and name:
         raise ConfigError(
             f"--arrange auto lays out the processes itself; leave it out, or --{name}"
         )
-    return how == "auto"
+    return mode == "auto"
 
 
-def laid_out(values: Mapping[str, Any]) -> str | None:
+def find_layout_setting(values: Mapping[str, Any]) -> str | None:
     """Return the first of the settings that lays out the processes."""
-    usual = by_name.values_of(Config())
-    return next((name for name in LAYOUT if values.get(name, usual[name]) != usual[name]), None)
+    default = by_name.values_of(Config())
+    return next((name for name in LAYOUT if values.get(name, default[name]) != default[name]), None)
 
 
-def nodes_of(text: str) -> int:
+def parse_nodes(text: str) -> int:
     """Return the value of ``--nodes``. Raises ConfigError."""
     if not (text.isascii() and text.isdecimal() and 0 < int(text[:9]) <= 1024):
         raise ConfigError(f"--nodes {text} is no number of machines from 1 to 1024")
     return int(text)
 
 
-def meeting_as_before(
-    folder: Path, values: Mapping[str, Any], own: Mapping[str, str]
+def restore_network_options(
+    folder: Path, values: Mapping[str, Any], options: Mapping[str, str]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return a command's settings and ``own`` options, with those by which its run has met before.
+    """Return a command's settings and ``options`` options, with those by which its run has met before.
 
     An option that is given replaces the stored one, and those that contradict it.
 
     Raises:
         ConfigError: The stored options are damaged.
     """
-    stored = resumed_settings._facts(folder).get("meeting", {})
+    stored = resumed_settings.read_run_facts(folder).get("meeting", {})
     if not isinstance(stored, dict) or not all(isinstance(text, str) for text in stored.values()):
         raise ConfigError(f"{folder / 'run.json'} is damaged")
-    kept = {name: stored[name] for name in ("address", "listen", "via", "send") if name in stored}
-    if "via" in own:
-        kept.pop("address", None)
-        kept.pop("listen", None)
-    if "address" in values or "listen" in own:
-        kept.pop("via", None)
-    if "address" in kept:
-        kept |= _following_port(kept, values.get("address"), own.get("listen"))
+    saved = {name: stored[name] for name in ("address", "listen", "via", "send") if name in stored}
+    if "via" in options:
+        saved.pop("address", None)
+        saved.pop("listen", None)
+    if "address" in values or "listen" in options:
+        saved.pop("via", None)
+    if "address" in saved:
+        saved |= _match_stored_port(saved, values.get("address"), options.get("listen"))
         # Unlike the others, this option is a setting.
-        values = {"address": kept.pop("address"), **values}
-    return dict(values), {**kept, **own}
+        values = {"address": saved.pop("address"), **values}
+    return dict(values), {**saved, **options}
 
 
-def _following_port(
+def _match_stored_port(
     stored: Mapping[str, str], address: str | None, listen: str | None
 ) -> dict[str, str]:
     """Return the stored ``address`` or ``listen`` with the port that is given in the other one.
@@ -202,37 +204,39 @@ def _following_port(
     return {}
 
 
-def lead(
+def coordinate_run(
     values: dict[str, Any],
-    own: Mapping[str, str],
+    options: Mapping[str, str],
     arrangement: ArrangeRequest | None = None,
     script: Sequence[str] = (),
-    examines: bool = False,
+    is_doctor: bool = False,
     scratch: Path | None = None,
     command: str = "start",
 ) -> int:
-    """Start a run with these settings and the ``own`` options of ``thinwire start``.
+    """Start a run with these settings and the ``options`` options of ``thinwire start``.
 
     ``command`` is the name that was typed, which the line that resumes the run repeats.
     """
     from thinwire.launch.agent import meeting  # which imports torch
 
-    sent = own.get("send", "").replace(",", " ").split()
+    sent = options.get("send", "").replace(",", " ").split()
     if not ({*sent} <= {"data", "model"} or (script and "code" in sent)):
-        raise ConfigError(f"--send {own['send']}: write data, model or both, or code for a script")
-    resume = Path(own["resume"]) if "resume" in own else None
-    before = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
-    outcome.expect(bool((before | values).get("json")) and not examines)
-    nodes = nodes_of(own.get("nodes") or str((before | values).get("machines") or 2))
+        raise ConfigError(
+            f"--send {options['send']}: write data, model or both, or code for a script"
+        )
+    resume = Path(options["resume"]) if "resume" in options else None
+    stored = spelling.read_toml(resume / spelling.CONFIG_FILE) if resume else {}
+    outcome.expect(bool((stored | values).get("json")) and not is_doctor)
+    nodes = parse_nodes(options.get("nodes") or str((stored | values).get("machines") or 2))
     address = values.get("address")
-    token = _relay_token(own, address, resume)
-    if (before | values).get("data.own") and "data" in sent:
+    token = _get_relay_token(options, address, resume)
+    if (stored | values).get("data.own") and "data" in sent:
         raise ConfigError("--data.own keeps the data on each machine; leave --send data out")
     # Each machine dials the address that it is told, so the setting only says that there is one.
     values = values | {"machines": nodes, "address": "any"}
     if resume is None:
-        values = _with_defaults(values, nodes)
-    elif (arrangement := _unarranged(resume, before)) is not None:
+        values = _add_multinode_defaults(values, nodes)
+    elif (arrangement := _load_arrange_request(resume, stored)) is not None:
         values = arrangement.values | values
     if arrangement is not None:
         arrangement = dataclasses.replace(arrangement, values=values)
@@ -240,10 +244,10 @@ def lead(
     elif resume is None:
         config = by_name.build(values)
     else:
-        config = _resumed(values, before, resume)
+        config = _load_resume_config(values, stored, resume)
         # A replica of elastic training may have been absent at the end, and must not train on then.
         fetches = config.checkpoint.copy and not config.parallel.elastic
-        if finish(config, resume, command, fetches=fetches):
+        if finish_export(config, resume, command, fetches=fetches):
             return 0
     request = meeting.StartRequest(
         nodes=nodes,
@@ -251,83 +255,97 @@ def lead(
         sent=sent,
         resume=resume,
         script=script,
-        examines=examines,
-        listen=own.get("listen"),
-        via=own.get("via"),
+        examines=is_doctor,
+        listen=options.get("listen"),
+        via=options.get("via"),
         token=token,
         arranges=arrangement,
         scratch=scratch,
         command=command,
     )
     # A script's screen is its own.
-    with contextlib.nullcontext() if script else _watched(config.json, "starting", config.verbose):
-        code, complete = meeting.start(config, request, functools.partial(_check, resume))
+    with (
+        contextlib.nullcontext()
+        if script
+        else show_activity(config.json, "starting", config.verbose)
+    ):
+        code, complete = meeting.start_run(
+            config, request, functools.partial(_validate_run, resume)
+        )
         if complete is not None:
-            _conclude(*complete, command)
+            _report_and_export(*complete, command)
     return code
 
 
-def _lead_generation(
-    config: Config, folder: Path, job: GenerateRequest, address: str | None, own: Mapping[str, str]
+def coordinate_generation(
+    config: Config,
+    folder: Path,
+    job: GenerateRequest,
+    address: str | None,
+    options: Mapping[str, str],
 ) -> int:
     """Let other machines join, to generate with the run in ``folder``; returns the exit code."""
     from thinwire.launch.agent import meeting  # which imports torch
 
     # The model is sent if it was in training, or if the run has never had other machines.
-    usual = "model" if config.model.path and Path(config.model.path).is_dir() else ""
+    default = "model" if config.model.path and Path(config.model.path).is_dir() else ""
     request = meeting.StartRequest(
         nodes=config.machines or 1,
         address=address,
-        sent={"model"} & {*own.get("send", usual).split(",")},
+        sent={"model"} & {*options.get("send", default).split(",")},
         resume=folder,
-        listen=own.get("listen"),
-        via=own.get("via"),
-        token=_relay_token(own, address, folder),
+        listen=options.get("listen"),
+        via=options.get("via"),
+        token=_get_relay_token(options, address, folder),
         generates=job,
     )
-    with _watched(True, "starting", is_verbose=False):  # stdout has only the answers.
-        return meeting.start(config, request, lambda resolved: preparing.check(resolved, job)).code
+    with show_activity(True, "starting", is_verbose=False):  # stdout has only the answers.
+        return meeting.start_run(
+            config, request, lambda resolved: preparing.check_setup(resolved, job)
+        ).code
 
 
-def _relay_token(own: Mapping[str, str], address: str | None, resumed: Path | None) -> str:
+def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Path | None) -> str:
     """Return the token for ``--via``. Raises ConfigError if the options contradict a relay."""
     from thinwire.launch.agent import meeting
 
-    via = own.get("via")
-    token = relay.given_token()
+    via = options.get("via")
+    token = relay.read_env_token()
     if via is None:
         return token
-    if address or "listen" in own:
+    if address or "listen" in options:
         raise ConfigError("with --via, the others dial the relay; leave --address and --listen out")
     if not via.strip():
         raise ConfigError("--via needs the relay's HOST:PORT")
-    if not token and resumed is not None:
-        token = meeting.kept_token(resumed, via)
+    if not token and resume is not None:
+        token = meeting.load_relay_token(resume, via)
     if not token:
         raise ConfigError(f"--via needs the relay's token; type {relay.TOKEN}=… before the command")
     return token
 
 
-def _with_defaults(given: dict[str, Any], nodes: int) -> dict[str, Any]:
+def _add_multinode_defaults(overrides: dict[str, Any], nodes: int) -> dict[str, Any]:
     """Return the settings of a new run with the defaults that differ on several machines."""
-    deadline = given.get("pipeline.deadline", _DEADLINE_S)
-    values: dict[str, Any] = {
-        "pipeline.deadline": deadline,
-        "pipeline.first_deadline": max(deadline, _DEADLINE_S),
+    timeout = overrides.get("pipeline.deadline", _TIMEOUT_S)
+    defaults: dict[str, Any] = {
+        "pipeline.deadline": timeout,
+        "pipeline.first_deadline": max(timeout, _TIMEOUT_S),
     }
-    if given.get("data.own"):  # References are activations, from which samples could be recovered.
-        values |= {"parallel.data": nodes, "checkpoint.copy_references": "never"}
-    return values | given
+    if overrides.get(
+        "data.own"
+    ):  # References are activations, from which samples could be recovered.
+        defaults |= {"parallel.data": nodes, "checkpoint.copy_references": "never"}
+    return defaults | overrides
 
 
-def _unarranged(folder: Path, stored: Mapping[str, Any]) -> ArrangeRequest | None:
+def _load_arrange_request(folder: Path, stored: Mapping[str, Any]) -> ArrangeRequest | None:
     """Return the request to arrange the run in ``folder``, unless its training has begun.
 
     ``stored`` are the settings with which the machines were to be measured.
     """
     from thinwire.train.checkpoint import run_folder
 
-    facts = run_folder.read(folder)
+    facts = run_folder.read_run_info(folder)
     if "steps" in facts or "arrange" not in facts:
         return None
     try:
@@ -338,7 +356,7 @@ def _unarranged(folder: Path, stored: Mapping[str, Any]) -> ArrangeRequest | Non
     if not isinstance(request, ArrangeRequest):
         raise ConfigError(f"{folder / 'run.json'} is damaged")
     values.pop("out", None)
-    values["export_to"] = resumed_settings._export_of(folder, values)
+    values["export_to"] = resumed_settings.find_export(folder, values)
     values["link.rate"] = Typed(stored.get("link.rate", "none"))  # It has been resolved already.
     # These hold the contents of files, or paths that are valid in any working folder.
     values |= {name: stored[name] for name in _RESOLVED if name in stored and name in values}
@@ -346,38 +364,38 @@ def _unarranged(folder: Path, stored: Mapping[str, Any]) -> ArrangeRequest | Non
 
 
 @lasting()
-def _conclude(config: Config, folder: Path, command: str) -> None:
+def _report_and_export(config: Config, folder: Path, command: str) -> None:
     """Show the summary of a complete run, and export it from the copy on this machine."""
     from thinwire.train.checkpoint.metrics import SUMMARY
     from thinwire.train.jobs import export
     from thinwire.train.report import overview
 
-    with told_if_unfinished(folder, command):
+    with hint_resume_on_abort(folder, command):
         summary = json.loads((folder / SUMMARY).read_bytes())
         screen = console(config.json)
         overview.write_report(folder, screen)
-        overview.closing(screen, summary, folder)
+        overview.print_results(screen, summary, folder)
         if config.export_to is not None and config.checkpoint.copy:
-            export.export_copy(config, folder)
+            export.export_local_copy(config, folder)
     if config.json:
         outcome.print_result(summary)
 
 
-def _check(resumed: Path | None, config: Config) -> None:
+def _validate_run(resume: Path | None, config: Config) -> None:
     """Refuse what would end the run later, before other machines join."""
     from thinwire.launch.local import processes
     from thinwire.train.checkpoint import base_model  # which imports torch
-    from thinwire.train.jobs.export import check_targets
+    from thinwire.train.jobs.export import check_destinations
 
-    check_targets(config, resumed)
-    if resumed is not None:
-        processes.apart(lambda: base_model.record(config, resumed))
+    check_destinations(config, resume)
+    if resume is not None:
+        processes.run_in_fork(lambda: base_model.record_or_check(config, resume))
 
 
-def _resumed(values: dict[str, Any], before: dict[str, Any], resume: Path) -> Config:
-    stored = by_name.build(before)
+def _load_resume_config(values: dict[str, Any], saved: dict[str, Any], resume: Path) -> Config:
+    stored = by_name.build(saved)
     if values.setdefault("parallel.elastic", _was_elastic(stored)) and stored.machines:
-        replicas = (before | values)["parallel.data"]  # of whose slots some may stay free
+        replicas = (saved | values)["parallel.data"]  # of whose slots some may stay free
         values["machines"] = replicas * max(1, stored.machines // stored.parallel.data)
     return resumed_settings.resumed(resume, values, None)
 
@@ -401,17 +419,19 @@ def join(arguments: Sequence[str]) -> int:
     )
     parser.add_argument("host", metavar="HOST", help="the address that thinwire start has shown")
     parser.add_argument("--key", help="the run's key (default: THINWIRE_KEY, or else a prompt)")
-    known = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
-    for name, entry in known.items():
-        form: dict[str, Any] = {"metavar": "VALUE"}
+    schema = {s.name: s for s in by_name.settings() if s.per_machine and s.name not in _RECEIVED}
+    for name, setting in schema.items():
+        kwargs: dict[str, Any] = {"metavar": "VALUE"}
         if name == "verbose":
-            form = {"action": "store_const", "const": "true"}
+            kwargs = {"action": "store_const", "const": "true"}
         parser.add_argument(
-            f"--{name}", dest=name, default=argparse.SUPPRESS, help=entry.help, **form
+            f"--{name}", dest=name, default=argparse.SUPPRESS, help=setting.help, **kwargs
         )
-    words, passed = _split(arguments)
+    words, script_args = _split_script_args(arguments)
     options = parser.read(words)
-    own = {n: spelling.from_text(known[n], text) for n, text in vars(options).items() if n in known}
+    values = {
+        n: spelling.from_text(schema[n], text) for n, text in vars(options).items() if n in schema
+    }
     from thinwire.launch.agent import meeting  # which imports torch
 
-    return meeting.join(options.host, options.key, own, passed)
+    return meeting.join_run(options.host, options.key, values, script_args)

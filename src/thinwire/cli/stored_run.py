@@ -9,7 +9,7 @@ import argparse
 from pathlib import Path
 from typing import Any
 
-from thinwire.cli.arguments import _settings_by_name
+from thinwire.cli.arguments import settings_by_name
 from thinwire.config import resumed_settings, spelling
 from thinwire.config.config import PLUGIN_HELP, Config, ConfigError
 from thinwire.utils.console.parser import Parser
@@ -22,13 +22,13 @@ LOCAL_SETTINGS = ("data.path", "model.path", "threads", "device")
 _SETTINGS = (*LOCAL_SETTINGS, "link.rate", "link.latency", "machines", "address")
 
 
-def parser_of(
+def build_run_parser(
     command: str,
     description: str,
     epilog: str,
-    nproc: str = "processes to start, each with its stages (default: all stages in one)",
+    nproc_help: str = "processes to start, each with its stages (default: all stages in one)",
 ) -> Parser:
-    """Return the parser of a command that starts ranks; ``nproc`` is the help of ``--nproc``."""
+    """Return the parser of a command that starts ranks; ``nproc_help`` is the help of ``--nproc``."""
     parser = Parser(
         prog=f"thinwire {command}",
         description=description,
@@ -37,44 +37,44 @@ def parser_of(
     )
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
-    parser.add_argument("--nproc", metavar="VALUE", help=nproc)
+    parser.add_argument("--nproc", metavar="VALUE", help=nproc_help)
     parser.add_argument("--plugin", action="append", metavar="FILE", help=PLUGIN_HELP)
     for name in _SETTINGS:
-        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=help_of(name))
+        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=get_help(name))
     return parser
 
 
-def help_of(name: str) -> str:
+def get_help(name: str) -> str:
     """Return the help of a setting for a command that uses a stored run."""
-    own = {
+    overrides = {
         "data.path": "The data to use instead of the run's, or the new place of the run's data",
         "model.path": "The new place of the run's base model, if it has moved",
     }
-    return own.get(name) or _settings_by_name()[name].help
+    return overrides.get(name) or settings_by_name()[name].help
 
 
-def run_of(options: dict[str, Any]) -> tuple[Config, Path]:
+def load_run_config(options: dict[str, Any]) -> tuple[Config, Path]:
     """Return the settings with which a run is evaluated, and its folder; changes ``options``."""
     folder = Path(options.pop("run"))
-    return resumed_settings.evaluated(folder, settings_among(options)), folder
+    return resumed_settings.evaluated(folder, extract_settings(options)), folder
 
 
-def settings_among(options: dict[str, Any]) -> dict[str, Any]:
+def extract_settings(options: dict[str, Any]) -> dict[str, Any]:
     """Return the settings among the options, converted to their types."""
     shared = {"json": options.pop("json", False), "plugin": tuple(options.pop("plugin", ()))}
-    setting_of = _settings_by_name()
+    schema = settings_by_name()
     values = {
-        name: spelling.from_text(setting_of[name], text)
+        name: spelling.from_text(schema[name], text)
         for name, text in options.items()
-        if name in setting_of
+        if name in schema
     }
     return values | shared
 
 
-def count_of(text: str | None, noun: str = "samples", usual: int = SAMPLES) -> int:
+def parse_count(text: str | None, noun: str = "samples", example: int = SAMPLES) -> int:
     """Return the value of an option that counts something, or 0 if it was not given."""
     if text is None:
         return 0
     if not text.isascii() or not text.isdecimal() or not 1 <= int(text) < 2**40:
-        raise ConfigError(f"'{text}' is no number of {noun}; write {usual}")
+        raise ConfigError(f"'{text}' is no number of {noun}; write {example}")
     return int(text)

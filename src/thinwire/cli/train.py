@@ -6,12 +6,12 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from thinwire.cli.arguments import in_file, read_settings
-from thinwire.cli.finishing import finish
+from thinwire.cli.arguments import load_settings, parse_settings
+from thinwire.cli.finishing import finish_export
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data import files
-from thinwire.launch.agent.mistakes import telling
+from thinwire.launch.agent.mistakes import share_config_errors
 from thinwire.launch.local import launcher
 from thinwire.utils.console import outcome
 from thinwire.utils.errors import DataError
@@ -35,10 +35,10 @@ _RESUME = (
 def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire train`` with these arguments, and return its exit code."""
     words = ["train", *arguments]
-    with telling(words):
-        config, resumed = read_train(arguments)
+    with share_config_errors(words):
+        config, resumed = parse_train_args(arguments)
         outcome.expect(config.json)  # A file of settings may ask for it too.
-        is_alone = config.address is None and not launcher.under_torchrun()
+        is_alone = config.address is None and not launcher.is_torchrun()
         # Missing data is reported before the slow import of torch, unless another machine has it.
         if resumed is None and is_alone and config.data.path is not None:
             try:
@@ -46,23 +46,29 @@ def run(arguments: Sequence[str]) -> int:
             except DataError as error:
                 raise ConfigError(f"--data.path: {error}") from None
         is_first_rank = os.environ.get("RANK", "0") == "0"
-        if resumed is not None and is_first_rank and finish(config, resumed, "train", is_alone):
+        if (
+            resumed is not None
+            and is_first_rank
+            and finish_export(config, resumed, "train", is_alone)
+        ):
             return 0
-        return launcher.run(config, resumed, None, words)
+        return launcher.launch(config, resumed, None, words)
 
 
 def read_arguments(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire train`` into a configuration; raises ConfigError."""
-    return read_train(arguments)[0]
+    return parse_train_args(arguments)[0]
 
 
-def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
+def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
     """Parse the arguments of ``thinwire train``: the configuration, and the run to resume."""
-    described = "Train a model in pipeline stages whose links are compressed."
-    path, values, own = read_settings(arguments, "train", described, _EXAMPLES, {"resume": _RESUME})
-    resume = own.get("resume")
+    summary = "Train a model in pipeline stages whose links are compressed."
+    path, values, options = parse_settings(
+        arguments, "train", summary, _EXAMPLES, {"resume": _RESUME}
+    )
+    resume = options.get("resume")
     if resume is None:
-        config = by_name.build(in_file(path, values))
+        config = by_name.build(load_settings(path, values))
         if config.plan.auto and config.plan.edges:
             raise ConfigError(
                 "auto chooses the schemes of every edge; leave --plan.edges out, or auto"
@@ -76,7 +82,7 @@ def read_train(arguments: Sequence[str]) -> tuple[Config, Path | None]:
         return config, None
     if path is not None:
         raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
-    world_size = os.environ.get("WORLD_SIZE") if launcher.under_torchrun() else None
+    world_size = os.environ.get("WORLD_SIZE") if launcher.is_torchrun() else None
     config = resumed_settings.resumed(
         Path(resume), values, None if world_size is None else int(world_size)
     )

@@ -59,7 +59,7 @@ class Codec(Named):
     """
 
     #: Describes the invalid contents of a payload of valid size, for the error message.
-    _invalid: ClassVar[str] = "an invalid scale or offset"
+    invalid_reason: ClassVar[str] = "an invalid scale or offset"
 
     @property
     def stochastic(self) -> bool:
@@ -274,7 +274,7 @@ class Codec(Named):
         count, n = layout(x.shape, rows)
         x2 = _as_rows(x, count, n)
         sizes = row_sizes(lengths, count, n)
-        out = self._output(x2, sizes, out)
+        out = self.payload_buffer(x2, sizes, out)
         if out.numel() == 0:  # no values, in any number of rows
             return out
         if x.device.type not in _CODED_IN_PLACE:
@@ -318,11 +318,11 @@ class Codec(Named):
         self.check_dtype(dtype)
         count, n = layout(shape, rows)
         sizes = row_sizes(lengths, count, n)
-        max_nbytes = self._payload_nbytes(count, n, sizes, dtype)
+        max_nbytes = self.total_nbytes(count, n, sizes, dtype)
         min_nbytes = max_nbytes
         if not self.fixed_size:
-            min_nbytes = self._sum_over_rows(self._least_row_nbytes, count, n, sizes, dtype)
-        self._check_payload(payload, shape, min_nbytes, max_nbytes)
+            min_nbytes = self._sum_over_rows(self.min_row_nbytes, count, n, sizes, dtype)
+        self.check_payload_size(payload, shape, min_nbytes, max_nbytes)
         if out is None:
             out = torch.empty(tuple(shape), dtype=dtype, device=payload.device)
         elif out.shape != tuple(shape) or out.dtype != dtype or out.device != payload.device:
@@ -338,7 +338,7 @@ class Codec(Named):
         y = out if fits else torch.empty(out.shape, dtype=dtype, device=payload.device)
         y2 = y if y.shape == (count, n) else y.view(count, n)
         if not self._decode_all(payload, y2, sizes):
-            raise ValueError(f"codec {self}: the payload holds {self._invalid}")
+            raise ValueError(f"codec {self}: the payload holds {self.invalid_reason}")
         if y is not out:
             out.copy_(y)
         return out
@@ -401,7 +401,7 @@ class Codec(Named):
         m = ref_format.read(before, sizes, n)
         change = values - m
         payload = self.encode(change, rows, lengths, seed, out)
-        energies = [self._energies(v) for v in (change, values)]
+        energies = [self.row_energies(v) for v in (change, values)]
         y = m.add_(self.decode(payload, change.shape, torch.float32, rows, lengths, change))
         if not all_finite(y):
             raise NonFiniteError("a reference would exceed float32")
@@ -409,7 +409,7 @@ class Codec(Named):
             target.copy_(row)
         return payload, list(zip(*energies, strict=True))
 
-    def _energies(self, x: Tensor) -> list[float]:
+    def row_energies(self, x: Tensor) -> list[float]:
         """Return the sum of squares of each row of ``x``, with the same bits on all machines."""
         return delta_reference.energies(x).tolist()
 
@@ -466,10 +466,10 @@ class Codec(Named):
         """
         return None
 
-    def _output(self, x2: Tensor, sizes: list[int] | None, out: Tensor | None) -> Tensor:
+    def payload_buffer(self, x2: Tensor, sizes: list[int] | None, out: Tensor | None) -> Tensor:
         """Return memory for the payload of ``x2`` [rows, n], from ``out`` if given."""
         count, n = x2.shape
-        total = self._payload_nbytes(count, n, sizes, x2.dtype)
+        total = self.total_nbytes(count, n, sizes, x2.dtype)
         if out is None:
             return torch.empty(total, dtype=torch.uint8, device=x2.device)
         fits = out.dtype == torch.uint8 and out.dim() == 1 and out.numel() >= total
@@ -480,7 +480,9 @@ class Codec(Named):
             )
         return _first(out, total)
 
-    def _check_payload(self, payload: Tensor, shape: Sequence[int], least: int, total: int) -> None:
+    def check_payload_size(
+        self, payload: Tensor, shape: Sequence[int], least: int, total: int
+    ) -> None:
         """Raise ValueError unless ``payload`` has ``least`` to ``total`` bytes.
 
         This happens before any memory is allocated for the tensor.
@@ -493,12 +495,10 @@ class Codec(Named):
                 f"bytes, found {size} of {payload.dtype}"
             )
 
-    def _payload_nbytes(
-        self, count: int, n: int, sizes: list[int] | None, dtype: torch.dtype
-    ) -> int:
+    def total_nbytes(self, count: int, n: int, sizes: list[int] | None, dtype: torch.dtype) -> int:
         return self._sum_over_rows(self.row_nbytes, count, n, sizes, dtype)
 
-    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+    def min_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         """Return the fewest bytes of a row of ``n`` values, if its size varies."""
         return 0
 

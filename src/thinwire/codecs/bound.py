@@ -55,7 +55,7 @@ class ErrorBound(Codec):
     link: str = "100mbit"
     _grid: Grid | None = dataclasses.field(default=None, init=False, repr=False, compare=False)
 
-    _invalid: ClassVar[str] = "damaged codes"
+    invalid_reason: ClassVar[str] = "damaged codes"
     together = keeps_non_finite = True
     fixed_size = False
 

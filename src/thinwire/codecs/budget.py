@@ -39,7 +39,7 @@ class BudgetCodec(Codec):
     """``bits`` for each value of a message at most, from 1 to 6, with all scales and headers."""
 
     bits: float = dataclasses.field(metadata={"positional": "2.5"})
-    _width: int = dataclasses.field(default=0, init=False, repr=False, compare=False)
+    token_width: int = dataclasses.field(default=0, init=False, repr=False, compare=False)
 
     together = True
     fixed_size = False
@@ -56,17 +56,19 @@ class BudgetCodec(Codec):
     def row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return math.ceil(self.bits * n / 8) + _SLACK if n else 0
 
-    def _check_payload(self, payload: Tensor, shape: Sequence[int], least: int, total: int) -> None:
+    def check_payload_size(
+        self, payload: Tensor, shape: Sequence[int], least: int, total: int
+    ) -> None:
         # No value adds more than 1 + _SLACK to the total, and each token takes half a byte.
-        super()._check_payload(payload, shape, total // ((1 + _SLACK) * 2 * _WIDEST), total)
+        super().check_payload_size(payload, shape, total // ((1 + _SLACK) * 2 * _WIDEST), total)
 
     def for_shape(self, shape: Sequence[int]) -> Self:
         width = max(1, shape[-1]) if len(shape) > 1 and shape[-1] <= _WIDEST else _PIECE
         if math.lcm(width, _UNIT) <= 8 * _UNIT:  # narrow tokens are joined instead of padded
             width = math.lcm(width, _UNIT)
-        return self._with(_width=width * math.ceil(_UNIT / width))
+        return self.copy_with(token_width=width * math.ceil(_UNIT / width))
 
-    def _with(self, **hidden: Any) -> Self:
+    def copy_with(self, **hidden: Any) -> Self:
         """Return an equal codec with other values of the fields that are not options."""
         other = copy.copy(self)
         for name, value in hidden.items():
@@ -81,20 +83,20 @@ class BudgetCodec(Codec):
         seed: int | Tensor = 0,
         out: Tensor | None = None,
     ) -> Tensor:
-        coder = self.for_shape(x.shape) if torch.is_tensor(x) and not self._width else self
+        coder = self.for_shape(x.shape) if torch.is_tensor(x) and not self.token_width else self
         return Codec.encode(coder, x, rows, lengths, seed, out)
 
     def _encode_all(
         self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
     ) -> int | None:
         values = valid_values(x2, sizes)
-        width = min(self._width or _PIECE, len(values))
+        width = min(self.token_width or _PIECE, len(values))
         tokens = as_tokens(values, width)
         norms = token_kernels.norms(tokens)
         if norms is None:
             return None
         budget = int(self.bits * len(values) / 8) - WIDTH.size
-        parts = [WIDTH.pack(width), *self._encode_tokens(tokens, norms, budget, seeds)]
+        parts = [WIDTH.pack(width), *self.encode_tokens(tokens, norms, budget, seeds)]
         parts = [np.frombuffer(part, np.uint8) for part in parts]
         payload = out[: sum(map(len, parts))]
         if payload.is_cpu:
@@ -115,7 +117,7 @@ class BudgetCodec(Codec):
             in_place = (y2.is_cpu, y2.dtype, y2.numel()) == (True, dtype, math.prod(shape))
             in_place = in_place and sizes is None and y2.is_contiguous()
             tokens = y2.view(shape) if in_place else torch.empty(shape, dtype=dtype)
-            if not self._decode_tokens(reader, tokens) or reader.left:
+            if not self.decode_tokens(reader, tokens) or reader.left:
                 return False
         except EOFError:
             return False
@@ -123,17 +125,17 @@ class BudgetCodec(Codec):
             fill_valid(y2, sizes, saturated(tokens[:, :width].flatten()[:total], y2.dtype))
         return True
 
-    def _energies(self, x: Tensor) -> list[float]:
+    def row_energies(self, x: Tensor) -> list[float]:
         tokens = as_tokens(valid_values(x, None), x.shape[1]) if x.numel() else None
         norms = None if tokens is None else token_kernels.norms(tokens)
-        return super()._energies(x) if norms is None else np.square(norms.rms(1)).tolist()
+        return super().row_energies(x) if norms is None else np.square(norms.rms(1)).tolist()
 
     @abstractmethod
-    def _encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
+    def encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
         """Return the buffers that code the finite tokens ``x`` in ``budget`` bytes."""
 
     @abstractmethod
-    def _decode_tokens(self, reader: Reader, y: Tensor) -> bool:
+    def decode_tokens(self, reader: Reader, y: Tensor) -> bool:
         """Decode into the tokens ``y``, and return whether the payload is valid."""
 
 

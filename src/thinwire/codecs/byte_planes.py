@@ -59,7 +59,7 @@ class BytePlanes(Codec):
     plain: Codec
     to: torch.dtype | None = None
 
-    _invalid: ClassVar[str] = "damaged byte planes"
+    invalid_reason: ClassVar[str] = "damaged byte planes"
     together = keeps_non_finite = True
     fixed_size = False
 

@@ -33,7 +33,7 @@ class Selection(NamedTuple):
 class Counted(Codec):
     """A subclass says how many values a row keeps, and at most."""
 
-    _invalid: ClassVar[str] = "a count, positions or values that do not fit"
+    invalid_reason: ClassVar[str] = "a count, positions or values that do not fit"
 
     @property
     @abstractmethod
@@ -42,7 +42,7 @@ class Counted(Codec):
 
     @property
     @abstractmethod
-    def _modulus(self) -> int:
+    def modulus(self) -> int:
         """The modulus of the code for the gaps; see ``thinwire.native.topk``."""
 
     @abstractmethod
@@ -50,7 +50,7 @@ class Counted(Codec):
         """The most of ``n`` values that are kept."""
 
     @abstractmethod
-    def _select(self, x: Tensor, row: int) -> Selection | None:
+    def select_values(self, x: Tensor, row: int) -> Selection | None:
         """Select the values to keep of ``x`` [1, n], which is row ``row``; None if a value is not
         finite."""
 
@@ -70,10 +70,10 @@ class Counted(Codec):
         if not n:
             return 0
         k = self.most(n)  # fewer values never take more bytes for their positions
-        positions = topk.positions_max_nbytes(n, k, self._modulus)
+        positions = topk.positions_max_nbytes(n, k, self.modulus)
         return _HEAD_BYTES + self.values.most_row_nbytes(k, carrier(dtype)) + positions
 
-    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+    def min_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return _HEAD_BYTES if n else 0
 
     def _encode_all(
@@ -85,7 +85,7 @@ class Counted(Codec):
             if not size:
                 continue
             x = x2[row : row + 1, :size].to(carrier(x2.dtype)).contiguous()
-            selection = self._select(x, row)
+            selection = self.select_values(x, row)
             if selection is None:
                 return None
             width = self._encode_row(x, selection, seeds[row : row + 1], out[at + _HEAD_BYTES :])
@@ -116,7 +116,7 @@ class Counted(Codec):
     def _row(self, n: int, k: int, dtype: torch.dtype, above: Tensor | None = None) -> topk.Rows:
         numbers = (n, k, self.values.row_nbytes(k, dtype))
         size, kept, width = (torch.tensor([number], dtype=torch.int64) for number in numbers)
-        return topk.Rows(size, kept, width, self._modulus, above)
+        return topk.Rows(size, kept, width, self.modulus, above)
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
         payload = payload.contiguous()

@@ -43,9 +43,9 @@ _MARGIN = 0.995  # of the budget, for the error of the sample
 class Entropy(BudgetCodec):
     """``bits`` for each value of a message at most, from 1 to 6, with all scales and headers."""
 
-    _invalid: ClassVar[str] = "damaged codes"
+    invalid_reason: ClassVar[str] = "damaged codes"
 
-    def _encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
+    def encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
         message = _Message(x, norms)
         count, width = x.shape
         blocks = -(-count // entropy.block_tokens(width))
@@ -74,7 +74,7 @@ class Entropy(BudgetCodec):
             streams.escapes,
         ]
 
-    def _decode_tokens(self, reader: Reader, y: Tensor) -> bool:
+    def decode_tokens(self, reader: Reader, y: Tensor) -> bool:
         count, width = y.shape
         step, escaped = _HEADER.unpack(reader.take(np.uint8, _HEADER.size).tobytes())
         tokens = reader.take(np.int8, count).astype(np.int32)
@@ -93,11 +93,11 @@ def rounded(values: Tensor, payload: Tensor) -> Tensor:
 
     The result is the same for values that were encoded into it and for those that it decodes to.
     """
-    step = _step_of(payload)
+    step = read_step_size(payload)
     return (values * entropy.inverse(step)).round_().add_(0.0).mul_(step)  # without -0
 
 
-def _step_of(payload: Tensor) -> float:
+def read_step_size(payload: Tensor) -> float:
     """Return the step size of a valid payload."""
     header = payload[WIDTH.size : WIDTH.size + _HEADER.size]
     return _step_size(_HEADER.unpack(bytes(header.tolist()))[0])

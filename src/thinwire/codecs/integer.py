@@ -36,8 +36,8 @@ from thinwire.utils.spec import register
 if TYPE_CHECKING:
     from thinwire.codecs.reference_format import ReferenceFormat
 
-_SMALLEST_GROUP = 8
-_LARGEST_GROUP = 1 << 20
+_MIN_GROUP = 8
+_MAX_GROUP = 1 << 20
 
 
 def _default_group(codec: Integer) -> int:
@@ -73,19 +73,19 @@ class Integer(Codec):
             object.__setattr__(self, "group", _default_group(self))
         if self.scale == "":
             object.__setattr__(self, "scale", _default_scale(self))
-        self._check()
+        self._validate_options()
 
-    def _check(self) -> None:
+    def _validate_options(self) -> None:
         if not 1 <= self.bits <= 8:
             raise SpecError(f"an integer codec has 1 to 8 bits, not {self.bits}")
         if self.round not in ("nearest", "stochastic"):
             raise SpecError(f"int{self.bits}: round={self.round} is not nearest or stochastic")
         if self.scale not in ("range", "std"):
             raise SpecError(f"int{self.bits}: scale={self.scale} is not range or std")
-        if self.group != "row" and not _SMALLEST_GROUP <= self._group_size <= _LARGEST_GROUP:
+        if self.group != "row" and not _MIN_GROUP <= self._group_size <= _MAX_GROUP:
             raise SpecError(
                 f"int{self.bits}: group={self.group} is not 'row' or within "
-                f"{_SMALLEST_GROUP} … {_LARGEST_GROUP}"
+                f"{_MIN_GROUP} … {_MAX_GROUP}"
             )
         if self.round == "stochastic" and self.scale == "std":
             raise SpecError(
@@ -120,8 +120,8 @@ class Integer(Codec):
     def variants(self) -> Sequence[Codec]:
         scale = "" if self.scale == _default_scale(self) else self.scale
         # stochastic rounding errs with the range of a group, which has to be small at 2 bits
-        least = 3 if self.stochastic and self._group_size not in range(1, 65) else 2
-        widths = sorted({*range(least, 9), self.bits}, reverse=True)
+        min_bits = 3 if self.stochastic and self._group_size not in range(1, 65) else 2
+        widths = sorted({*range(min_bits, 9), self.bits}, reverse=True)
         return [dataclasses.replace(self, bits=bits, scale=scale) for bits in widths]
 
     @functools.cached_property
@@ -140,7 +140,7 @@ class Integer(Codec):
         nbytes = native.row_nbytes(n, self.format)
         return nbytes + 1 if self.zstd and n > 0 else nbytes
 
-    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+    def min_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         # only codes are compressed, not parameters
         return native.row_nbytes(n, self.format) - planes.packed_nbytes(n, self.bits)
 
@@ -148,7 +148,7 @@ class Integer(Codec):
         self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
     ) -> int | None:
         if self.zstd:
-            return self._encode_compressed(x2, sizes, seeds, out)
+            return self._encode_zstd(x2, sizes, seeds, out)
         x = x2.to(torch.float32) if x2.dtype == torch.float64 else x2
         kernels = native.kernels_for(x, self.format)
         if kernels is None:
@@ -158,55 +158,55 @@ class Integer(Codec):
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
         if self.zstd:
-            return self._decode_compressed(payload, y2, sizes)
+            return self._decode_zstd(payload, y2, sizes)
         kernels = native.kernels_for(y2, self.format)
         if kernels is None:
             return super()._decode_all(payload, y2, sizes)
         return kernels.decode(payload.contiguous(), sizes, self.format, y2)
 
     @functools.cached_property
-    def _plain(self) -> Integer:
+    def _plain_codec(self) -> Integer:
         return dataclasses.replace(self, zstd=False)
 
-    def _encode_compressed(
+    def _encode_zstd(
         self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
     ) -> int | None:
         """Write a byte 0 and the plain payload, or, if that is smaller, a byte 1, the parameters of
         all rows, and one zstd frame with all rows' codes."""
         count, n = x2.shape
-        total = self._plain._payload_nbytes(count, n, sizes, x2.dtype)
+        total = self._plain_codec.total_nbytes(count, n, sizes, x2.dtype)
         plain = out.new_empty(total)
-        written = self._plain._encode_all(x2, sizes, seeds, plain)
+        written = self._plain_codec._encode_all(x2, sizes, seeds, plain)
         if written is None or written < 0:
             return written
-        rows = self._rows_of(plain, count, n, sizes)
+        rows = self._split_payload(plain, count, n, sizes)
         parameters = torch.cat([part.flatten() for part, _ in rows])
         frame = zstd.compress(torch.cat([codes.flatten() for _, codes in rows]))
-        smaller = parameters.numel() + frame.numel() < total
-        parts = [parameters, frame] if smaller else [plain]
-        out[0] = int(smaller)
+        is_smaller = parameters.numel() + frame.numel() < total
+        parts = [parameters, frame] if is_smaller else [plain]
+        out[0] = int(is_smaller)
         offset = 1
         for part in parts:
             out[offset : offset + part.numel()] = part
             offset += part.numel()
         return offset
 
-    def _decode_compressed(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
+    def _decode_zstd(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
         count, n = y2.shape
-        total = self._plain._payload_nbytes(count, n, sizes, y2.dtype)
+        total = self._plain_codec.total_nbytes(count, n, sizes, y2.dtype)
         flag, body = int(payload[0]), payload[1:]
         if flag == 1:
             plain = body.new_empty(total)
-            self._decompress(body, total, self._rows_of(plain, count, n, sizes))
+            self._decompress_rows(body, total, self._split_payload(plain, count, n, sizes))
             body = plain
         if flag not in (0, 1) or body.numel() != total:
             raise ValueError(
                 f"codec {self}: a payload of {payload.numel()} bytes that starts with {flag}; "
                 f"expected 0 and {total} bytes, or 1 and compressed ones"
             )
-        return self._plain._decode_all(body, y2, sizes)
+        return self._plain_codec._decode_all(body, y2, sizes)
 
-    def _decompress(self, body: Tensor, total: int, rows: list[tuple[Tensor, Tensor]]) -> None:
+    def _decompress_rows(self, body: Tensor, total: int, rows: list[tuple[Tensor, Tensor]]) -> None:
         """Fill the ``rows`` of a plain payload of ``total`` bytes from a compressed one."""
         offset, code_offset = 0, 0
         codes_start = sum(parameters.numel() for parameters, _ in rows)
@@ -219,7 +219,7 @@ class Integer(Codec):
             codes.copy_(unpacked[code_offset : code_offset + codes.numel()].view(codes.shape))
             offset, code_offset = offset + parameters.numel(), code_offset + codes.numel()
 
-    def _rows_of(
+    def _split_payload(
         self, plain: Tensor, count: int, n: int, sizes: list[int] | None
     ) -> list[tuple[Tensor, Tensor]]:
         """Return views of a plain payload: (parameters, codes) for each run of rows of equal
@@ -253,7 +253,7 @@ class Integer(Codec):
             return super().encode_change(x, lengths, seed, before, after, ref_format, out)
         rows, n = x.shape
         sizes = row_sizes(lengths, rows, n)
-        payload = self._output(x, sizes, out)
+        payload = self.payload_buffer(x, sizes, out)
         energies = torch.empty((rows, 2), dtype=torch.float32)
         bad_index = kernels.delta_encode(
             x.detach(),
@@ -286,8 +286,8 @@ class Integer(Codec):
             return
         rows, n = y.shape
         sizes = row_sizes(lengths, rows, n)
-        total = self._payload_nbytes(rows, n, sizes, y.dtype)
-        self._check_payload(payload, y.shape, total, total)
+        total = self.total_nbytes(rows, n, sizes, y.dtype)
+        self.check_payload_size(payload, y.shape, total, total)
         if not kernels.delta_decode(
             payload.contiguous(),
             (rows, n),
@@ -298,7 +298,7 @@ class Integer(Codec):
             ref_format.storage,
             y,
         ):
-            raise ValueError(f"codec {self}: the payload holds {self._invalid}")
+            raise ValueError(f"codec {self}: the payload holds {self.invalid_reason}")
 
     def bound(
         self, dtype: torch.dtype, rows: int, n: int, how: StorageFormat = torch.float32

@@ -47,11 +47,9 @@ class _Together(Codec):
 
     def max_nbytes(self, shape: Sequence[int], dtype: torch.dtype, rows: int | None = None) -> int:
         count, n = layout(shape, rows)
-        return self._payload_nbytes(count, n, None, dtype)
+        return self.total_nbytes(count, n, None, dtype)
 
-    def _payload_nbytes(
-        self, count: int, n: int, sizes: list[int] | None, dtype: torch.dtype
-    ) -> int:
+    def total_nbytes(self, count: int, n: int, sizes: list[int] | None, dtype: torch.dtype) -> int:
         if sizes is None:
             codes, most = count * planes.packed_nbytes(n, self.bits), n
         else:

@@ -78,14 +78,14 @@ class ReferenceFormat:
                 raise NonFiniteError(f"a reference would exceed {self.dtype}")
         return [row[:size].clone() for row, size in zip(y, lengths, strict=True)]
 
-    def _read_row(self, kept: Tensor, out: Tensor) -> None:
+    def read_row(self, kept: Tensor, out: Tensor) -> None:
         """Do the same as ``read`` for one reference, into the 1-D ``out``."""
         if self._codec is None:
             out.copy_(kept)
         else:
             self._codec.decode(kept, out.shape, out.dtype, out=out)
 
-    def _keep_row(self, y: Tensor) -> Tensor:
+    def keep_row(self, y: Tensor) -> Tensor:
         """Do the same as ``keep`` for the 1-D ``y``, without a further copy."""
         return self.keep(y[None], None)[0] if self._codec is None else self._codec.encode(y)
 

@@ -112,7 +112,7 @@ class Sidco(Counted):
         return self.fraction < 1
 
     @property
-    def _modulus(self) -> int:
+    def modulus(self) -> int:
         return topk.modulus(self.fraction)
 
     def kept(self, n: int) -> int:
@@ -122,7 +122,7 @@ class Sidco(Counted):
     def most(self, n: int) -> int:
         return min(n, math.ceil(_MOST_TIMES * self.kept(n)))
 
-    def _select(self, x: Tensor, row: int) -> Selection:
+    def select_values(self, x: Tensor, row: int) -> Selection:
         magnitudes, asked = x[0], self.kept(x.shape[1])
         if x.shape[1] < _FEW:
             return Selection(asked)

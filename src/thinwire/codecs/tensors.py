@@ -180,7 +180,7 @@ class OfTensors(Codec):
 
     coder: TensorCodec
 
-    _invalid: ClassVar[str] = "values that are not finite"
+    invalid_reason: ClassVar[str] = "values that are not finite"
 
     @property
     def name(self) -> str:
@@ -253,7 +253,7 @@ class OfRagged(OfTensors):
     def fixed_size(self) -> bool:
         return False
 
-    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+    def min_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         return sum(form.least for form in self._forms(n))
 
     def _encode_all(

@@ -53,7 +53,7 @@ class Threshold(Counted):
         return sparsity.fraction(self.factor)
 
     @property
-    def _modulus(self) -> int:
+    def modulus(self) -> int:
         """The modulus for a quarter of the maximum number of kept values."""
         return topk.modulus(min(Fraction(1), 1 / (4 * self._times**2)))
 
@@ -61,7 +61,7 @@ class Threshold(Counted):
         """The most of ``n`` values that can be so far off."""
         return max(min(n, math.floor(n / self._times**2)), min(n, 1))
 
-    def _select(self, x: Tensor, row: int) -> Selection | None:
+    def select_values(self, x: Tensor, row: int) -> Selection | None:
         peak = float(x.abs().max())
         if not math.isfinite(peak):
             return None

@@ -58,19 +58,19 @@ class Tokenwise(BudgetCodec):
     bits: float = dataclasses.field(metadata={"positional": "1.5"})
     _weights: Any = dataclasses.field(default=1.0, init=False, repr=False, compare=False)
 
-    _invalid: ClassVar[str] = "invalid widths or scales"
+    invalid_reason: ClassVar[str] = "invalid widths or scales"
     stochastic = weighs_sinks = True
 
     def for_activations(self, activations: Tensor) -> Self:
-        tokens = as_tokens(activations, min(self._width, len(activations)))
+        tokens = as_tokens(activations, min(self.token_width, len(activations)))
         norms = token_kernels.norms(tokens)
         if norms is None:
             return self
         rms = norms.rms(tokens.shape[1])
         ratios = rms / max(np.sort(rms)[(len(rms) - 1) // 2], 2.0**-20 * rms.max(), 1e-300)
-        return self._with(_weights=np.where(ratios > _SINK, ratios, 1.0))
+        return self.copy_with(_weights=np.where(ratios > _SINK, ratios, 1.0))
 
-    def _encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
+    def encode_tokens(self, x: Tensor, norms: Norms, budget: int, seeds: Tensor) -> list[Any]:
         count, width = x.shape
         levels = logarithm(norms.rms(width) * self._weights)
         chances, bits = _allocation(levels, width, budget - _SEED.size - (count + 1) // 2)
@@ -85,7 +85,7 @@ class Tokenwise(BudgetCodec):
         rounded = ((words + 0x7FFF + (words >> 16 & 1)) >> 16).astype(np.uint16)
         return [_SEED.pack(seed), nibbles(bits), rounded.ravel(), planes]
 
-    def _decode_tokens(self, reader: Reader, y: Tensor) -> bool:
+    def decode_tokens(self, reader: Reader, y: Tensor) -> bool:
         count, width = y.shape
         seed, bits = int(reader.take(np.uint32, 1)[0]), reader.nibbles(count)
         words = reader.take(np.uint16, int(np.count_nonzero(bits)) * width.bit_count())

@@ -41,7 +41,7 @@ class TopK(Codec):
     share: str = dataclasses.field(metadata={"positional": "0.1"})
     mask: Literal["own", "shared"] = "own"
 
-    _invalid: ClassVar[str] = "positions or values that do not fit"
+    invalid_reason: ClassVar[str] = "positions or values that do not fit"
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "share", sparsity.canonical("topk", self.share))
@@ -98,7 +98,7 @@ class TopK(Codec):
     def _most_positions(self, n: int, k: int) -> int:
         return topk.positions_max_nbytes(n, k, topk.modulus(self.fraction))
 
-    def _least_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
+    def min_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         k = self.kept(n)
         positions = topk.positions_min_nbytes(n, k, topk.modulus(self.fraction))
         return self.values.row_nbytes(k, carrier(dtype)) + positions
@@ -165,7 +165,7 @@ class TopK(Codec):
             layout = self._rows(mask.to(carrier(dtype)), sizes)
             ones = mask.new_ones((rows, int(layout.kept.max()) if rows else 0))
             if not topk_kernels.decode(layout, payload.contiguous(), ones, mask):
-                raise ValueError(f"codec {self}: the payload holds {self._invalid}")
+                raise ValueError(f"codec {self}: the payload holds {self.invalid_reason}")
         return mask > 0
 
     def _rows(self, x: Tensor, sizes: list[int] | None) -> topk.Rows:

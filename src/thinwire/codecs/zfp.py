@@ -32,7 +32,7 @@ class Zfp(Codec):
 
     rate: int = dataclasses.field(metadata={"positional": "16"})
 
-    _invalid: ClassVar[str] = "an exponent beyond float32"
+    invalid_reason: ClassVar[str] = "an exponent beyond float32"
 
     def __post_init__(self) -> None:
         if not _LEAST_RATE <= self.rate <= 32:

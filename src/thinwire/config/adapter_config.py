@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import ConfigError
-from thinwire.config.model_kind import _text_of, configuration_of
+from thinwire.config.model_kind import configuration_of, read_model_file
 from thinwire.utils.console.words import typed
 
 _CONFIG = "adapter_config.json"
@@ -169,6 +169,6 @@ def _added_tokens(source: str) -> set[str]:
 
 
 def _template_of(source: str) -> str | None:
-    template = _text_of(source, "chat_template.jinja")
+    template = read_model_file(source, "chat_template.jinja")
     template = template or configuration_of(source, "tokenizer_config.json").get("chat_template")
     return template if isinstance(template, str) else None

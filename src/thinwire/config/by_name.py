@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from thinwire.config.config import (
-    _MICROBATCH_TOKENS,
     AUTO,
     BY_TASK,
     KINDS,
     LAYERS,
+    MICROBATCH_TOKENS,
     VISION,
     Config,
     ModelConfig,
@@ -105,10 +105,10 @@ def _settings() -> tuple[Setting, ...]:
 
 def values_of(config: Config) -> dict[str, Any]:
     """All settings by their dotted names, as ``build`` takes them."""
-    return {entry.name: entry.of(config) for entry in _settings_in_effect(config)}
+    return {entry.name: entry.of(config) for entry in effective_settings(config)}
 
 
-def _settings_in_effect(config: Config) -> list[Setting]:
+def effective_settings(config: Config) -> list[Setting]:
     """Return the settings to store. A number of micro-batches would replace their size."""
     if config.pipeline.microbatch_tokens is None:
         return list(settings())
@@ -118,7 +118,7 @@ def _settings_in_effect(config: Config) -> list[Setting]:
 def shared(config: Config) -> list[tuple[Setting, Any]]:
     """Return the settings that all machines of a run must have in common."""
     found = []
-    for entry in _settings_in_effect(config):
+    for entry in effective_settings(config):
         value = entry.of(config)
         if entry.name in ("export_to", "lora.adapter") and value is not None:
             value = "a folder"  # Only the first machine uses the path.
@@ -162,10 +162,10 @@ def build(values: Mapping[str, Any]) -> Config:
 def _with_microbatch_tokens(config: Config, given: Mapping[str, Any]) -> Config:
     """Decide whether micro-batches are made by their tokens, or by their number."""
     tokens = config.pipeline.microbatch_tokens
-    if "pipeline.microbatches" in given or config._pads:
+    if "pipeline.microbatches" in given or config.needs_padding:
         tokens = None
-    elif "pipeline.microbatch_tokens" not in given and config._has_own_widths:
-        tokens = _MICROBATCH_TOKENS
+    elif "pipeline.microbatch_tokens" not in given and config.has_own_widths:
+        tokens = MICROBATCH_TOKENS
     pipeline = dataclasses.replace(config.pipeline, microbatch_tokens=tokens)
     return dataclasses.replace(config, pipeline=pipeline)
 

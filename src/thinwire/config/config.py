@@ -42,7 +42,7 @@ QUANTIZED = ("int8", "nf4")
 BY_TASK = "default"  # the optimizer that suits the task
 BY_MODEL = "default"  # the schedule that suits the model
 STEPS_AT_RISK = 100  # between checkpoints, where several machines train
-_MICROBATCH_TOKENS = 512  # A large model keeps a GPU about 90 % busy with so many.
+MICROBATCH_TOKENS = 512  # A large model keeps a GPU about 90 % busy with so many.
 PLUGIN_HELP = "A Python file that registers codecs, optimizers or the like; it may be repeated"
 PUSH_HELP = "Upload the exported folder to OWNER/NAME on the Hugging Face hub, private if it is new"
 
@@ -190,7 +190,7 @@ class LoraConfig:
     )
 
     @property
-    def _token_ids(self) -> list[int]:
+    def token_ids(self) -> list[int]:
         """The ids of ``tokens`` in ascending order. Raises ConfigError."""
         if self.tokens is None:
             return []
@@ -584,7 +584,7 @@ class PipelineConfig:
     microbatch_tokens: int | None = setting(
         None,
         "Short samples share a micro-batch up to this many tokens, and a longer sample has its "
-        f"own. Default: {_MICROBATCH_TOKENS}, unless pipeline.microbatches is given",
+        f"own. Default: {MICROBATCH_TOKENS}, unless pipeline.microbatches is given",
         tasks=TEXTS,
     )
     share_prefix: bool = setting(
@@ -731,26 +731,26 @@ class Config:
         return self.model.dtype in QUANTIZED and switches(self.data.rules).narrows_beside_quantized
 
     @property
-    def _pads(self) -> bool:
+    def needs_padding(self) -> bool:
         """Whether an edge is left to torch's own operations, which take one shape only."""
         return self.plan.forward == "off" or "off" in (self.plan.edges or "")
 
     @property
-    def _has_own_widths(self) -> bool:
+    def has_own_widths(self) -> bool:
         """Whether each micro-batch is only as wide as its longest text.
 
         A run that began with earlier rules keeps its arithmetic, unless it asks for the new one.
         """
         is_default = switches(self.data.rules).trims_microbatches
         is_asked = is_default or self.pipeline.microbatch_tokens is not None
-        return is_asked and KINDS[self.model.kind] in TEXTS and not self._pads
+        return is_asked and KINDS[self.model.kind] in TEXTS and not self.needs_padding
 
     @property
-    def _may_share_prefixes(self) -> bool:
+    def may_share_prefixes(self) -> bool:
         """Whether the settings let a micro-batch hold its samples' prefix only once."""
         is_causal = KINDS[self.model.kind] == CAUSAL
         has_prompts = is_causal and self.data.loss != "all" and not self.data.pack
-        can_vary = self._has_own_widths and self.train.compile is None
+        can_vary = self.has_own_widths and self.train.compile is None
         return self.pipeline.share_prefix and has_prompts and can_vary
 
     @property
@@ -783,7 +783,7 @@ class Config:
             return count
         return -(-count * self.shares[replica] // self.replica_batch)
 
-    def _kept_tokens(self, rank: int) -> int | None:
+    def kept_tokens(self, rank: int) -> int | None:
         """Return the tokens of a micro-batch whose activations a process keeps; None for all."""
         if self.train.recompute or self.train.offload:
             return 0

@@ -42,13 +42,13 @@ def configuration_of(source: str, name: str = _CONFIG) -> dict[str, Any]:
     Returns {} if the file can't be read. Loading the model reports why.
     """
     try:
-        found = json.loads(_text_of(source, name) or "{}")
+        found = json.loads(read_model_file(source, name) or "{}")
     except (ValueError, RecursionError):
         return {}
     return found if isinstance(found, dict) else {}
 
 
-def _text_of(source: str, name: str) -> str | None:
+def read_model_file(source: str, name: str) -> str | None:
     """Return the text of a model's file without importing torch; None if it can't be read."""
     path = Path(source) / name
     try:

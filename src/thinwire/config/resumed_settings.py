@@ -14,7 +14,7 @@ from thinwire.config.by_name import Setting
 from thinwire.config.config import BY_EPOCHS, RULES, Config, ConfigError, PlanConfig, counts_of
 from thinwire.data.rules import rules_for_added_data
 from thinwire.utils.console.words import shell_line, typed
-from thinwire.utils.spec import _respelled
+from thinwire.utils.spec import respell_spec
 
 _SECTIONS = ("pipeline", "link", "parallel", "plan", "checkpoint")
 _MEETING = ("machines", "address")
@@ -41,7 +41,7 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     ``world_size`` is what torchrun set, None outside it. Raises ConfigError where a given one
     would change what is trained.
     """
-    values = _values(folder, "--resume ")
+    values = read_values(folder, "--resume ")
     if "out" in given:
         raise ConfigError(f"--out doesn't go with --resume: the run stays in {folder}")
     if (file := given.get("data.chat_template")) is not None:
@@ -51,7 +51,7 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
                 "change; leave it out, or begin a new run"
             )
         given = given | {"data.chat_template": values["data.chat_template"]}
-    values["export_to"] = _export_of(folder, values)
+    values["export_to"] = find_export(folder, values)
     before = by_name.build(values)
     for entry in changed(before, by_name.build(values | given)):
         raise ConfigError(
@@ -72,7 +72,7 @@ def resumed(folder: Path, given: dict[str, Any], world_size: int | None) -> Conf
     return by_name.build(values | given)
 
 
-def _facts(folder: Path) -> dict[str, Any]:
+def read_run_facts(folder: Path) -> dict[str, Any]:
     """Return the content of ``run.json`` without checking it, or nothing if it can't be read."""
     try:
         facts = json.loads((folder / "run.json").read_bytes())
@@ -81,33 +81,35 @@ def _facts(folder: Path) -> dict[str, Any]:
     return facts if isinstance(facts, dict) else {}
 
 
-def _command_of(folder: Path) -> str:
+def read_command(folder: Path) -> str:
     """Return the name of the command with which the run in ``folder`` was last started."""
-    noted = _facts(folder).get("command")
+    noted = read_run_facts(folder).get("command")
     if noted in ("finetune", "start", "train"):
         return str(noted)
     # Earlier releases did not note it. Only a run that other machines join has a key.
     return "start" if (folder / "key").exists() else "train"
 
 
-def _resume_line(folder: Path) -> str:
+def resume_command(folder: Path) -> str:
     """Return the command line that resumes the run in ``folder`` as it was last started."""
-    return shell_line("thinwire", _command_of(folder), "--resume", str(folder))
+    return shell_line("thinwire", read_command(folder), "--resume", str(folder))
 
 
-def _is_unfinished(folder: Path) -> bool:
+def is_unfinished(folder: Path) -> bool:
     """Return whether ``--resume`` has steps or an export to do in ``folder``."""
-    if not _facts(folder) or (folder / ".joined").exists():  # Only the starting machine resumes.
+    if (
+        not read_run_facts(folder) or (folder / ".joined").exists()
+    ):  # Only the starting machine resumes.
         return False
     try:
-        values = _values(folder, "")
+        values = read_values(folder, "")
     except ConfigError:
         return False
     # A run removes export_to from its settings once the export is done.
     return bool(values.get("export_to")) or not (folder / "summary.json").exists()
 
 
-def _export_of(folder: Path, values: Mapping[str, Any]) -> str | None:
+def find_export(folder: Path, values: Mapping[str, Any]) -> str | None:
     """Return where a resumed run exports to, also if it has done so before or has moved."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
         noted = json.loads((folder / "run.json").read_bytes())["export_to"]
@@ -115,14 +117,14 @@ def _export_of(folder: Path, values: Mapping[str, Any]) -> str | None:
     # The run has not begun, or it is one of an earlier release.
     own = folder / ("adapter" if values.get("lora.rank") else "export")  # as finetune names it
     if values.get("export_to") is None:
-        return str(own) if _is_early_export(own) else None
+        return str(own) if is_early_export(own) else None
     stored = Path(values["export_to"])
     # The folder above was the run's, but the run has moved or is resumed from another place.
     has_moved = stored.name == own.name and not stored.parent.exists()
     return str(own if has_moved else stored)
 
 
-def _is_early_export(out: Path) -> bool:
+def is_early_export(out: Path) -> bool:
     """Return whether a folder was exported by a release that did not record the run there."""
     try:
         card = (out / "README.md").read_bytes()
@@ -136,7 +138,7 @@ def evaluated(folder: Path, given: dict[str, Any]) -> Config:
     unless more are asked for. Plugins that are given go beside those of the run that are still
     there, or instead of one of the same file name. Raises ConfigError where it is no run's folder.
     """
-    values = _values(folder, "")
+    values = read_values(folder, "")
     plugins, own = given.get("plugin", ()), values.get("plugin", ())
     if plugins:
         names = {Path(file).name for file in plugins}
@@ -174,7 +176,7 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
     There is one replica with one stage in each process. By default, it has as many stages as in
     training.
     """
-    values = _values(folder, "")
+    values = read_values(folder, "")
     values |= _chosen(folder, values)
     before = by_name.build(values)
     if not given.get("plugin"):  # The run's codecs or its architecture may come from its own.
@@ -183,7 +185,7 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
     stages = 1 if before.model.kind == "seq2seq" else before.num_stages  # it answers as a whole
     counts = [given.get("nproc") or (stages if machines == 1 else 1)] * machines
     is_joined = given.get("address") == "any"  # Only then may the machines' counts differ.
-    if is_joined and machines == _machines_of_a_replica(before) and "nproc" not in given:
+    if is_joined and machines == count_machines(before) and "nproc" not in given:
         # Each device takes what it has held in training.
         counts = [len(before.ranks_on(machine)) for machine in range(machines)]
     nproc = counts[0]
@@ -207,7 +209,7 @@ def continued(folder: Path, given: dict[str, Any]) -> Config:
     return by_name.build(values | given)
 
 
-def _machines_of_a_replica(config: Config) -> int:
+def count_machines(config: Config) -> int:
     """Return the number of machines over which a stored run has spread one copy of its model."""
     if not config.machines:
         return 1
@@ -217,7 +219,9 @@ def _machines_of_a_replica(config: Config) -> int:
 def _joined_cuts(folder: Path, ranks: int) -> str | None:
     """Return cuts that give each rank one stage, with as many blocks as it had in several."""
     try:
-        blocks = [int(rank["blocks"]) for rank in _facts(folder)["machines"]["ranks"][: ranks - 1]]
+        blocks = [
+            int(rank["blocks"]) for rank in read_run_facts(folder)["machines"]["ranks"][: ranks - 1]
+        ]
     except (LookupError, TypeError, ValueError):  # Earlier releases did not record them.
         return None
     return ",".join(map(str, itertools.accumulate(blocks)))
@@ -274,7 +278,7 @@ def _check_plugins(where: str, files: Iterable[str]) -> None:
             )
 
 
-def _values(folder: Path, option: str) -> dict[str, Any]:
+def read_values(folder: Path, option: str) -> dict[str, Any]:
     """The settings of the run in ``folder``, which ``option`` names."""
     if not (folder / spelling.CONFIG_FILE).is_file():
         raise ConfigError(f"{option}{folder} is not a run folder: it has no {spelling.CONFIG_FILE}")
@@ -318,8 +322,8 @@ def _is_same_optimizer(before: Config, now: Config) -> bool:
     plugins.load_all([file for file in now.plugin if Path(file).is_file()], quiet=True)
     from thinwire.optim import optimizer
 
-    stored = _respelled(before.train.optimizer, optimizer)
-    return stored == _respelled(now.train.optimizer, optimizer)
+    stored = respell_spec(before.train.optimizer, optimizer)
+    return stored == respell_spec(now.train.optimizer, optimizer)
 
 
 def _machines(values: Mapping[str, Any]) -> int:

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.config.by_name import Setting, _settings_in_effect, settings
+from thinwire.config.by_name import Setting, effective_settings, settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.traffic import TRAFFIC, spelled_out
 from thinwire.utils.console.words import one_line, typed
@@ -184,7 +184,7 @@ def to_toml(config: Config) -> str:
     full once the run is over.
     """
     lines, section = [], ""
-    for entry in _settings_in_effect(config):
+    for entry in effective_settings(config):
         if entry.name == "out" or not entry.is_of(config.model.kind):
             continue
         prefix, _, field = entry.name.rpartition(".")

@@ -31,10 +31,10 @@ def _header(folder: Path) -> str:
 
 def declares(folder: Path) -> bool:
     """Return whether ``folder`` says which files its splits have."""
-    return bool(_declaring(folder))
+    return bool(find_split_cards(folder))
 
 
-def _declaring(folder: Path) -> list[Path]:
+def find_split_cards(folder: Path) -> list[Path]:
     """Return the files of ``folder`` that say which files its splits have."""
     found = [folder / CARD] if _header(folder) else []
     if (folder / SAVED).is_file():

@@ -111,8 +111,8 @@ def _rewritten(entry: Any, rules: int) -> list[Any]:
             entry = {**entry, said or "content": ""}
         elif is_null or others <= {*FIELDS}:  # An unknown key may hold the text, and is refused.
             return []
-    elif role == TOOL and said and message_parts._is_data(entry[said]):
-        entry = {**entry, said: message_parts._result(entry[said])}
+    elif role == TOOL and said and message_parts.is_tool_data(entry[said]):
+        entry = {**entry, said: message_parts.format_result(entry[said])}
     return message_parts.rewritten(entry, speaker, said, rules)
 
 
@@ -353,7 +353,7 @@ def _content(content: Any, rules: int) -> str:
     if not isinstance(content, Sequence) or isinstance(content, bytes):
         raise ValueError(f"has {type(content).__name__} where a text belongs")
     if switches(rules).converts_message_parts:
-        content = [message_parts._text(x) if isinstance(x, Mapping) else x for x in content]
+        content = [message_parts.join_text(x) if isinstance(x, Mapping) else x for x in content]
     texts: list[Any] = [part.get("text") if isinstance(part, Mapping) else part for part in content]
     for part, text in zip(content, texts, strict=True):
         if not isinstance(text, str):
@@ -374,7 +374,7 @@ def _calls(calls: Any, rules: int) -> list[Any]:
         function = dict(inner) if isinstance(inner, Mapping) else {}
         if not isinstance(function.get("name"), str):
             raise ValueError("has the call of a tool without a name")
-        key = next((k for k in message_parts._ARGUMENTS if function.get(k) is not None), None)
+        key = next((k for k in message_parts.ARGUMENT_KEYS if function.get(k) is not None), None)
         if switches(rules).converts_tool_forms and key is not None:
             function["arguments"] = function.pop(key)
         if isinstance(function.get("arguments"), str):

@@ -312,7 +312,7 @@ def _of_splits(
         if split not in chosen:
             why = "is not train, validation or test" if splits[split] else "has no files"
             left_out.add(f"{shown}#{split}", f"the split '{split}', which {why}")
-    card = frozenset(map(str, cards._declaring(folder)))
+    card = frozenset(map(str, cards.find_split_cards(folder)))
     for split, part in sorted(chosen.items()):
         for file in splits[split]:
             found = _on_disk(folder / file, PurePosixPath(name, file).as_posix())

@@ -17,7 +17,7 @@ _MEDIA = ("image", "images", "image_url", "audio", "audios", "video", "videos")
 _OF_PARTS = {"type", "text", "value", "content", "thought", "data", *REASONING}
 _OF_PARTS |= {"id", "name", "input", "tool_use_id"}
 #: The names that files have for the arguments of a call.
-_ARGUMENTS = ("arguments", "input", "args", "parameters")
+ARGUMENT_KEYS = ("arguments", "input", "args", "parameters")
 _TEXT_TYPES = (
     None,
     "text",
@@ -131,16 +131,16 @@ def _usual(given: Any) -> Any:
         number = next((part.pop(key) for key in _CALL_IDS if key in part), None)
         name = part.pop("name", None) or part.pop("toolName", None)
         if kind in _RESULTS:
-            read = {"tool_use_id": number, "content": _result(_taken(part, _RESULT_KEYS))}
+            read = {"tool_use_id": number, "content": format_result(_taken(part, _RESULT_KEYS))}
             return part | read | {"type": "tool_result", "name": name}
         if name is None:  # LLaMA-Factory has the whole call as JSON.
             read = {"value": _taken(part, _TEXT_KEYS)}
         else:
-            read = {"id": number, "name": name, "input": _taken(part, _ARGUMENTS)}
+            read = {"id": number, "name": name, "input": _taken(part, ARGUMENT_KEYS)}
         return part | read | {"type": "tool_use"}
     if kind not in (*_TEXT_TYPES, *REASONING):
         raise ValueError(f"has a part of type {kind}; only texts can be trained on")
-    text = _text(_taken(part, _TEXT_KEYS))
+    text = join_text(_taken(part, _TEXT_KEYS))
     return part | {"type": "thinking" if kind in REASONING else "text", "text": text}
 
 
@@ -167,10 +167,10 @@ def _taken(part: dict[str, Any], keys: tuple[str, ...]) -> Any:
     return next(iter(values or found.values()), None)
 
 
-def _text(value: Any) -> str:
+def join_text(value: Any) -> str:
     """Return the text of a value that may be a part or a list of parts, as thoughts can be."""
     if isinstance(value, list):
-        return "".join(map(_text, value))
+        return "".join(map(join_text, value))
     if isinstance(value, Mapping):
         part = _usual(value)
         if part["type"] != "text":
@@ -181,14 +181,14 @@ def _text(value: Any) -> str:
     return "" if value is None else str(value)
 
 
-def _result(value: Any) -> str:
+def format_result(value: Any) -> str:
     """Return the result of a tool as a text, which is its JSON unless it consists of parts."""
-    if _is_data(value) or isinstance(value, Mapping):
+    if is_tool_data(value) or isinstance(value, Mapping):
         return json.dumps(value, ensure_ascii=False, default=str)
-    return _text(value)
+    return join_text(value)
 
 
-def _is_data(result: Any) -> bool:
+def is_tool_data(result: Any) -> bool:
     """Return whether the result of a tool is a number or a list of its data, rather than parts."""
     if not isinstance(result, list):
         return isinstance(result, int | float)

@@ -33,8 +33,8 @@ from thinwire.data.rows import Field, RowReader, Sample, is_filled
 from thinwire.data.rules import switches
 from thinwire.data.splits import PARTS, Part, part_of, plain_part
 from thinwire.data.stored import StoredRecords, Writer
-from thinwire.data.table import Contents, Document, LeftOut, Span, Table, _united, by_reason
-from thinwire.utils.console.words import _Detail
+from thinwire.data.table import Contents, Document, LeftOut, Span, Table, by_reason, unite_sets
+from thinwire.utils.console.words import Detail
 from thinwire.utils.errors import DataError
 
 _HEAD = 200  # rows by which columns are recognised
@@ -401,7 +401,7 @@ class _Reader:
         if not self._wanted.exact and reader.columns not in self._described:
             self._described.append(reader.columns)
             note = f"{table.path}: {reader.columns.described}"
-            self._notes[_Detail(note) if reader.columns.is_usual else note] = None
+            self._notes[Detail(note) if reader.columns.is_usual else note] = None
         for why, count in (account.lacking + Counter(table.omitted.values())).items():
             self._lacking[table.path, why] += count
         self._unused += account.unused
@@ -520,7 +520,7 @@ class _Reader:
             complete=self._complete,
             unused=_unused(self._unused),
             fields=(*self._fields.values(),),
-            sources=_united(one for name in parts for one in self._sources[name]),
+            sources=unite_sets(one for name in parts for one in self._sources[name]),
         )
         doubts = [] if self._wanted.exact or self._wanted.tagged else labels.doubts(found.classes)
         return dataclasses.replace(found, notes=(*self._notes, *doubts))

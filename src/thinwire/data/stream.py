@@ -17,19 +17,19 @@ class TextStream:
         self.records, self._joint = records, joint
         self._goes_on = records.are_unfinished
         sizes = records.sizes + np.where(self._goes_on, 0, len(joint))
-        self._starts = np.concatenate([[0], sizes.cumsum()])
+        self.starts = np.concatenate([[0], sizes.cumsum()])
 
     def __len__(self) -> int:
-        return int(self._starts[-1])
+        return int(self.starts[-1])
 
     def parts(self, first: int, last: int) -> Iterator[tuple[bytes, bool]]:
         """Yield the bytes of each text between two offsets, and whether the text ends there."""
         last = min(last, len(self))
-        number = int(np.searchsorted(self._starts, first, "right")) - 1
-        while (start := int(self._starts[number])) < last:
+        number = int(np.searchsorted(self.starts, first, "right")) - 1
+        while (start := int(self.starts[number])) < last:
             goes_on = self._goes_on[number]
             content = self.records.text(number) + (b"" if goes_on else self._joint)
-            is_whole = self._starts[number + 1] <= last
+            is_whole = self.starts[number + 1] <= last
             yield content[max(0, first - start) : last - start], is_whole and not goes_on
             number += 1
 

@@ -97,7 +97,7 @@ class Document:
         return "".join(self.parts())
 
 
-def _united(sources: Iterable[frozenset[str]]) -> frozenset[str]:
+def unite_sets(sources: Iterable[frozenset[str]]) -> frozenset[str]:
     """Return the union of sets, of which many may be the same large one."""
     return frozenset[str]().union(*set(sources))
 

@@ -25,7 +25,7 @@ from thinwire.data_parallel.exchanges import Averaging, Call, Exchange, Member, 
 from thinwire.data_parallel.exchanges.base import Outcome, Steps
 from thinwire.native import triton_use
 from thinwire.utils import devices
-from thinwire.utils.spec import _respelled
+from thinwire.utils.spec import respell_spec
 
 #: A checked state to continue from: the number of steps begun, and the buckets.
 Prepared = tuple[int, dict[int, Averaging]]
@@ -362,7 +362,7 @@ class Averager:
         if spec is None or spec.dtype != torch.uint8:
             raise ValueError("the state has no 'spec': it was not saved by a gradient exchange")
         saved_spec = bytes(spec.cpu().contiguous().numpy()).decode("utf-8", "replace")
-        if _respelled(saved_spec, exchange) != str(self.exchange):
+        if respell_spec(saved_spec, exchange) != str(self.exchange):
             raise ValueError(f"the state is of {saved_spec[:80]!r}, not of {str(self.exchange)!r}")
         buckets = {}
         for bucket, numbers in enumerate(self.split()):

@@ -115,38 +115,38 @@ class Averages(Replicating):
     """The base class of methods that use a single ``Averager``."""
 
     def __init__(self, averager: Averager) -> None:
-        self._averager = averager
+        self.averager = averager
 
     @property
     def agrees(self) -> bool:
-        return self._averager.exchange.agrees
+        return self.averager.exchange.agrees
 
     @property
     def peers(self) -> Peers:
-        return self._averager.peers
+        return self.averager.peers
 
     @property
     def shares(self) -> dict[str, float]:
-        return self._averager.shares
+        return self.averager.shares
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """Give the exchange access to the learning rate of ``optimizer``.
 
         Only the exchange ``accordion`` needs it, which compresses less after the rate has fallen.
         """
-        self._averager.optimizer = optimizer
+        self.averager.optimizer = optimizer
 
     def regroup(self, done: int, is_new: bool) -> None:
-        self._averager.count_from(done)
+        self.averager.count_from(done)
 
     def state_dict(self) -> dict[str, Tensor]:
-        return self._averager.state_dict()
+        return self.averager.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self._averager.load_state_dict(state)
+        self.averager.load_state_dict(state)
 
     def report(self) -> dict[str, Any]:
-        return self._averager.report()
+        return self.averager.report()
 
     def take_timers(self) -> dict[str, float]:
-        return self._averager.take_timers()
+        return self.averager.take_timers()

@@ -67,7 +67,7 @@ class CompressedDDP(Averages):
         self._scale = self._weight = 1.0
         self.samples: int | None = None
         #: Returns this rank's factor for so many samples (collective).
-        self._weigh: Callable[[int], float] = averager.peers.weight_of
+        self.weigh_samples: Callable[[int], float] = averager.peers.weight_of
         self._failed: str | None = None
 
     def mark_used(self, parameter: Tensor) -> None:
@@ -82,21 +82,21 @@ class CompressedDDP(Averages):
             )
         future: Future[Tensor] = Future()
         try:
-            with self._averager.peers.shared():
-                self._take(bucket, future)
+            with self.averager.peers.shared():
+                self.take_bucket(bucket, future)
         except BaseException as error:
             self._failed = str(error)
             raise
         return future
 
-    def _take(self, bucket: GradBucket, future: Future[Tensor]) -> None:
-        averager = self._averager
+    def take_bucket(self, bucket: GradBucket, future: Future[Tensor]) -> None:
+        averager = self.averager
         if not self._waiting:
             averager.begin()
             self._gradients, self._n_buckets = {}, 0
             self._scale = float(self._scale_of())
             if self.samples is not None:
-                self._weight = self._weigh(self.samples)
+                self._weight = self.weigh_samples(self.samples)
                 self.samples = 0
         self._waiting.append((bucket, future))
         if bucket.buffer().is_sparse:
@@ -121,8 +121,8 @@ class CompressedDDP(Averages):
 
     def _finish(self) -> None:
         self._used.clear()
-        averaged = self._averager.finish()
-        self._averager.settle(averaged.finite)
+        averaged = self.averager.finish()
+        self.averager.settle(averaged.finite)
         self.skipped = not averaged.finite
         waiting, self._waiting = self._waiting, []
         for number, gradient in self._gradients.items():

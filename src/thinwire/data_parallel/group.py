@@ -124,6 +124,11 @@ class ReplicaGroup(Peers):
         self.members, self.addresses = list(members), list(addresses)
         self.rank, self.size = self.addresses.index(self.transport.address), len(addresses)
         if block:
-            self.channel, self.step, self._agreed, self._aborted = block * (1 + ROUNDS), 0, 0, False
+            self.channel, self.step, self.num_agreements, self.is_aborted = (
+                block * (1 + ROUNDS),
+                0,
+                0,
+                False,
+            )
         self._ballot = Peers(self.transport, addresses, self.deadline, "votes", run=self.run)
         self._ballot.keep_going = True

@@ -44,7 +44,7 @@ class LiecReducer(GradientReducer):
     by it, since a norm of each rank's own would pull the models apart.
     """
 
-    _parse = staticmethod(_liec)
+    parse_exchange = staticmethod(_liec)
     exchange: Liec
     is_periodic = True
 
@@ -59,7 +59,7 @@ class LiecReducer(GradientReducer):
     ) -> None:
         self._module, self._optimizer = module_of(params), optimizer
         super().__init__(params, group, spec, **options)
-        if len(self._rates()) < len(self._parameters):
+        if len(self._rates()) < len(self.trained_parameters):
             raise ValueError("the optimizer lacks some of the parameters")
         self.square_norm = 0.0
         self._united_s = 0.0
@@ -67,22 +67,24 @@ class LiecReducer(GradientReducer):
     def _rates(self) -> list[float]:
         """Return the learning rate of each parameter that the optimizer has."""
         rates = {id(p): float(g["lr"]) for g in self._optimizer.param_groups for p in g["params"]}
-        return [rates[id(p)] for p in self._parameters if id(p) in rates]
+        return [rates[id(p)] for p in self.trained_parameters if id(p) in rates]
 
-    def _scales(self, scale: float) -> list[float]:
+    def gradient_scales(self, scale: float) -> list[float]:
         return [scale / (rate or 1.0) for rate in self._rates()]
 
-    def _averaged(self, scale: float, message: Any) -> Averaged:
-        gradients = [flat(p.grad) for p in self._parameters]
+    def average_gradients(self, scale: float, message: Any) -> Averaged:
+        gradients = [flat(p.grad) for p in self.trained_parameters]
         squares = devices.squared_norms([g for g in gradients if g is not None])
         told = sum(squares) / scale**2, message
         # without a learning rate nothing moves, so the residual has to wait
         resting = [
-            (p, p.grad) for p, rate in zip(self._parameters, self._rates(), strict=True) if not rate
+            (p, p.grad)
+            for p, rate in zip(self.trained_parameters, self._rates(), strict=True)
+            if not rate
         ]
         for parameter, _ in resting:
             parameter.grad = None
-        averaged = super()._averaged(scale, told)
+        averaged = super().average_gradients(scale, told)
         for parameter, gradient in resting:
             parameter.grad = gradient
         squares_of_ranks, messages = zip(*averaged.messages, strict=True)
@@ -90,13 +92,13 @@ class LiecReducer(GradientReducer):
         finite = averaged.finite and math.isfinite(self.square_norm)
         if not finite:
             self.square_norm = math.nan
-            for parameter in self._parameters:
+            for parameter in self.trained_parameters:
                 if parameter.grad is not None:
                     put(parameter, None)
         return averaged._replace(finite=finite, messages=list(messages))
 
     def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
-        if self._averager.steps % self.exchange.every and not last:
+        if self.averager.steps % self.exchange.every and not last:
             return False
         self.skipped = not self.unite()
         return True
@@ -114,7 +116,7 @@ class LiecReducer(GradientReducer):
     def _apart(self) -> dict[str, Tensor]:
         """Return by name all in which the ranks' models and optimizers may differ."""
         tensors = {} if self._module is None else dict(self._module.named_buffers())
-        for number, parameter in enumerate(self._parameters):
+        for number, parameter in enumerate(self.trained_parameters):
             tensors[f"parameter {number}"] = local(parameter.detach())
             for name, x in self._optimizer.state.get(parameter, {}).items():
                 if isinstance(x, Tensor) and x.is_floating_point():

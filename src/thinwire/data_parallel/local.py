@@ -151,7 +151,7 @@ class LocalSteps(Averages):
             raise ValueError(f"seconds={seconds} is no time that a round can take")
         self._model = model_of(params)
         self._names = [name for name, _ in self._model.trained]
-        self._parameters = [parameter for _, parameter in self._model.trained]
+        self.trained_parameters = [parameter for _, parameter in self._model.trained]
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._interval, self._overlap = every // fragments, overlap
         self.overlaps = overlap > 0 or fragments > 1
@@ -173,14 +173,14 @@ class LocalSteps(Averages):
             "weighted": weighted,
             "buffers": sorted(self._buffers()),
         }
-        self._fragments = _fragments([p.numel() for p in self._parameters], fragments)
-        values = sum(p.numel() for p in self._parameters)
+        self._fragments = _fragments([p.numel() for p in self.trained_parameters], fragments)
+        values = sum(p.numel() for p in self.trained_parameters)
         #: Where each parameter's copies are. On the host, the outer step is the same on all ranks.
         self._homes = [
             p.device
             if isinstance(p, DTensor)
             else coding_device(gradient_exchange, p.device, values)
-            for p in self._parameters
+            for p in self.trained_parameters
         ]
         super().__init__(
             Averager(
@@ -196,7 +196,7 @@ class LocalSteps(Averages):
         #: By number the parameters as they were when the exchange began whose result is due.
         self._starts: dict[int, Tensor] = {}
         self._waited = 0.0
-        self._averager.form()
+        self.averager.form()
         self.restart()
 
     def _examples(self) -> list[tuple[str, Tensor]]:
@@ -222,9 +222,9 @@ class LocalSteps(Averages):
         self.wait()
         self._starts = {}
         self._copy_anchors()
-        self._momenta = [torch.zeros_like(a) for a in self._anchors]
+        self._momenta = [torch.zeros_like(a) for a in self.anchors]
         self._last_buffers = {name: x.clone() for name, x in self._buffers().items()}
-        self._steps = done
+        self.steps_taken = done
         self._samples = 0.0
         self._begin_round()
         self.skipped = self._compared = False
@@ -232,14 +232,14 @@ class LocalSteps(Averages):
 
     def _copy_anchors(self) -> None:
         """Copy the parameters as the common start of the next local steps."""
-        self._anchors = [*map(_wide, self._parameters, self._homes)]
+        self.anchors = [*map(_wide, self.trained_parameters, self._homes)]
 
     def before_step(self, optimizer: Optimizer) -> None:
         """If ``optimizer`` is the inner one, take the current parameters as the start.
 
         Weights may have been loaded until now, but not later.
         """
-        own_ids = {id(p) for p in self._parameters}
+        own_ids = {id(p) for p in self.trained_parameters}
         if any(id(p) in own_ids for group in optimizer.param_groups for p in group["params"]):
             self._copy_anchors()
             WAITING.discard(self)
@@ -250,7 +250,7 @@ class LocalSteps(Averages):
     def common(self) -> dict[str, Tensor]:
         return {
             f"{kind}.{name}": x
-            for name, *both in zip(self._names, self._anchors, self._momenta, strict=True)
+            for name, *both in zip(self._names, self.anchors, self._momenta, strict=True)
             for kind, x in zip(("anchor", "momentum"), both, strict=True)
         }
 
@@ -258,9 +258,9 @@ class LocalSteps(Averages):
     def regroup(self, done: int, is_new: bool) -> None:
         super().regroup(done, is_new)
         WAITING.discard(self)
-        self._steps, self._compared = done, True
+        self.steps_taken, self._compared = done, True
         self._begin_round()
-        for parameter, anchor in zip(self._parameters, self._anchors, strict=True):
+        for parameter, anchor in zip(self.trained_parameters, self.anchors, strict=True):
             if is_new:
                 parameter.copy_(anchor)
 
@@ -275,7 +275,7 @@ class LocalSteps(Averages):
         """
         if not 0 <= steps < self._interval - self._since:
             raise ValueError(f"{steps} steps can't be left out: the round ends before")
-        self._steps += steps
+        self.steps_taken += steps
         self._since += steps
 
     @torch.no_grad()
@@ -295,10 +295,10 @@ class LocalSteps(Averages):
             Whether an exchange was completed in this call. With ``overlap``, this is the call that
             applies the result, not the one that starts the exchange.
         """
-        self._steps += 1
+        self.steps_taken += 1
         self._since += 1
         self._samples += samples
-        is_due = now or self._is_due()
+        is_due = now or self.is_round_due()
         exchanged = False
         if self._starts and (is_due or self._since >= self._overlap):
             self.wait()
@@ -326,10 +326,10 @@ class LocalSteps(Averages):
     def _begin_round(self) -> None:
         """Count the steps until the next exchange; without ``seconds`` it is due after a multiple
         of ``every`` steps, whatever came between."""
-        self._since = 0 if self._seconds else self._steps % self._interval
+        self._since = 0 if self._seconds else self.steps_taken % self._interval
         self._began = time.monotonic()
 
-    def _is_due(self) -> bool:
+    def is_round_due(self) -> bool:
         """Return whether a round ends with this step."""
         if self._since >= self._interval:
             return True
@@ -337,7 +337,7 @@ class LocalSteps(Averages):
 
     def _next_fragment(self) -> int:
         """Return the number of the fragment whose turn it is."""
-        self._rounds = self._rounds + 1 if self._seconds else self._steps // self._interval
+        self._rounds = self._rounds + 1 if self._seconds else self.steps_taken // self._interval
         return self._rounds % len(self._fragments)
 
     def _synchronize_start(self) -> None:
@@ -347,47 +347,47 @@ class LocalSteps(Averages):
         Their local steps so far are lost.
         """
         WAITING.discard(self)
-        steps = torch.tensor(self._steps)
+        steps = torch.tensor(self.steps_taken)
         tensors: dict[str, Tensor] = dict(self._model.parameters)
         if self._seconds is None:  # else a slow rank may have taken fewer
             tensors = {"the number of steps": steps, **tensors}
-        tensors |= dict(zip(self._names, self._anchors, strict=True))
+        tensors |= dict(zip(self._names, self.anchors, strict=True))
         tensors |= {f"momentum of {n}": x for n, x in zip(self._names, self._momenta, strict=True)}
         # buffers that have changed are statistics of each replica's data
         constant = {n: x for n, x in self._buffers().items() if _same(x, self._last_buffers.get(n))}
         names = broadcast(self.peers, tensors | {f"buffer {n}": x for n, x in constant.items()})
         say_broadcast(self.peers, names, len(tensors))
         for name, parameter, anchor in zip(
-            self._names, self._parameters, self._anchors, strict=True
+            self._names, self.trained_parameters, self.anchors, strict=True
         ):
             if name in names:
                 parameter.copy_(anchor)
-        self._steps = int(steps)
+        self.steps_taken = int(steps)
         self._compared = True
 
     def _averaged(self, fragment: int | None, samples: float, message: Any = None) -> Averaged:
         def once() -> Averaged:
             if self._weighted:
                 self._weight = self.peers.weight_of(samples)
-            return self._averager.average(self._sent, message, fragment)
+            return self.averager.average(self._sent, message, fragment)
 
         averaged = self.peers.attempt(once)
-        self._averager.settle(averaged.finite)
+        self.averager.settle(averaged.finite)
         return averaged
 
     def _apply(self, averaged: Averaged, fragment: int | None) -> None:
         """Move the common parameters of a fragment, or of all, and continue from there."""
         self.messages = []
         self._move_anchors(averaged)
-        numbers = range(len(self._anchors)) if fragment is None else self._fragments[fragment]
-        for number in range(len(self._anchors)) if self.skipped else numbers:
-            self._parameters[number].copy_(self._anchors[number])
+        numbers = range(len(self.anchors)) if fragment is None else self._fragments[fragment]
+        for number in range(len(self.anchors)) if self.skipped else numbers:
+            self.trained_parameters[number].copy_(self.anchors[number])
 
     def _begin(self, fragment: int | None) -> None:
         """Begin an exchange that goes on while the next steps compute."""
         assert fragment is not None
         self._starts = {
-            n: self._parameters[n].detach().to(self._homes[n], copy=True)
+            n: self.trained_parameters[n].detach().to(self._homes[n], copy=True)
             for n in self._fragments[fragment]
         }
         if not self._starts:
@@ -413,8 +413,8 @@ class LocalSteps(Averages):
 
     def _continue(self) -> None:
         """Go on from the common parameters and what was learned since the exchange began."""
-        for number, anchor in enumerate(self._anchors):
-            parameter = self._parameters[number]
+        for number, anchor in enumerate(self.anchors):
+            parameter = self.trained_parameters[number]
             if self.skipped:
                 parameter.copy_(anchor)
             elif number in self._starts:
@@ -433,17 +433,17 @@ class LocalSteps(Averages):
 
         Gossip sends the changed parameter instead.
         """
-        parameter = self._parameters[number]
+        parameter = self.trained_parameters[number]
         value = self._starts.get(number, parameter)
         # the parameter's value then, which in half precision differs from the anchor
-        start = self._anchors[number].to(parameter.dtype).to(self._anchors[number].dtype)
+        start = self.anchors[number].to(parameter.dtype).to(self.anchors[number].dtype)
         change = (start - value.detach().to(start.device)).mul_(self._weight)
         if self._gossips:
             return flat(start - change)
         return flat(change) if parameter.requires_grad or bool(change.any()) else None
 
     def _move(self, number: int, mean: Tensor) -> None:
-        anchor, momentum = self._anchors[number], self._momenta[number]
+        anchor, momentum = self.anchors[number], self._momenta[number]
         mean = anchor - mean.view(anchor.shape) if self._gossips else mean.view(anchor.shape)
         momentum.mul_(self._momentum).add_(mean)
         change = mean + momentum * self._momentum if self._nesterov else momentum
@@ -466,12 +466,12 @@ class LocalSteps(Averages):
             momentum, the number of steps, and the state of the exchange, such as residuals.
         """
         self.wait()
-        state = {f"exchange.{k}": v for k, v in self._averager.state_dict().items()}
+        state = {f"exchange.{k}": v for k, v in self.averager.state_dict().items()}
         state |= {name: x.clone() for name, x in self.common().items()}
         state |= {f"start.{self._names[n]}": x.clone() for n, x in self._starts.items()}
         if self._weighted:
             state["samples"] = torch.tensor(self._samples, dtype=torch.float64)
-        return state | {"steps": torch.tensor(self._steps)}
+        return state | {"steps": torch.tensor(self.steps_taken)}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Restore this rank's state.
@@ -491,7 +491,7 @@ class LocalSteps(Averages):
             if state[key].dtype != x.dtype or not state[key].isfinite().all():
                 raise ValueError(f"{key!r} holds no finite numbers of {x.dtype}")
         starts = {}
-        for number, parameter in enumerate(self._parameters):
+        for number, parameter in enumerate(self.trained_parameters):
             key = f"start.{self._names[number]}"  # of an exchange whose result was due later
             if key in state:
                 expected.add(key)
@@ -505,11 +505,14 @@ class LocalSteps(Averages):
             k.removeprefix("exchange."): v for k, v in state.items() if k.startswith("exchange.")
         }
         self.wait()
-        self._averager.load_state_dict(inner)
+        self.averager.load_state_dict(inner)
         self._starts = starts
         for key, x in self.common().items():
             x.copy_(state[key])
-        self._steps, self._compared = steps, self._gossips  # whose replicas are meant to differ
+        self.steps_taken, self._compared = (
+            steps,
+            self._gossips,
+        )  # whose replicas are meant to differ
         self._samples = float(state.get("samples", 0.0))
         self._begin_round()
         WAITING.discard(self)

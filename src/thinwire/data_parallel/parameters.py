@@ -56,7 +56,7 @@ class ParameterExchange(Averages):
             group = ReplicaGroup(connected(group, transport, deadline), deadline, keep_going)
         self._group = group
         super().__init__(Averager(local_parts, group, parameter_exchange, seed, bucket))
-        self._averager.form()
+        self.averager.form()
         begin_alike(group, model.parameters, model.module)
 
     @property
@@ -71,9 +71,9 @@ class ParameterExchange(Averages):
     @torch.no_grad()
     def end_step(self, last: bool = False, samples: float = 1.0) -> bool:
         with self.peers.shared():
-            averaged = self._averager.average(lambda n: flat(self._parameters[n]))
+            averaged = self.averager.average(lambda n: flat(self._parameters[n]))
             self.skipped = not averaged.finite
-            self._averager.settle(not self.skipped)
+            self.averager.settle(not self.skipped)
         for parameter, mean in zip(self._parameters, averaged.means, strict=True):
             if not self.skipped and mean is not None:
                 target = local(parameter)

@@ -78,17 +78,17 @@ class GradientReducer(Averages):
         deadline: float = 300.0,
         transport: Transport | None = None,
     ) -> None:
-        self.exchange = self._parse(spec)
+        self.exchange = self.parse_exchange(spec)
         check_seed(seed)
         model = model_of(params)
-        self._parameters = [parameter for _, parameter in model.trained]
+        self.trained_parameters = [parameter for _, parameter in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
         peers = peers_of(group, transport, deadline)
         super().__init__(Averager(local_parts, peers, self.exchange, seed, bucket))
-        self._averager.form()
+        self.averager.form()
         begin_alike(self.peers, model.parameters, model.module)
 
-    _parse = staticmethod(exchange_of_gradients)
+    parse_exchange = staticmethod(exchange_of_gradients)
 
     @property
     def reducer(self) -> Self:
@@ -130,7 +130,7 @@ class GradientReducer(Averages):
             LinkError: If another rank can no longer be reached.
             PeerAborted: If another rank has aborted. The message gives its reason.
         """
-        self.settle(self._averaged(scale, None).finite)
+        self.settle(self.average_gradients(scale, None).finite)
         return self.skipped
 
     def average(self, scale: float, told: Any) -> list[Any]:
@@ -145,24 +145,24 @@ class GradientReducer(Averages):
         Returns:
             The ``told`` values of all ranks, in rank order.
         """
-        return self._averaged(scale, told).messages
+        return self.average_gradients(scale, told).messages
 
-    def _averaged(self, scale: float, message: Any) -> Averaged:
+    def average_gradients(self, scale: float, message: Any) -> Averaged:
         if not 0 < scale < float("inf"):
             raise ValueError(f"scale={scale}: a loss is multiplied by a positive number")
-        gradients, scales = [p.grad for p in self._parameters], self._scales(scale)
+        gradients, scales = [p.grad for p in self.trained_parameters], self.gradient_scales(scale)
         with self.peers.shared():
-            averaged = self._averager.average(lambda n: flat(gradients[n], scales[n]), message)
+            averaged = self.averager.average(lambda n: flat(gradients[n], scales[n]), message)
             for parameter, mean, is_present, of_mean in zip(
-                self._parameters, averaged.means, averaged.present, scales, strict=True
+                self.trained_parameters, averaged.means, averaged.present, scales, strict=True
             ):
                 if is_present:
                     put(parameter, mean, of_mean)
         return averaged
 
-    def _scales(self, scale: float) -> list[float]:
+    def gradient_scales(self, scale: float) -> list[float]:
         """Return by what each parameter's gradient is divided before it is averaged."""
-        return [scale] * len(self._parameters)
+        return [scale] * len(self.trained_parameters)
 
     def settle(self, counts: bool) -> None:
         """End a step that :meth:`average` began.
@@ -171,7 +171,7 @@ class GradientReducer(Averages):
             counts: If True, the residuals of the step are committed. If False, those from before
                 the step are restored, and ``skipped`` is set.
         """
-        self._averager.settle(counts)
+        self.averager.settle(counts)
         self.skipped = not counts
 
 

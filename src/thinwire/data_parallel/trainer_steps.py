@@ -57,16 +57,16 @@ class AgreedSteps(LocalSteps):
 
     _is_agreed = False
 
-    def _is_due(self) -> bool:
+    def is_round_due(self) -> bool:
         return self._is_agreed
 
     def ends_round(self) -> bool:
         """Return whether a round is over on this rank."""
-        return super()._is_due()
+        return super().is_round_due()
 
     def exchange(self, now: bool) -> None:
         """End the round, as ``step(now)`` does, without counting a step (collective)."""
-        self._steps -= 1  # ``step`` adds it again.
+        self.steps_taken -= 1  # ``step`` adds it again.
         with replaced(self, "_is_agreed", True):
             self.step(now, samples=0.0)
 
@@ -79,7 +79,7 @@ class AgreedSteps(LocalSteps):
     def last_average(self) -> Iterator[None]:
         """Give the model the parameters of the last exchange within the block."""
         with contextlib.ExitStack() as stack:
-            for parameter, anchor in zip(self._parameters, self._anchors, strict=True):
+            for parameter, anchor in zip(self.trained_parameters, self.anchors, strict=True):
                 stack.enter_context(replaced(parameter, "data", anchor.to(parameter)))
             yield
 

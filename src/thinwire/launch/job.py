@@ -41,12 +41,12 @@ class Offer:
     has_own_head: bool | None = None
 
     @property
-    def generates(self) -> bool:
+    def is_generation(self) -> bool:
         """Whether the job is that of ``generate`` or ``chat``."""
         return isinstance(from_json(self.request), GenerateRequest)
 
     @classmethod
-    def of(cls, values: Mapping[str, Any]) -> Offer:
+    def from_dict(cls, values: Mapping[str, Any]) -> Offer:
         """Return the offer in the coordinator's greeting."""
         return cls(**{field.name: values[field.name] for field in dataclasses.fields(cls)})
 
@@ -103,7 +103,7 @@ class Job:
     opens: bool = True
 
     @classmethod
-    def of(cls, values: Mapping[str, Any]) -> Job:
+    def from_dict(cls, values: Mapping[str, Any]) -> Job:
         """Return the job that has been written as JSON."""
         contact = values["contact"] and Contact(**values["contact"])
         offer = values["offer"] and Offer(**values["offer"])

@@ -11,12 +11,12 @@ from typing import NamedTuple
 from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.config.spelling import CONFIG_FILE, read_toml
-from thinwire.train.checkpoint.new_folder import discard
+from thinwire.train.checkpoint.new_folder import discard_temporary
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.utils.console import outcome, status_line, wrapping
-from thinwire.utils.console.screen import _is_calm, _set_verbose, console
+from thinwire.utils.console.screen import console, is_calm, set_verbose
 from thinwire.utils.console.streams import lasting
-from thinwire.utils.console.words import _Detail, shell_line
+from thinwire.utils.console.words import Detail, shell_line
 
 #: Returns the command that resumes the run in a folder.
 Command = Callable[[Path], str]
@@ -30,9 +30,9 @@ class Phase(NamedTuple):
 
 
 @contextlib.contextmanager
-def _watched(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]:
+def show_activity(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]:
     """Keep the screen of a training command alive wherever its workers don't, in this context."""
-    _set_verbose(is_verbose)
+    set_verbose(is_verbose)
     with (
         lasting(),
         status_line.pulsing(console(to_stderr), status_line.STILL_S + 2),
@@ -41,40 +41,40 @@ def _watched(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]
         yield
 
 
-def say(line: str) -> None:
+def notify(line: str) -> None:
     """Show a line of thinwire on stderr at once."""
-    if not (isinstance(line, _Detail) and _has_calm_screen()):
+    if not (isinstance(line, Detail) and has_calm_screen()):
         wrapping.to_stderr(f"thinwire: {line}")
 
 
 def say_ending(line: str) -> None:
     """Show why the command ends, and keep that for the document of ``--json``."""
     outcome.note(line)
-    say(line)
+    notify(line)
 
 
-def _has_calm_screen() -> bool:
-    return _is_calm(console(to_stderr=True))
+def has_calm_screen() -> bool:
+    return is_calm(console(to_stderr=True))
 
 
-def stopped_by(number: int) -> str:
-    """Return the words for a command that the signal ``number`` has stopped."""
-    return "stopped" if number == signal.SIGINT else f"stopped by {signal.Signals(number).name}"
+def stop_reason(signum: int) -> str:
+    """Return the words for a command that the signal ``signum`` has stopped."""
+    return "stopped" if signum == signal.SIGINT else f"stopped by {signal.Signals(signum).name}"
 
 
-def stopped_line(number: int, stopped: Stopped, command: str) -> str:
+def format_stopped(signum: int, stopped: Stopped, command: str) -> str:
     """Return the message for a run that has saved a checkpoint and stopped."""
-    return f"{stopped_by(number)} at step {stopped.step} of {stopped.steps}; go on with: {command}"
+    return f"{stop_reason(signum)} at step {stopped.step} of {stopped.steps}; go on with: {command}"
 
 
-def aborted_line(number: int, phase: Phase | None, command: Command) -> str:
+def format_aborted(signum: int, phase: Phase | None, command: Command) -> str:
     """Return the message for a run that a signal has ended immediately."""
     hint = resume_hint(phase, command)
     if phase is not None and phase.name == "closing":
         hint = f"; the last step is saved, go on with: {command(phase.folder)}"
     elif phase is not None and phase.name == "complete":
-        hint = f"; the run in {phase.folder} is complete{_abandon_export(phase.folder, command)}"
-    return f"{stopped_by(number)}{hint}"
+        hint = f"; the run in {phase.folder} is complete{_discard_export(phase.folder, command)}"
+    return f"{stop_reason(signum)}{hint}"
 
 
 def resume_hint(phase: Phase | None, command: Command) -> str:
@@ -82,17 +82,17 @@ def resume_hint(phase: Phase | None, command: Command) -> str:
     if phase is None:
         return ""
     if phase.name == "complete":
-        rest = _abandon_export(phase.folder, command)
+        rest = _discard_export(phase.folder, command)
         return rest and f"; the run in {phase.folder} is complete{rest}"
     from thinwire.train.checkpoint import run_folder
 
     with contextlib.suppress(ConfigError):
-        if step := run_folder.read(phase.folder).get("committed"):
+        if step := run_folder.read_run_info(phase.folder).get("committed"):
             return f"; go on from step {step} with: {command(phase.folder)}"
     return ""
 
 
-def _abandon_export(folder: Path, command: Command) -> str:
+def _discard_export(folder: Path, command: Command) -> str:
     """Delete what ``--export-to`` has half written, and return how to make up for it.
 
     A run removes ``export_to`` from its settings once the export and the upload are done.
@@ -103,20 +103,20 @@ def _abandon_export(folder: Path, command: Command) -> str:
         return ""
     if out is None:
         return ""
-    discard(Path(out))
+    discard_temporary(Path(out))
     return f", but its export is not; finish it with: {command(folder)}"
 
 
 def resume_command(folder: Path, address: str | None = None) -> str:
     """Return the command that resumes a run, on each machine if several meet at ``address``."""
     if address is None:
-        return resumed_settings._resume_line(folder)
+        return resumed_settings.resume_command(folder)
     return shell_line("thinwire", "train", "--resume", str(folder), "--address", address)
 
 
-def torchrun_command(folder: Path, world_size: int, local_world_size: int) -> str:
+def torchrun_resume_command(folder: Path, world_size: int, local_world_size: int) -> str:
     """Return the command that resumes a run on each machine under torchrun."""
     nodes = "" if world_size == local_world_size else f"--nnodes {world_size // local_world_size} "
-    more = " … " if nodes else " "  # the address of the machines is not known here
+    gap = " … " if nodes else " "  # the address of the machines is not known here
     command = shell_line("thinwire", "train", "--resume", str(folder))
-    return f"torchrun {nodes}--nproc-per-node {local_world_size}{more}-m {command}"
+    return f"torchrun {nodes}--nproc-per-node {local_world_size}{gap}-m {command}"

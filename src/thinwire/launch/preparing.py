@@ -18,7 +18,7 @@ from thinwire.config.requests import (
 )
 from thinwire.data import files
 from thinwire.launch.local import processes
-from thinwire.launch.messages import say
+from thinwire.launch.messages import notify
 from thinwire.planning.resolve import consistency, device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from thinwire.train.jobs.arrange import Arrangement
 
 
-def modules_of(config: Config) -> list[str]:
+def slow_imports(config: Config) -> list[str]:
     """Return the modules that workers take long to import."""
     modules = ["thinwire.launch.local.rank"]
     if KINDS[config.model.kind] in PRETRAINED:
@@ -40,13 +40,13 @@ def modules_of(config: Config) -> list[str]:
     return modules
 
 
-def check(config: Config, request: Request) -> None:
+def check_setup(config: Config, request: Request) -> None:
     """Raise ConfigError if this machine can't do its part."""
     if request is None:
-        consistency.check_out(config)
-    with waiting(console(config.json), "loading torch …"), processes.importing():
+        consistency.check_out_folder(config)
+    with waiting(console(config.json), "loading torch …"), processes.lean_imports():
         if isinstance(request, GenerateRequest):
-            device.chosen(config.device)
+            device.select_device(config.device)
             spec_checks.check_codecs([] if request.codec is None else [request.codec], config)
         else:
             check_machine(config)
@@ -54,18 +54,18 @@ def check(config: Config, request: Request) -> None:
         spec_checks.check_codecs((c for c in request.codecs if c not in (OFF, AS_TRAINED)), config)
 
 
-def note_device(config: Config, request: Request, is_given: bool) -> None:
-    """Show a note if training leaves an accelerator idle. ``is_given``: the device was typed."""
+def warn_idle_device(config: Config, request: Request, is_explicit: bool) -> None:
+    """Show a note if training leaves an accelerator idle. ``is_explicit``: the device was typed."""
     trains = request is None or isinstance(request, ArrangeRequest)
-    line = device.unused(config.device, is_given) if trains else None
+    line = device.unused_gpu_note(config.device, is_explicit) if trains else None
     if line:
-        say(line)
+        notify(line)
 
 
-def with_plan(
+def resolve_plan(
     config: ResolvedConfig,
     scratch: Path,
-    resumed: Path | None = None,
+    resume_dir: Path | None = None,
     is_first: bool = True,
     needs_weights: bool = True,
 ) -> ResolvedConfig:
@@ -74,46 +74,46 @@ def with_plan(
     Args:
         config: The run's settings.
         scratch: A temporary folder, in which the workers may find what has been read.
-        resumed: The folder of the run, if it is resumed.
+        resume_dir: The folder of the run, if it is resumed.
         is_first: Whether this machine has the first ranks, and shows the choices.
         needs_weights: False before an arrangement, whose verdict needs the configuration alone.
     """
     from thinwire.models.files import NoWeights
     from thinwire.planning.estimate import memory
-    from thinwire.planning.resolve.choosing import planned
+    from thinwire.planning.resolve.choosing import choose_defaults
     from thinwire.tasks.registry import task_of
     from thinwire.train.checkpoint import run_folder
     from thinwire.train.report import overview
 
     lines: list[str] = []
     source = f" and {config.model.path}" if config.model.path else ""
-    if resumed is not None:
-        run_folder.read(resumed)
-    estimate = memory.check_early(config) if is_first and resumed is None else None
+    if resume_dir is not None:
+        run_folder.read_run_info(resume_dir)
+    estimate = memory.precheck_memory(config) if is_first and resume_dir is None else None
     try:
         with waiting(console(config.json, quiet=not is_first), f"reading the data{source} …"):
-            draft, data = _loaded(config.draft(), scratch, resumed is not None, lines.append)
-            config = planned(draft, data, lines.append)
+            draft, data = _load_data(config.draft(), scratch, resume_dir is not None, lines.append)
+            config = choose_defaults(draft, data, lines.append)
             if needs_weights:
-                task_of(config)._check_weights(config)
+                task_of(config).check_weights(config)
     except ConfigError as error:
-        if resumed is not None:
-            _check_not_moved(config)
+        if resume_dir is not None:
+            _check_data_paths(config)
         if estimate and is_caused_by(error, NoWeights):
             raise ConfigError(f"{error}; by its configuration, {estimate}") from None
         raise
     for line in lines:
-        overview.note(config, quiet=not is_first)(line)
+        overview.make_line_printer(config, quiet=not is_first)(line)
     return config
 
 
-def _check_not_moved(config: Config) -> None:
+def _check_data_paths(config: Config) -> None:
     """Raise ConfigError, with the option that mends it, if the data of a resumed run is gone."""
     data = config.data
-    places = [("--data.path", data.path), ("--data.validation", data.validation_path)]
+    paths = [("--data.path", data.path), ("--data.validation", data.validation_path)]
     if data.mix:
-        places += [("--data.mix", path) for path in data.weights]
-    for option, path in places:
+        paths += [("--data.mix", path) for path in data.weights]
+    for option, path in paths:
         try:
             if path is not None:
                 files.check(path)
@@ -123,7 +123,9 @@ def _check_not_moved(config: Config) -> None:
             ) from None
 
 
-def arranged(choice: Arrangement, request: ArrangeRequest, scratch: Path) -> dict[str, Any]:
+def finalize_arrangement(
+    choice: Arrangement, request: ArrangeRequest, scratch: Path
+) -> dict[str, Any]:
     """Return the ``settings`` of an arrangement as JSON values.
 
     For ``thinwire start`` they are final, and come with the ``order`` of the machines and the
@@ -136,11 +138,11 @@ def arranged(choice: Arrangement, request: ArrangeRequest, scratch: Path) -> dic
         return {"settings": choice.values | {"nproc": machines[0]}}
     layout = {"machines": len(machines), "nprocs": ",".join(map(str, machines.values()))}
     config = resolve(by_name.build(choice.values | layout), Launcher(nodes=len(machines)))
-    config = with_plan(config, scratch)
+    config = resolve_plan(config, scratch)
     stages = None
     if request.sent:
         folder, has_own_head = request.sent
-        stages = packing.plan(config, folder, has_own_head, scratch)
+        stages = packing.plan_stage_files(config, folder, has_own_head, scratch)
     return {
         "settings": by_name.values_of(config),
         "order": [*machines],
@@ -149,19 +151,19 @@ def arranged(choice: Arrangement, request: ArrangeRequest, scratch: Path) -> dic
     }
 
 
-def _loaded(
-    config: Config, scratch: Path, resumed: bool, say: Callable[[str], None]
+def _load_data(
+    config: Config, scratch: Path, resumed: bool, report: Callable[[str], None]
 ) -> tuple[Config, Data]:
     """Load the data. A model that can't be cut becomes a replica in each process of a new run."""
-    from thinwire.planning.resolve.placement import as_replicas
+    from thinwire.planning.resolve.placement import to_data_parallel
     from thinwire.tasks.base import Undivided
     from thinwire.tasks.registry import task_of
 
     try:
-        return config, task_of(config).load(config, scratch)
+        return config, task_of(config).load_data(config, scratch)
     except Undivided as error:
         if resumed or config.parallel.elastic:  # whose replicas have been counted
             raise
-        config = as_replicas(config)
-        say(f"{error.cause}: each process has the whole model")
-    return config, task_of(config).load(config, scratch)
+        config = to_data_parallel(config)
+        report(f"{error.cause}: each process has the whole model")
+    return config, task_of(config).load_data(config, scratch)

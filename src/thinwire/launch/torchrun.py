@@ -23,10 +23,10 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest, Request
 from thinwire.launch.local import worker
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import say, say_ending, torchrun_command
+from thinwire.launch.messages import notify, say_ending, torchrun_resume_command
 from thinwire.network import interfaces
 from thinwire.planning.resolve import consistency, device
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import Launcher, resolve
 from thinwire.tasks.registry import task_of
@@ -42,101 +42,103 @@ _PREFIX = "thinwire"
 _FAULT = "fault"
 _QUIET_S = 5.0  # of waiting, after which the user is told who is waited for
 _DELIVERY_S = 1.0
-_LONGEST = 2000  # bytes that are read of another rank's value in the store
+_MAX_BYTES = 2000  # bytes that are read of another rank's value in the store
 
 
-def run(config: Config, folder: Path | None, request: Request) -> int:
+def run_rank(config: Config, folder: Path | None, request: Request) -> int:
     """Run this rank, and return its exit code; the arguments are those of ``local.run``."""
     rank = int(os.environ["RANK"])
     size = int(os.environ["WORLD_SIZE"])
     local_rank = int(os.environ["LOCAL_RANK"])
     local_size = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    others: Ranks | None = None  # It stays None if all ranks are on this machine.
+    peers: Rendezvous | None = None  # It stays None if all ranks are on this machine.
 
-    def meet() -> None:
+    def init_group() -> None:
         timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
-        options = {"init_method": "env://"} if others is None else others.join(timeout)
+        options = {"init_method": "env://"} if peers is None else peers.join(timeout)
         dist.init_process_group("gloo", timeout=timeout, rank=rank, world_size=size, **options)
 
-    def fail(failure: Failure) -> None:
+    def report_failure(failure: Failure) -> None:
         say_ending(f"error: {failure.why}")
         outcome.print_failure(failure.code)  # This process exits without returning.
-        if others is not None:
-            others.tell(failure.why, failure.code)
+        if peers is not None:
+            peers.publish_failure(failure.why, failure.code)
 
-    def command(folder: Path) -> str:
-        return torchrun_command(folder, size, local_size)
+    def resume_command(folder: Path) -> str:
+        return torchrun_resume_command(folder, size, local_size)
 
-    stop = Stop(speaks=local_rank == 0)
-    start = worker.Start(
+    stop = Stop(reports_stop=local_rank == 0)
+    start = worker.WorkerContext(
         rank,
         size,
         local_rank,
         local_size,
-        meet=meet,
-        fail=fail,
-        resume_command=command,
+        init_group=init_group,
+        report_failure=report_failure,
+        resume_command=resume_command,
         stop=stop,
-        to_lower=task_of(config).to_lower,
+        to_lower=task_of(config).memory_options,
         config=config if request is None else None,
     )
-    stop.watch()
+    stop.install_handlers()
 
-    def work() -> None:
-        nonlocal others
+    def run_job() -> None:
+        nonlocal peers
         if local_size < size:
-            others = Ranks(rank, size, speaks=local_rank == 0)
-        _prepare_and_work(config, folder, start, request)
+            peers = Rendezvous(rank, size, verbose=local_rank == 0)
+        _prepare_and_run(config, folder, start, request)
 
-    return worker.guarded(start, work)
+    return worker.run_guarded(start, run_job)
 
 
-def _prepare_and_work(
-    given: Config, resumed: Path | None, start: worker.Start, request: Request
+def _prepare_and_run(
+    raw_config: Config, resume_dir: Path | None, start: worker.WorkerContext, request: Request
 ) -> None:
     """Check the settings and create the run folder, as a starting process does otherwise."""
-    if start.rank == 0 and given.nproc and given.processes != start.world_size:
-        say(f"--nproc {given.nproc} is ignored: torchrun set {start.world_size}")
+    if start.rank == 0 and raw_config.nproc and raw_config.processes != start.world_size:
+        notify(f"--nproc {raw_config.nproc} is ignored: torchrun set {start.world_size}")
     launcher = Launcher(start.world_size, start.local_world_size)
-    config = resolve(given, launcher, None if start.rank else say)
+    config = resolve(raw_config, launcher, None if start.rank else notify)
     check_machine(config)
     if request is None and start.local_rank == 0:
-        note = device.unused(config.device)
-        if note:
-            say(note)
+        warning = device.unused_gpu_note(config.device)
+        if warning:
+            notify(warning)
     needs_data = not isinstance(request, GenerateRequest)
-    if needs_data and data_ranks.reads(config, start.rank, start.world_size):
-        data = task_of(config).load(config)
-        config = planned(config, data, overview.note(config, quiet=start.rank != 0))
-    folder = resumed
+    if needs_data and data_ranks.needs_data(config, start.rank, start.world_size):
+        data = task_of(config).load_data(config)
+        config = choose_defaults(
+            config, data, overview.make_line_printer(config, quiet=start.rank != 0)
+        )
+    folder = resume_dir
     if folder is None and start.rank == 0 and request is None:
-        consistency.check_out(config)
-        folder = run_folder.create(config)
-    worker.work(config, folder, resumed is not None, start, request)
+        consistency.check_out_folder(config)
+        folder = run_folder.create_new(config)
+    worker.run_request(config, folder, resume_dir is not None, start, request)
 
 
-class Ranks:
+class Rendezvous:
     """Connects one rank to those of other machines through torch's store.
 
     Args:
         rank: The rank of this process.
         world_size: The number of ranks on all machines.
-        speaks: Whether this rank tells the user who is waited for, as the first of a machine does.
+        verbose: Whether this rank tells the user who is waited for, as the first of a machine does.
     """
 
-    def __init__(self, rank: int, world_size: int, speaks: bool) -> None:
+    def __init__(self, rank: int, world_size: int, verbose: bool) -> None:
         self.rank = rank
         self.world_size = world_size
-        self.speaks = speaks
+        self.verbose = verbose
         self._joined = False  # Until it has joined, the others wait for this rank.
         self.store, _, _ = next(rendezvous("env://", rank, world_size))
-        self._own = PrefixStore(_PREFIX, self.store)
+        self._prefixed = PrefixStore(_PREFIX, self.store)
 
-    def tell(self, text: str, code: int) -> None:
+    def publish_failure(self, text: str, code: int) -> None:
         """End the ranks that wait for this one."""
         if not self._joined:
-            fault = {"text": f"{socket.gethostname()}: {text}"[: _LONGEST // 8], "code": code}
-            self._own.set(_FAULT, json.dumps(fault))
+            fault = {"text": f"{socket.gethostname()}: {text}"[: _MAX_BYTES // 8], "code": code}
+            self._prefixed.set(_FAULT, json.dumps(fault))
             time.sleep(_DELIVERY_S)  # The store may end with this process.
 
     def join(self, timeout: datetime.timedelta) -> dict[str, Any]:
@@ -153,45 +155,45 @@ class Ranks:
         if address is not None and ipaddress.ip_address(address).is_loopback:
             # This is the master's machine, so only the others' addresses show the way to them.
             address = None
-        self._own.set(str(self.rank), address or "")
-        self._wait(timeout.total_seconds())
+        self._prefixed.set(str(self.rank), address or "")
+        self._wait_for_ranks(timeout.total_seconds())
         for rank in range(self.world_size):
             if address is None:
-                address = self._towards(rank)
+                address = self._local_address_for(rank)
         name = None if address is None else interfaces.interface_of(address)
         if name is not None:
             os.environ.setdefault(interfaces.GLOO, name)
         self._joined = True
         return {"store": self.store}
 
-    def _towards(self, rank: int) -> str | None:
+    def _local_address_for(self, rank: int) -> str | None:
         """Return this machine's address on the way to a rank, if that has told its own."""
         try:
-            address = ipaddress.ip_address(self._own.get(str(rank))[:_LONGEST].decode())
+            address = ipaddress.ip_address(self._prefixed.get(str(rank))[:_MAX_BYTES].decode())
         except ValueError:
             return None
         return interfaces.address_towards(str(address))
 
-    def _wait(self, seconds: float) -> None:
+    def _wait_for_ranks(self, timeout: float) -> None:
         began = time.monotonic()
-        should_say = self.speaks
+        should_notify = self.verbose
         missing = list(range(self.world_size))
-        while missing := [rank for rank in missing if not self._own.check([str(rank)])]:
-            if self._own.check([_FAULT]):
-                self._end()
+        while missing := [rank for rank in missing if not self._prefixed.check([str(rank)])]:
+            if self._prefixed.check([_FAULT]):
+                self._raise_peer_failure()
             waited = time.monotonic() - began
-            if waited > seconds:
-                raise LinkError(f"rank {missing[0]} has not come within {seconds:g} s")
-            if waited > _QUIET_S and should_say:
-                should_say = False
-                say(f"waiting for {counted(len(missing), 'rank')}, as {missing[0]}")
+            if waited > timeout:
+                raise LinkError(f"rank {missing[0]} has not come within {timeout:g} s")
+            if waited > _QUIET_S and should_notify:
+                should_notify = False
+                notify(f"waiting for {counted(len(missing), 'rank')}, as {missing[0]}")
             time.sleep(0.1)
 
-    def _end(self) -> None:
+    def _raise_peer_failure(self) -> None:
         """Leave for the reason of another rank, which has told it to all."""
-        self._joined = True  # This keeps ``tell`` from overwriting that reason.
+        self._joined = True  # This keeps ``publish_failure`` from overwriting that reason.
         try:
-            fault = json.loads(self._own.get(_FAULT)[:_LONGEST])
+            fault = json.loads(self._prefixed.get(_FAULT)[:_MAX_BYTES])
             text = printable(str(fault["text"]))
             code = fault["code"]
         except (ValueError, KeyError, TypeError, RecursionError):

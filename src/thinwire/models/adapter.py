@@ -263,7 +263,7 @@ class Transformer(Adapter):
             arguments: dict[str, Any] = {name: x}
             mask = None
             if lengths is not None and lengths.dim() == 2:
-                if stage._tokens_a_pass is not None:
+                if stage.tokens_per_pass is not None:
                     mask = texts_mask(stage.config, x, lengths)
                 arguments["position_ids"], lengths = position_ids(x, lengths), None
             # No valid position attends to the padding behind it. Without a mask a GPU takes its
@@ -277,7 +277,7 @@ class Transformer(Adapter):
                 # Newer releases of transformers have renamed this argument.
                 takes = inspect.signature(stage.whole_class.forward).parameters
                 arguments["cache" if "cache" in takes else "past_key_values"] = cache
-            return _own(
+            return without_view(
                 stage.whole(**arguments, use_cache=cache is not None, return_dict=True).logits
             )
 
@@ -298,7 +298,7 @@ def valid_positions(x: Tensor, lengths: Tensor) -> Tensor:
     return (torch.arange(x.shape[1], device=x.device) < least[:, None]).long()
 
 
-def _own(x: Tensor) -> Tensor:
+def without_view(x: Tensor) -> Tensor:
     """Return a tensor with the values of ``x`` that is not a view, if possible without a copy.
 
     Schedules that split the backward pass detach a stage's output, and torch can't detach a view.

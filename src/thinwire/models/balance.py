@@ -44,7 +44,7 @@ def costs(
     if isinstance(adapter, Watched):
         costs = adapter.costs(example)
     else:
-        costs = _measured(stages[0]._twins, example or _entering(model))
+        costs = _measured(stages[0].meta_stages, example or _entering(model))
     if kind == "time":
         return [float(cost.operations) for cost in costs]
     return [_held(stage) + cost.kept for stage, cost in zip(stages, costs, strict=True)]

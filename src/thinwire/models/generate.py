@@ -151,18 +151,18 @@ class TextGenerator:
         #: In a conversation, the inputs whose keys and values are in the cache; otherwise None.
         self._history: list[Tensor] | None = None
         self._is_stale = False  # whether the history has to be computed again
-        self._kept = 0  # positions of the last prompt that were in the caches already
+        self.cached_positions = 0  # positions of the last prompt that were in the caches already
         #: Gives this rank's stage the weights of a variant of the model.
         self._take_variant: Callable[[int], None] = lambda variant: None
         #: Bytes that this rank has sent, headers and the transport's own included.
         self.sent_bytes = 0
 
-    def _converse(self, take_variant: Callable[[int], None]) -> None:
+    def keep_caches(self, take_variant: Callable[[int], None]) -> None:
         """Keep the caches from one text to the next. Call it on all ranks, before the first."""
         self._history = []
         self._take_variant = take_variant
 
-    def _switch(self, variant: int) -> None:
+    def switch_weights(self, variant: int) -> None:
         """Let this stage and those behind it take other weights, between two texts."""
         if self._stage.stage_index < self._last:
             self._send(self._stage.stage_index + 1, _Kind.VARIANT, position=variant)
@@ -239,12 +239,12 @@ class TextGenerator:
         switches = _rope_switches(self._stage)
         self._rows, self._lengths, self._position = len(texts), (texts.shape[1], most), 0
         texts = texts.cpu()
-        self._kept = self._known(texts, switches)
+        self.cached_positions = self._known(texts, switches)
         try:
             for _ in range(most):
                 if self._position in switches:  # the cached keys have the earlier factors
                     self._end_text()
-                    self._kept = 0
+                    self.cached_positions = 0
                 self._text = texts[0].tolist() if self._processor_for is not None else []
                 tokens, busy = self._next(texts)
                 texts = torch.cat([texts, torch.tensor(tokens)[:, None]], 1)
@@ -317,7 +317,7 @@ class TextGenerator:
             if message.kind is _Kind.OPENING:
                 self._follow(message, before)
             elif message.kind is _Kind.VARIANT:
-                self._switch(message.position)
+                self.switch_weights(message.position)
 
     def _follow(self, opening: _Message, before: int) -> None:
         """Serve one batch of texts, from its opening to its end."""
@@ -330,10 +330,12 @@ class TextGenerator:
                 f"stage {before} announces {rows * positions} positions of {width} values"
             )
         self._dtype, self._rows, self._width = opening.dtype, rows, width
-        self._kept = max(0, opening.position - positions)
-        if self._kept > sum(x.shape[1] for x in self._history or ()):
-            raise FrameError(f"stage {before} continues {self._kept} positions that it never sent")
-        self._position = self._kept + positions
+        self.cached_positions = max(0, opening.position - positions)
+        if self.cached_positions > sum(x.shape[1] for x in self._history or ()):
+            raise FrameError(
+                f"stage {before} continues {self.cached_positions} positions that it never sent"
+            )
+        self._position = self.cached_positions + positions
         text = None if self._processor_for is None else self._receive_text(before, self._position)
         handle = self._expect(before, positions)
         self._send_on(_Kind.OPENING, bytes(opening.payload))
@@ -382,14 +384,14 @@ class TextGenerator:
 
     def _begin(self) -> None:
         """Prepare for a text whose first positions, beyond those that are kept, follow."""
-        self._position = self._kept
-        if self._history and self._kept:
+        self._position = self.cached_positions
+        if self._history and self.cached_positions:
             inputs = torch.cat(self._history, 1)
-            self._history = [inputs[:, : self._kept]]
-            self._is_stale = not _cropped(self._cache, inputs.shape[1] - self._kept)
+            self._history = [inputs[:, : self.cached_positions]]
+            self._is_stale = not _cropped(self._cache, inputs.shape[1] - self.cached_positions)
         elif self._history:
             self._history = []
-        if self._is_stale or not self._kept:
+        if self._is_stale or not self.cached_positions:
             self._cache = self._stage.new_cache()
         if self._processor_for is not None and self._stage.stage_index == self._last:
             prompt, most = self._lengths

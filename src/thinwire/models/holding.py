@@ -43,7 +43,7 @@ class Holding:
         }
         self.narrow = {name for name, x in self.tensors.items() if x.dtype == torch.bfloat16}
         self._form = form or ""
-        self._owners = {n: s for s in stages for n in s.named_tensors() if n not in s._shared}
+        self._owners = {n: s for s in stages for n in s.named_tensors() if n not in s.shared_names}
         self._experts = quantizable_experts(model) if form and with_experts else set()
         linear = quantizable(model) if form else set()
         self.quantized = {

@@ -280,7 +280,7 @@ def improvise(
 
     The arguments are those of ``materialise``.
     """
-    stage = copy.deepcopy(stage, {id(stage._twins): stage._twins})
+    stage = copy.deepcopy(stage, {id(stage.meta_stages): stage.meta_stages})
     holding, values = Holding([stage], model, form, with_experts, narrows), {}
     noise = _SPREAD * torch.randn(_NOISE, generator=torch.Generator().manual_seed(0))
     for name, like in holding.tensors.items():
@@ -320,7 +320,7 @@ def _fill(stages: Sequence[ModelStage], values: Mapping[str, Tensor]) -> None:
     tensors: dict[str, Tensor] = {}
     for stage in stages:
         for name, tensor in stage.state_dict(keep_vars=True).items():
-            first = stage._names.get(name, name)
+            first = stage.first_names.get(name, name)
             if first not in tensors:
                 value = values[first]
                 is_parameter = isinstance(tensor, nn.Parameter)

@@ -49,9 +49,9 @@ class Meter(Run):
         super().__init__(calls, Section(), is_hollow=True)
         self.costs: list[Cost] = []
 
-    def _returned(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
+    def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         self.costs.append(_cost(gate, args, named))
-        return super()._returned(gate, call, args, named)
+        return super().on_return(gate, call, args, named)
 
 
 def _cost(gate: Gate, args: Any, named: Any) -> Cost:

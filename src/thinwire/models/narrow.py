@@ -17,7 +17,7 @@ from thinwire.models.quantized import by_rows, scratch
 from thinwire.models.widening import autocast_input
 from thinwire.utils._torch_internals import forward_hooks
 
-_VALUES_A_SLICE = 1 << 25  # on an accelerator; a whole head would take gigabytes in float32
+VALUES_PER_SLICE = 1 << 25  # on an accelerator; a whole head would take gigabytes in float32
 _ALIGNED_ROWS = 64  # the tiles of cuBLAS
 
 
@@ -100,5 +100,5 @@ class _SlicedProduct(torch.autograd.Function):
 
 
 def _by_slices(x: Tensor, weight: Tensor) -> Tensor:
-    count = _ALIGNED_ROWS * max(1, _VALUES_A_SLICE // weight.shape[1] // _ALIGNED_ROWS)
+    count = _ALIGNED_ROWS * max(1, VALUES_PER_SLICE // weight.shape[1] // _ALIGNED_ROWS)
     return torch.cat([functional.linear(x, rows.to(x.dtype)) for rows in weight.split(count)], -1)

@@ -24,7 +24,7 @@ _MASKED_BY_POSITIONS = frozenset(
 )
 
 #: Rows are padded to one width as long as that makes at most so many positions for each token.
-_MOST_POSITIONS = 1.08
+MAX_PADDING = 1.08
 
 
 def masks_by_positions(model: Any) -> bool:
@@ -48,10 +48,10 @@ def text_by_text(
 
     This works for any model. The outputs are zero at the padding.
     """
-    return _without_padding(lambda texts, _: run(texts), inputs, lengths, 0)
+    return run_unpadded(lambda texts, _: run(texts), inputs, lengths, 0)
 
 
-def _without_padding(
+def run_unpadded(
     run: Callable[[tuple[Tensor, ...], Tensor | None], Any],
     inputs: Sequence[Tensor],
     lengths: Tensor,

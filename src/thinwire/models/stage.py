@@ -22,7 +22,7 @@ from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.heads import head_of
 from thinwire.models.merging import merge_tokens, prefix_tokens
-from thinwire.models.packing import _MOST_POSITIONS, _without_padding, as_tuple
+from thinwire.models.packing import MAX_PADDING, as_tuple, run_unpadded
 from thinwire.models.prefix_attention import arguments_for
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
@@ -66,16 +66,16 @@ class ModelStage(nn.Module):
     chunked_head: ChunkedHead | None = None
     _merged_tokens = 0
     #: If it is set, a causal model computes no padding, and packs texts up to so many tokens.
-    _tokens_a_pass: int | None = None
+    tokens_per_pass: int | None = None
     #: Chooses the blocks with activation checkpointing, if not all of them have it.
-    _checkpointing: Checkpointing | None = None
+    checkpointing: Checkpointing | None = None
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
-    _part: Part
-    _names: Mapping[str, str]  # the first name of each parameter that has several
-    _shared: frozenset[str]  # the parameters that other stages have too
-    _twins: Sequence[ModelStage]  # all stages, on the meta device
-    _whole_config: Any  # of the transformers library, if the model has one
+    model_part: Part
+    first_names: Mapping[str, str]  # the first name of each parameter that has several
+    shared_names: frozenset[str]  # the parameters that other stages have too
+    meta_stages: Sequence[ModelStage]  # all stages, on the meta device
+    model_config: Any  # of the transformers library, if the model has one
 
     def forward(
         self,
@@ -101,16 +101,16 @@ class ModelStage(nn.Module):
         Returns:
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
-        run = self._until_head if hidden else functools.partial(self._part.run, self)
+        run = self._until_head if hidden else functools.partial(self.model_part.run, self)
         if lengths is not None and _prefix_rows:
             return self._with_prefix(run, inputs, lengths, _prefix_rows)
-        if self._checkpointing is not None:
-            self._checkpointing.choose(inputs[0].shape[:2].numel())
+        if self.checkpointing is not None:
+            self.checkpointing.choose(inputs[0].shape[:2].numel())
         if lengths is not None and (tokens := self._shared_tokens(inputs[0], lengths)) is not None:
-            return _without_padding(lambda x, sizes: run(x, sizes, None), inputs, lengths, tokens)
-        if lengths is not None and lengths.dim() == 1 and self._tokens_a_pass is not None:
+            return run_unpadded(lambda x, sizes: run(x, sizes, None), inputs, lengths, tokens)
+        if lengths is not None and lengths.dim() == 1 and self.tokens_per_pass is not None:
             # The models that pack are strictly causal, so no valid position sees the padding.
-            lengths = None if self._part.packs else devices.upload(lengths, inputs[0].device)
+            lengths = None if self.model_part.packs else devices.upload(lengths, inputs[0].device)
         output = run(inputs, lengths, cache)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
@@ -121,31 +121,31 @@ class ModelStage(nn.Module):
     ) -> Any:
         """Run all rows as one, in which each text attends to the prefix and to itself."""
         sizes = lengths.tolist()
-        if self._checkpointing is not None:
-            self._checkpointing.choose(sum(sizes))
+        if self.checkpointing is not None:
+            self.checkpointing.choose(sum(sizes))
         self._arguments = arguments_for(
-            self._whole_config, sum(sizes[:prefix_rows]), sizes[prefix_rows:], inputs[0].device
+            self.model_config, sum(sizes[:prefix_rows]), sizes[prefix_rows:], inputs[0].device
         )
         try:
-            return _without_padding(lambda x, _: run(x, None, None), inputs, lengths, sum(sizes))
+            return run_unpadded(lambda x, _: run(x, None, None), inputs, lengths, sum(sizes))
         finally:
             del self._arguments
 
     def _shared_tokens(self, x: Tensor, lengths: Tensor) -> int | None:
         """Return up to how many tokens the texts of ``x`` share a pass; None runs it as it is."""
         is_packed = lengths.dim() == 2
-        if is_packed and not self._part.packs:
+        if is_packed and not self.model_part.packs:
             return 0
-        if self._tokens_a_pass is None:
+        if self.tokens_per_pass is None:
             return None
-        if x.shape[:2].numel() <= _MOST_POSITIONS * int(lengths.sum()):
+        if x.shape[:2].numel() <= MAX_PADDING * int(lengths.sum()):
             return None
-        return max(self._tokens_a_pass, x.shape[1]) if self._part.packs else 0
+        return max(self.tokens_per_pass, x.shape[1]) if self.model_part.packs else 0
 
     def _until_head(self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any) -> Tensor:
         assert self.chunked_head is not None
         with self.chunked_head.bypassed() as taken:
-            self._part.run(self, inputs, lengths, cache)
+            self.model_part.run(self, inputs, lengths, cache)
         return taken[0].clone()  # schedules detach what a stage returns, and torch detaches no view
 
     def chunk_head(self) -> None:
@@ -158,7 +158,7 @@ class ModelStage(nn.Module):
         Raises:
             ValueError: The head cannot be separated from the model.
         """
-        self.chunked_head = head_of(self, self._whole_config)
+        self.chunked_head = head_of(self, self.model_config)
 
     def merge_tokens(self, count: int) -> None:
         """Merge similar tokens of a vision transformer before each cut.
@@ -173,7 +173,7 @@ class ModelStage(nn.Module):
         """
         if count:
             prefix_tokens(self)
-        for stage in (self, *self._twins):
+        for stage in (self, *self.meta_stages):
             stage._merged_tokens = count
 
     def balance_routers(self, coefficient: float | None = None) -> None:
@@ -188,7 +188,7 @@ class ModelStage(nn.Module):
         Raises:
             ValueError: A coefficient was given for a model without such a loss.
         """
-        self.routers = routers_of(self, self._whole_config, coefficient)
+        self.routers = routers_of(self, self.model_config, coefficient)
 
     def new_cache(self) -> Any:
         """Create an empty key-value cache for generating one text token by token.
@@ -199,9 +199,9 @@ class ModelStage(nn.Module):
         Raises:
             ValueError: The model has no such cache.
         """
-        if self._part.new_cache is None:
+        if self.model_part.new_cache is None:
             raise ValueError(f"{self.whole_class.__name__} can't continue a text token by token")
-        return self._part.new_cache(self)
+        return self.model_part.new_cache(self)
 
     @property
     def whole_class(self) -> type[nn.Module]:
@@ -218,7 +218,7 @@ class ModelStage(nn.Module):
         A tied parameter appears once, under the same name in all stages.
         """
         tensors = self.state_dict(keep_vars=True)
-        return {self._names.get(name, name): tensor for name, tensor in tensors.items()}
+        return {self.first_names.get(name, name): tensor for name, tensor in tensors.items()}
 
     @property
     def tied(self) -> dict[str, nn.Parameter]:
@@ -226,9 +226,11 @@ class ModelStage(nn.Module):
 
         A ``Pipeline`` sums their gradients across the stages, so that the copies stay equal.
         """
-        parameters = {self._names.get(name, name): p for name, p in self.named_parameters()}
+        parameters = {self.first_names.get(name, name): p for name, p in self.named_parameters()}
         return {
-            name: p for name, p in parameters.items() if name in self._shared and p.requires_grad
+            name: p
+            for name, p in parameters.items()
+            if name in self.shared_names and p.requires_grad
         }
 
     def arguments(self, *example: Tensor) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
@@ -241,15 +243,15 @@ class ModelStage(nn.Module):
             Two tuples of tensors on the meta device, the inputs and the outputs. They are the
             ``input_args`` and ``output_args`` of a ``PipelineStage``.
         """
-        *_, entering, leaving = self._crossing(example)
+        *_, entering, leaving = self.trace_boundaries(example)
         return entering, leaving
 
-    def _crossing(self, example: Sequence[Tensor]) -> Iterator[tuple[Tensor, ...]]:
+    def trace_boundaries(self, example: Sequence[Tensor]) -> Iterator[tuple[Tensor, ...]]:
         """Yield the inputs of the model, and then the outputs of each stage up to this one."""
         yield (leaving := tuple(x.to("meta") for x in example))
         known: dict[Hashable, tuple[Tensor, ...]] = {}
-        for twin in self._twins[: self.stage_index + 1]:
-            kind = twin._kind(leaving)
+        for twin in self.meta_stages[: self.stage_index + 1]:
+            kind = twin.shape_key(leaving)
             if kind in known:
                 leaving = tuple(x.detach().requires_grad_(x.requires_grad) for x in known[kind])
                 yield leaving
@@ -265,14 +267,14 @@ class ModelStage(nn.Module):
             known[kind] = leaving
             yield leaving
 
-    def _kind(self, inputs: Sequence[Tensor]) -> Hashable:
+    def shape_key(self, inputs: Sequence[Tensor]) -> Hashable:
         """Return a key that stages share if they compute the same shapes from these ``inputs``.
 
         A pass without values takes a tenth of a second for a block, and most blocks are alike.
         """
         is_inner = 0 < self.stage_index < self.num_stages - 1
         # Only the blocks of a plain causal model are known to depend on nothing else.
-        if not (is_inner and self._part.packs) or self._merged_tokens:
+        if not (is_inner and self.model_part.packs) or self._merged_tokens:
             return self.stage_index
         tensors = (*inputs, *self.parameters())
         layers = tuple(type(module).__qualname__ for module in self.modules())
@@ -293,7 +295,7 @@ class ModelStage(nn.Module):
         """
         folder = Path(folder)
         files: dict[str, str] = {}
-        for twin in reversed(self._twins):  # the first stage saves a shared tensor
+        for twin in reversed(self.meta_stages):  # the first stage saves a shared tensor
             files |= dict.fromkeys(twin.named_tensors(), _file_of(twin))
         if any(".base_layer." in name for name in files):
             raise ValueError("a model with adapters can't be saved stage by stage")
@@ -305,12 +307,12 @@ class ModelStage(nn.Module):
         save_file(part, folder / _file_of(self), metadata={"format": "pt"})
         if self.stage_index:
             return
-        sizes = {n: t.nbytes for twin in self._twins for n, t in twin.named_tensors().items()}
+        sizes = {n: t.nbytes for twin in self.meta_stages for n, t in twin.named_tensors().items()}
         index = {"metadata": {"total_size": sum(sizes.values())}, "weight_map": files}
         (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
-        if self._whole_config is not None:
-            self._whole_config.architectures = [self.whole_class.__name__]
-            self._whole_config.save_pretrained(folder)
+        if self.model_config is not None:
+            self.model_config.architectures = [self.whole_class.__name__]
+            self.model_config.save_pretrained(folder)
 
     def on_pipeline(
         self, *example: Tensor, device: torch.device | str = "cpu", group: Any = None
@@ -353,11 +355,11 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
         stage.__class__ = _class_of(kind)
         assert isinstance(stage, ModelStage)
         stage.stage_index, stage.num_stages = index, len(parts)
-        stage.takes_lengths, stage._part = takes_lengths, part._replace(module=nn.Identity())
+        stage.takes_lengths, stage.model_part = takes_lengths, part._replace(module=nn.Identity())
         parameters = {
             name: names[id(p)] for name, p in stage.named_parameters(remove_duplicate=False)
         }
-        stage._names = {name: first for name, first in parameters.items() if name != first}
+        stage.first_names = {name: first for name, first in parameters.items() if name != first}
         owners.update(set(parameters.values()))
         stages.append(stage)
     if left := set(names.values()) - owners.keys():
@@ -368,8 +370,8 @@ def stages_of(model: nn.Module, parts: Sequence[Part], takes_lengths: bool) -> l
     shared = frozenset(name for name, count in owners.items() if count > 1)
     twins = _on_meta(stages)
     for stage in stages:
-        stage._shared, stage._twins = shared, twins
-        stage._whole_config = getattr(model, "config", None)
+        stage.shared_names, stage.meta_stages = shared, twins
+        stage.model_config = getattr(model, "config", None)
     return stages
 
 

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from thinwire.models.files import INDEX, opened
 from thinwire.utils.console.bar import Bar
-from thinwire.utils.console.errors import ConfigError, _NoSpace
+from thinwire.utils.console.errors import ConfigError, NoSpaceError
 from thinwire.utils.console.words import one_line
 from thinwire.utils.units import bytes_text
 
@@ -62,7 +62,7 @@ def layout_of(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 def check_space(folder: Path, size: int) -> None:
     """Raise ConfigError unless ``size`` bytes are free on the disk of ``folder``."""
     if size > (free := shutil.disk_usage(folder).free):
-        raise _NoSpace(
+        raise NoSpaceError(
             f"the export needs {bytes_text(size)}, but its disk has {bytes_text(free)} free; make "
             "room, or export to another disk"
         )

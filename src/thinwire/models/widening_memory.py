@@ -8,7 +8,7 @@ from typing import Any
 
 from thinwire.models.batched_experts import experts_at_once
 from thinwire.models.experts import quantizable_experts
-from thinwire.models.narrow import _VALUES_A_SLICE
+from thinwire.models.narrow import VALUES_PER_SLICE
 from thinwire.models.quantized import empty_parts, quantizable
 
 
@@ -29,7 +29,7 @@ def widening_bytes(stage: Any, form: str, itemsize: int) -> int:
     # In bfloat16, which is the usual half precision, the head is multiplied as it is stored.
     head = getattr(stage.get_output_embeddings(), "weight", None)
     if head is not None and itemsize == 4:
-        peaks.append(itemsize * min(head.numel(), _VALUES_A_SLICE))
+        peaks.append(itemsize * min(head.numel(), VALUES_PER_SLICE))
     return max(peaks, default=0)
 
 

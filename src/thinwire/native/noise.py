@@ -9,19 +9,19 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-_M1 = 0x7FEB352D
-_M2 = 0x846CA68B - 2**32  # as int32
-_GOLDEN = 0x9E3779B9
+M1 = 0x7FEB352D
+M2 = 0x846CA68B - 2**32  # as int32
+GOLDEN = 0x9E3779B9
 
 
 def mix(x: Tensor, key: Tensor | None = None) -> Tensor:
     """Apply lowbias32 to int32 tensors; masks make shifts logical. ``key`` enters half way."""
     x = x ^ (x >> 16).bitwise_and_(0xFFFF)
-    x.mul_(_M1)
+    x.mul_(M1)
     x.bitwise_xor_((x >> 15).bitwise_and_(0x1FFFF))
     if key is not None:
         x.bitwise_xor_(key)
-    x.mul_(_M2)
+    x.mul_(M2)
     return x.bitwise_xor_((x >> 16).bitwise_and_(0xFFFF))
 
 
@@ -31,7 +31,7 @@ def uniform(seeds: Tensor, n: int) -> Tensor:
     Two words derived from the seed enter one pass of the mixer over the position.
     """
     low = _wrap(seeds & 0xFFFFFFFF)[:, None]
-    high = _wrap(((seeds >> 32) & 0xFFFFFFFF) ^ _GOLDEN)[:, None]
+    high = _wrap(((seeds >> 32) & 0xFFFFFFFF) ^ GOLDEN)[:, None]
     first = mix(low ^ mix(high))
     second = mix(first ^ high)
     position = _wrap(torch.arange(n, dtype=torch.int64, device=seeds.device) & 0xFFFFFFFF)

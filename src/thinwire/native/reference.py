@@ -31,13 +31,13 @@ from torch import Tensor
 
 from thinwire.native import hadamard, noise, planes
 
-_BF16_MAX_BITS = 0x7F7F0000
+BF16_MAX_BITS = 0x7F7F0000
 #: Groups with a scale below this are multiplied by 2**64 first: 1/scale would overflow.
-_TINY = 2.0**-60
-_LIFT = 2.0**64
+TINY = 2.0**-60
+LIFT = 2.0**64
 #: Sums of squares within these bounds need no scaling of the values.
-_LEAST_SQUARES = 2.0**-60
-_MOST_SQUARES = 2.0**100
+MIN_SQUARES = 2.0**-60
+MAX_SQUARES = 2.0**100
 
 LLOYD_1 = 0.7978845608028654  # sqrt(2 / pi)
 LLOYD_2 = (0.4527800, 1.5104176)
@@ -195,7 +195,7 @@ def _round_up_bf16(x: Tensor) -> Tensor:
     top)."""
     bits = x.view(torch.int32)
     bits = (bits + 0xFFFF) & ~0xFFFF
-    return bits.clamp(max=_BF16_MAX_BITS).view(torch.float32)
+    return bits.clamp(max=BF16_MAX_BITS).view(torch.float32)
 
 
 def _bf16_bytes(x: Tensor) -> Tensor:
@@ -206,9 +206,9 @@ def _bf16_bytes(x: Tensor) -> Tensor:
 def _scale_down(x: Tensor, step: Tensor) -> Tensor:
     """Divide x, in place, by step [rows, groups, size] through its reciprocal; 0 where step is
     0."""
-    tiny = step < _TINY
+    tiny = step < TINY
     if bool(tiny.any()):
-        lift = torch.where(tiny, torch.full_like(step, _LIFT), torch.ones_like(step))
+        lift = torch.where(tiny, torch.full_like(step, LIFT), torch.ones_like(step))
         x = x.mul_(lift[:, :, None])
         step = step * lift
     inverse = torch.where(step > 0, 1.0 / step, torch.zeros_like(step))
@@ -244,7 +244,7 @@ def _encode_std(
     size = x.shape[2]
     unit = torch.ones_like(lo)
     mean, squares = _moments(x, fmt)
-    extreme = ~((squares >= _LEAST_SQUARES) & (squares <= _MOST_SQUARES))
+    extreme = ~((squares >= MIN_SQUARES) & (squares <= MAX_SQUARES))
     if bool(extreme.any()):
         # sums of values scaled by a power of two, which is exact: they neither overflow nor vanish
         exponent = torch.maximum(hi, -lo).view(torch.int32) & 0x7F800000

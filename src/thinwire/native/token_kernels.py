@@ -24,7 +24,7 @@ _LONG = ctypes.c_int64
 _WORD_PADDING = 4 * tokens.GROUP  # words that the kernels may touch beyond their streams
 
 
-def _call(name: str, *arguments: Any) -> int:
+def call_kernel(name: str, *arguments: Any) -> int:
     """Call a kernel with integers, arrays and tensors of tokens, which are all passed in 64 bits.
 
     The structures of ``csrc/tokens_types.h`` are arrays of int64.
@@ -33,7 +33,7 @@ def _call(name: str, *arguments: Any) -> int:
         np.array([DTYPES[x.dtype], x.data_ptr(), *x.shape], np.int64) if torch.is_tensor(x) else x
         for x in arguments
     ]
-    numbers = [x if isinstance(x, int) else _address(x) for x in held]
+    numbers = [x if isinstance(x, int) else array_address(x) for x in held]
     return _declared(name, len(numbers))(*numbers)
 
 
@@ -44,21 +44,21 @@ def _declared(name: str, count: int) -> Callable[..., int]:
     return library.function(handle, f"tw_{name}", _LONG, *[_LONG] * count)
 
 
-def _address(array: NDArray[Any]) -> int:
+def array_address(array: NDArray[Any]) -> int:
     assert array.flags.c_contiguous
     address: int = array.__array_interface__["data"][0]
     return address
 
 
 def _model(model: Model, table: NDArray[np.int32], factor: float) -> NDArray[np.int64]:
-    addresses = map(_address, (model.tokens, model.channels, table))
+    addresses = map(array_address, (model.tokens, model.channels, table))
     return np.array([*addresses, np.float32(factor).view(np.int32)], np.int64)
 
 
 def _streams(streams: Streams, words: int, width: int) -> NDArray[np.int64]:
-    escapes = _address(streams.escapes), len(streams.escapes)
-    blocks = _address(streams.block_words), entropy.block_tokens(width)
-    return np.array([_address(streams.words), words, *escapes, *blocks], np.int64)
+    escapes = array_address(streams.escapes), len(streams.escapes)
+    blocks = array_address(streams.block_words), entropy.block_tokens(width)
+    return np.array([array_address(streams.words), words, *escapes, *blocks], np.int64)
 
 
 def norms(x: Tensor) -> tokens.Norms | None:
@@ -66,7 +66,7 @@ def norms(x: Tensor) -> tokens.Norms | None:
     if library.library() is None:
         return tokens.norms(x)
     found = tokens.Norms(*np.empty((2, len(x)), np.float32))
-    return found if _call("tokens_norms", x, *found) else None
+    return found if call_kernel("tokens_norms", x, *found) else None
 
 
 def magnitudes(
@@ -76,7 +76,7 @@ def magnitudes(
     if library.library() is None:
         return entropy.magnitudes(x, factors)
     by_token, by_channel = (np.zeros(size, np.int32) for size in x.shape)
-    _call("entropy_magnitudes", x, factors, by_token, by_channel)
+    call_kernel("entropy_magnitudes", x, factors, by_token, by_channel)
     return by_token, by_channel
 
 
@@ -85,7 +85,7 @@ def entropy_cost(x: Tensor, model: Model, stride: int) -> int:
     if library.library() is None:
         return entropy.cost(x, model, stride)
     costs = _model(model, entropy.tables().costs, entropy.inverse(model.step))
-    return _call("entropy_cost", x, costs, stride)
+    return call_kernel("entropy_cost", x, costs, stride)
 
 
 def entropy_encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
@@ -98,7 +98,7 @@ def entropy_encode(x: Tensor, model: Model, capacity: int) -> Streams | None:
     block_words = np.empty(-(-count // entropy.block_tokens(width)), np.int64)
     free = _streams(Streams(words, block_words, escapes), len(words), width)
     codes = _model(model, entropy.tables().codes, entropy.inverse(model.step))
-    if not _call("entropy_encode", x, codes, free):
+    if not call_kernel("entropy_encode", x, codes, free):
         return None
     return Streams(words[free[1] :], block_words, escapes[free[3] :])
 
@@ -110,7 +110,7 @@ def entropy_decode(streams: Streams, model: Model, y: Tensor) -> bool:
     padded = streams._replace(words=np.append(streams.words, np.zeros(_WORD_PADDING, np.uint16)))
     arguments = _streams(padded, len(streams.words), y.shape[1])
     table = entropy.tables().symbols
-    return bool(_call("entropy_decode", arguments, _model(model, table, model.step), y))
+    return bool(call_kernel("entropy_decode", arguments, _model(model, table, model.step), y))
 
 
 def tokenwise_encode(
@@ -122,7 +122,7 @@ def tokenwise_encode(
     width = x.shape[1]
     scales = np.empty((np.count_nonzero(bits), width.bit_count()), np.float32)
     planes = np.empty(int(bits.sum(dtype=np.int64)) * width // 8, np.uint8)
-    _call("tokenwise_encode", x, factors, bits, seed, scales, planes)
+    call_kernel("tokenwise_encode", x, factors, bits, seed, scales, planes)
     return scales, planes
 
 
@@ -137,4 +137,4 @@ def tokenwise_decode(
     if library.library() is None:
         tokenwise.decode(planes, scales, bits, seed, y)
     else:
-        _call("tokenwise_decode", planes, scales, bits, seed, y)
+        call_kernel("tokenwise_decode", planes, scales, bits, seed, y)

@@ -17,20 +17,20 @@ from thinwire.native import noise, reference
 BLOCK = tl.constexpr(256)
 INFINITY = tl.constexpr(0x7F800000)
 _SIGNLESS = tl.constexpr(0x7FFFFFFF)
-_BF16_MAX_BITS = tl.constexpr(reference._BF16_MAX_BITS)
-_TINY = tl.constexpr(reference._TINY)
-_LIFT = tl.constexpr(reference._LIFT)
-_LEAST_SQUARES = tl.constexpr(reference._LEAST_SQUARES)
-_MOST_SQUARES = tl.constexpr(reference._MOST_SQUARES)
+_BF16_MAX_BITS = tl.constexpr(reference.BF16_MAX_BITS)
+_TINY = tl.constexpr(reference.TINY)
+_LIFT = tl.constexpr(reference.LIFT)
+_LEAST_SQUARES = tl.constexpr(reference.MIN_SQUARES)
+_MOST_SQUARES = tl.constexpr(reference.MAX_SQUARES)
 _LLOYD_1 = tl.constexpr(reference.LLOYD_1)
 _LLOYD_2_INNER = tl.constexpr(reference.LLOYD_2[0])
 _LLOYD_2_OUTER = tl.constexpr(reference.LLOYD_2[1])
 _LLOYD_2_THRESHOLD = tl.constexpr(reference.LLOYD_2_THRESHOLD)
 _MAGIC = tl.constexpr(12582912.0)  # 1.5 * 2**23: adding it rounds to the nearest even integer
 _MAGIC_BITS = tl.constexpr(0x4B400000)
-_M1 = tl.constexpr(noise._M1)
-_M2 = tl.constexpr(noise._M2 % 2**32)
-_GOLDEN = tl.constexpr(noise._GOLDEN)
+_M1 = tl.constexpr(noise.M1)
+_M2 = tl.constexpr(noise.M2 % 2**32)
+_GOLDEN = tl.constexpr(noise.GOLDEN)
 
 
 @triton.jit

@@ -254,7 +254,7 @@ def _measure_large(
             squares.copy_(reference.tree_sum(sums[1]))
 
         moments(torch.ones_like(units, dtype=torch.int32))
-        good = (squares >= reference._LEAST_SQUARES) & (squares <= reference._MOST_SQUARES)
+        good = (squares >= reference.MIN_SQUARES) & (squares <= reference.MAX_SQUARES)
         exponent = torch.maximum(hi, -lo).view(torch.int32) & 0x7F800000
         units.copy_(torch.where(~good & (exponent > 0), exponent.view(torch.float32), units))
         moments((~good).to(torch.int32))

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from thinwire.native import entropy, library
-from thinwire.native.token_kernels import _address, _call
+from thinwire.native.token_kernels import array_address, call_kernel
 from thinwire.native.tokens import GROUP
 
 #: The slot of a token that is predicted by its reference.
@@ -51,7 +51,7 @@ def weigh(x: Tensor, y: Tensor, prediction: Prediction, factors: Factors, z: Ten
     ``y`` has the shape of ``x``, and holds the references. It and ``z`` are float32.
     """
     if _has_kernels(z):
-        _call("weighting_weigh", x, y, _addresses(prediction, factors), z)
+        call_kernel("weighting_weigh", x, y, _addresses(prediction, factors), z)
     else:
         difference = x[prediction.places].float() - _expected(y, prediction)
         torch.mul(difference, _outer(factors), out=z)
@@ -66,7 +66,7 @@ def restore(z: Tensor, step: float, prediction: Prediction, factors: Factors, y:
     inverse = entropy.inverse(step)
     if _has_kernels(z):
         steps = np.array([step, inverse], np.float32)
-        return bool(_call("weighting_restore", z, steps, _addresses(prediction, factors), y))
+        return bool(call_kernel("weighting_restore", z, steps, _addresses(prediction, factors), y))
     units = z * inverse
     rounded = torch.where(units.abs() < _WHOLE, (units.round() + 0.0) * step, z)  # without -0
     values = _expected(y, prediction) + rounded * _outer(factors)
@@ -79,7 +79,7 @@ def _has_kernels(z: Tensor) -> bool:
 
 
 def _addresses(prediction: Prediction, factors: Factors) -> NDArray[np.int64]:
-    return np.array([_address(array) for array in (*prediction, *factors)], np.int64)
+    return np.array([array_address(array) for array in (*prediction, *factors)], np.int64)
 
 
 def _expected(y: Tensor, prediction: Prediction) -> Tensor:

@@ -66,7 +66,7 @@ class EmulatedTransport(Transport):
         self.rate, self.latency = rate, latency
         self.address, self.size = inner.address, inner.size
         self.in_process = inner.in_process
-        self._waits_in_threads = inner._waits_in_threads
+        self.waits_in_threads = inner.waits_in_threads
         self.overhead_bytes = inner.overhead_bytes + _STAMP.size
         self.notice_bytes = inner.notice_bytes
         self.headroom = inner.headroom + _STAMP.size

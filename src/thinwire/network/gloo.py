@@ -75,7 +75,7 @@ class GlooTransport(Transport):
     overhead_bytes = _LENGTH.size + 2 * _GLOO_HEADER
     notice_bytes = _GLOO_HEADER
     headroom = _LENGTH.size
-    _waits_in_threads = True
+    waits_in_threads = True
 
     def __init__(
         self,

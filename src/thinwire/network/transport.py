@@ -97,7 +97,7 @@ class Transport(ABC):
     #: Bytes that the transport needs before a ``Message`` for its headers.
     headroom: int = 0
     #: Whether other threads may call ``wait`` too, each for its own handle.
-    _waits_in_threads = False
+    waits_in_threads = False
 
     def __init__(self) -> None:
         self._sender: _SenderThread | None = None

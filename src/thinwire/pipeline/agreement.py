@@ -263,7 +263,7 @@ def header(request: Request, known: str | None) -> dict[str, Any]:
         "lengths": None if lengths is None else row_lengths(lengths).tolist(),
         **({"texts": texts} if (texts := _texts(request)) else {}),
         **({"shapes": [list(shape) for shape in request.shapes]} if request.shapes else {}),
-        **({"prefix_rows": request._prefix_rows} if request._prefix_rows else {}),
+        **({"prefix_rows": request.prefix_rows} if request.prefix_rows else {}),
         "known": known,
         "loss_scale": request.loss_scale,
         "dense": bool(request.dense),
@@ -321,7 +321,7 @@ def _split(
     for rows, *widths in shapes:
         cut = slice(start, start + rows)
         own_context = {
-            name: _narrowed(tensor[cut], batch_widths, widths)
+            name: narrow_like_input(tensor[cut], batch_widths, widths)
             for name, tensor in (context or {}).items()
         }
         microbatches.append(
@@ -339,7 +339,9 @@ def _split(
     return tuple(microbatches)
 
 
-def _narrowed(x: Tensor, batch_widths: Sequence[int | None], widths: Sequence[int]) -> Tensor:
+def narrow_like_input(
+    x: Tensor, batch_widths: Sequence[int | None], widths: Sequence[int]
+) -> Tensor:
     """Narrow a target or a context like the model's last input, if it has the same positions."""
     if not widths or x.dim() < 2 or x.shape[1] != batch_widths[-1]:
         return x

@@ -281,7 +281,7 @@ class Connector:
         end = EdgeEnd(link(LinkSender, out), link(LinkReceiver, back))
         end.incoming.window = self.window
         codes_apart = device.type == "cpu" and stage.device.type != "cpu"
-        end.incoming._decodes_ahead = codes_apart and transport._waits_in_threads
+        end.incoming.decodes_ahead = codes_apart and transport.waits_in_threads
         return end
 
     def _name(self, stage: int) -> str:

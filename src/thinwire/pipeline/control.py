@@ -11,7 +11,7 @@ from thinwire import frame
 from thinwire.counters import LinkCounters
 from thinwire.frame import Direction, Kind, Place
 from thinwire.network import Handle, Transport, TransportError
-from thinwire.pipeline.request import _MOST_PREFIX_ROWS
+from thinwire.pipeline.request import MAX_PREFIX_ROWS
 from thinwire.store.references import PARTS
 from thinwire.utils.errors import FrameError, LinkError
 
@@ -60,7 +60,7 @@ class Control:
         ``positions``.
         """
         texts = positions * rows
-        rows *= 1 + _MOST_PREFIX_ROWS  # Each sample may be a micro-batch with a prefix.
+        rows *= 1 + MAX_PREFIX_ROWS  # Each sample may be a micro-batch with a prefix.
         self._max[_HEADER] = _SMALL + 96 * rows + 2 * texts
         self._max[_RESULT] = _SMALL + 96 * rows + tensors * (_DIGITS * PARTS + 48 * rows)
 

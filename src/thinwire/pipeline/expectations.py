@@ -19,7 +19,7 @@ from thinwire.pipeline.link import EdgeEnd, LinkReceiver, LinkSender
 from thinwire.pipeline.references import COMPARE_EVERY, place_of, unequal
 from thinwire.schemes import scheme
 from thinwire.schemes.prediction import Expectations, form_of
-from thinwire.utils.spec import _respelled
+from thinwire.utils.spec import respell_spec
 
 _TENSOR = ("edge", "direction", "tensor")
 #: By the name of a link, the hashes from its ends on this rank.
@@ -106,7 +106,7 @@ class LearnedExpectations:
             ]
             if not entries:
                 reasons[end.name] = "the checkpoint holds nothing"
-            elif _respelled(entries[0]["scheme"], scheme) != str(end.link.scheme):
+            elif respell_spec(entries[0]["scheme"], scheme) != str(end.link.scheme):
                 reasons[end.name] = f"saved for {entries[0]['scheme']}, not {end.link.scheme}"
             else:
                 try:

@@ -47,7 +47,7 @@ class Failures:
             yield
         except BaseException as error:
             # after an error in a sender thread, this one only hears that its neighbour aborts
-            in_threads = (end.outgoing.error_in_thread for end in self._ends)
+            in_threads = (end.outgoing.thread_error for end in self._ends)
             origin = origin_of(next(filter(None, in_threads), error), self._rank)
             kind, self.reason = reason_of(origin, self._rank)
             ends = (end.outgoing.abort for end in self._ends)

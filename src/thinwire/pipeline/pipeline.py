@@ -125,7 +125,7 @@ class Pipeline:
         optimizer.step()
     """
 
-    _drops_bad_steps = False
+    _skips_bad_steps = False
     _losses: Sequence[float] = ()  # of the last training step's micro-batches
 
     def __init__(
@@ -159,35 +159,37 @@ class Pipeline:
         name = self._check_stages()
         first = self.stages[0]
         self.rank: int = first.group_rank
-        rank_of: dict[int, int] = dict(first.stage_index_to_group_rank)
+        stage_ranks: dict[int, int] = dict(first.stage_index_to_group_rank)
         self.transport = transport or transport_of(group_ranks(first.group), first_deadline)
         self.timers = Timers()
-        self._first = next((s for s in self.stages if s.is_first), None)
-        self._last = next((s for s in self.stages if s.is_last), None)
+        self._first_stage = next((s for s in self.stages if s.is_first), None)
+        self._last_stage = next((s for s in self.stages if s.is_last), None)
         self._loss = engine.loss_of(schedule)
-        self._asked_to_stop = False
+        self._stop_requested = False
         addresses = [0] if self.transport.in_process else range(first.group_size)
-        self._control = Control(self.transport, self.rank, addresses, rank_names(rank_of))
+        self._control = Control(self.transport, self.rank, addresses, rank_names(stage_ranks))
         self._control.deadline = first_deadline
         shared = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
-        self._setup = self._compare(name, shared, skip_frozen)
+        self._setup = self._compare_rank_setups(name, shared, skip_frozen)
         rows = self._setup.max_rows * self.n_microbatches
         self._control.allow_rows(rows, 2 * sum(self._setup.outputs), self._setup.max_positions)
         self._router_loss = None
         if getattr(first.submod, "routers", None) is not None:
             self._router_loss = RouterLoss(self.stages, self._control, self.n_microbatches)
-        sums = TiedGradients(self._setup.ties, self._control, self.plan.tied_exchange, seed)
-        self._gradients = Gradients(self.stages, sums, self.rank, reducer, slices)
-        self._placement = Placement(self._setup.ranks, rank_of)
+        tied_grads = TiedGradients(self._setup.ties, self._control, self.plan.tied_exchange, seed)
+        self._gradients = Gradients(self.stages, tied_grads, self.rank, reducer, slices)
+        self._placement = Placement(self._setup.ranks, stage_ranks)
         self._placement.prepare(schedule)
-        sent = self._placement.as_sent(self.plan, warn=self.rank == 0)
-        self._schemes = Schemes(sent, first.num_stages - 1)
-        self._frozen = self._find_frozen(rank_of, skip_frozen)
-        connector = Connector(self.transport, sent, rank_of, self._control.run, window, coding)
+        wire_plan = self._placement.as_sent(self.plan, warn=self.rank == 0)
+        self.link_schemes = Schemes(wire_plan, first.num_stages - 1)
+        self._frozen = self._find_frozen_stages(stage_ranks, skip_frozen)
+        connector = Connector(
+            self.transport, wire_plan, stage_ranks, self._control.run, window, coding
+        )
         self._ends = connector.connect(self.stages)
         for end in self._ends:
             end.incoming.deadline = first_deadline
-        self._join(rank_of, references or Storage(), rows)
+        self._init_link_state(stage_ranks, references or Storage(), rows)
 
     def _check_stages(self) -> str:
         """Return the schedule's name; raises ValueError if the stages do not fit it."""
@@ -198,62 +200,62 @@ class Pipeline:
         engine.check_modules(name, [s.submod for s in self.stages])
         return name
 
-    def _join(self, rank_of: Mapping[int, int], storage: Storage, rows: int) -> None:
+    def _init_link_state(self, stage_ranks: Mapping[int, int], storage: Storage, rows: int) -> None:
         """Create the shared state of the links, and agree on its capacity."""
         self._failures = Failures(
             self.rank, self._control, self.transport, self._ends, self._gradients
         )
-        self._agreement = self._make_agreement(rank_of)
+        self._agreement = self._make_agreement(stage_ranks)
         self._references = LinkReferences(
-            self._ends, storage, rows, self.timers, self._schemes.agrees
+            self._ends, storage, rows, self.timers, self.link_schemes.agrees
         )
         self._expectations = LearnedExpectations(self._ends)
         self._gradients.tied.warn(self._ends, self.n_microbatches)
         if self.rank == 0:
-            self._schemes.warn()
-        if self._schemes.remembers:
-            self._share_capacity()
+            self.link_schemes.warn()
+        if self.link_schemes.remembers:
+            self._agree_on_capacity()
 
-    def _make_agreement(self, rank_of: Mapping[int, int]) -> Agreement:
+    def _make_agreement(self, stage_ranks: Mapping[int, int]) -> Agreement:
         limits = Limits(
             self._setup.max_rows,
             self.n_microbatches,
             self.seed,
             fixed=any(
-                pair is None and rank_of[edge] != rank_of[edge + 1]
-                for edge, pair in enumerate(self._schemes.pairs)
+                pair is None and stage_ranks[edge] != stage_ranks[edge + 1]
+                for edge, pair in enumerate(self.link_schemes.pairs)
             ),
-            needs_keys=self._schemes.needs_keys,
+            needs_keys=self.link_schemes.needs_keys,
             has_loss=self._loss is not None,
             schemes=f"{self.plan.forward} / {self.plan.backward}",
-            takes=self._schemes.takes,
+            takes=self.link_schemes.takes,
         )
         return Agreement(
             self.stages, self._control, self._failures, self._ends, self._frozen, limits
         )
 
-    def _drop_bad_steps(self) -> None:
+    def tolerate_nonfinite(self) -> None:
         """Set ``overflow`` for any number that is not finite from now on, instead of raising.
 
         If an activation can't be coded, the loss of the step or evaluation is NaN. All ranks of all
         replicas must call this method.
         """
-        self._drops_bad_steps = True
+        self._skips_bad_steps = True
         for end in self._ends:
-            end.outgoing._substitutes = True
+            end.outgoing.zeroes_nonfinite = True
 
-    def _find_frozen(self, rank_of: Mapping[int, int], skip: bool) -> Frozen:
+    def _find_frozen_stages(self, stage_ranks: Mapping[int, int], skip: bool) -> Frozen:
         """Find the constant stages: they precede edges with a single tensor, of which receivers
         keep references."""
         edges = [
             edge
-            for edge, pair in enumerate(self._schemes.pairs)
+            for edge, pair in enumerate(self.link_schemes.pairs)
             if skip and pair is not None and pair[0].recalls and self._setup.outputs[edge] == 1
-            if self.transport.in_process or rank_of[edge] != rank_of[edge + 1]
+            if self.transport.in_process or stage_ranks[edge] != stage_ranks[edge + 1]
         ]
         return Frozen(self.stages, self._setup.doubts, edges)
 
-    def _share_capacity(self) -> None:
+    def _agree_on_capacity(self) -> None:
         """Agree with all ranks on the capacity for each link's references."""
         with self._failures.shared():
             by_rank = self._control.gather_setup(self._references.shares())
@@ -263,7 +265,9 @@ class Pipeline:
                 raise ValueError(f"rank {rank}: {shares}")
         self._references.settle_capacity(by_rank)
 
-    def _compare(self, schedule: str, tied: Mapping[str, nn.Parameter], skip_frozen: bool) -> Setup:
+    def _compare_rank_setups(
+        self, schedule: str, tied: Mapping[str, nn.Parameter], skip_frozen: bool
+    ) -> Setup:
         """Compare the arguments of all ranks, or tell them that this one has failed."""
         routers = getattr(self.stages[0].submod, "routers", None)
         settings = {
@@ -288,13 +292,13 @@ class Pipeline:
     @property
     def takes(self) -> frozenset[str]:
         """The names of the tensors that a training step needs in ``context``."""
-        return self._schemes.takes
+        return self.link_schemes.takes
 
     @property
     def references_device(self) -> torch.device:
         """The device on which this rank keeps references."""
-        places = (link.device for _, link in self._references.ends)
-        return next((place for place in places if place.type != "cpu"), devices.CPU)
+        link_devices = (link.device for _, link in self._references.ends)
+        return next((d for d in link_devices if d.type != "cpu"), devices.CPU)
 
     # Checkpoints.
 
@@ -356,7 +360,7 @@ class Pipeline:
             reference_errors, input_errors, broken, prediction_errors, digests, tied_errors = kinds
             self._frozen.conclude(-1 if stage is None else stage for stage in broken)
             lines = state.without_references(
-                {link: why for reasons in reference_errors for link, why in reasons.items()}
+                {link: text for reasons in reference_errors for link, text in reasons.items()}
             )
             lines += [
                 f"samples run through frozen stages once more ({r})" for r in input_errors if r
@@ -457,7 +461,7 @@ class Pipeline:
 
     def link_reports(self) -> list[dict[str, Any]]:
         """Return all links' counters as plain numbers, the same on all ranks (collective)."""
-        return reports.of_links(self._gathered([c.report() for c in self.link_counters()]))
+        return reports.of_links(self._all_gather_list([c.report() for c in self.link_counters()]))
 
     def fidelity_reports(self) -> list[dict[str, Any]]:
         """Return the compression error of every link in the last step (collective).
@@ -468,7 +472,7 @@ class Pipeline:
             One dictionary for each link, with ``edge``, ``direction``, ``relative_error``,
             ``cosine`` and ``outlier_ratio``.
         """
-        return reports.in_order(self._gathered(reports.fidelity(self._ends)))
+        return reports.in_order(self._all_gather_list(reports.fidelity(self._ends)))
 
     def reference_reports(self) -> list[dict[str, Any]]:
         """Return the number and size of the references of all links (collective).
@@ -477,9 +481,11 @@ class Pipeline:
             One dictionary for each store, with the fields that ``docs/reference/run-folder.md``
             describes. The list is the same on all ranks.
         """
-        return self._gathered([{"rank": self.rank, **store} for store in self._references.facts()])
+        return self._all_gather_list(
+            [{"rank": self.rank, **store} for store in self._references.facts()]
+        )
 
-    def _gathered(self, values: list[Any]) -> list[Any]:
+    def _all_gather_list(self, values: list[Any]) -> list[Any]:
         """Concatenate the lists of JSON values of all ranks, between two steps (collective)."""
         with self._failures.shared():
             by_rank = self._control.gather_setup(values)
@@ -492,8 +498,8 @@ class Pipeline:
         for end in self._ends:
             for link in end.links:
                 where = f"edge {link.place.edge} {link.place.direction.name.lower()}"
-                for index, kept in link.states.items():
-                    digests[f"{where} {index} {link.role}"] = kept.digest()
+                for index, link_state in link.states.items():
+                    digests[f"{where} {index} {link.role}"] = link_state.digest()
         return digests
 
     def recode(self, plan: Plan) -> None:
@@ -508,7 +514,7 @@ class Pipeline:
             ValueError: If the new schemes store different state. The pipeline is unchanged.
         """
         schemes = Schemes(self._placement.as_sent(plan), self.stages[0].num_stages - 1)
-        for edge, (old, new) in enumerate(zip(self._schemes.pairs, schemes.pairs, strict=True)):
+        for edge, (old, new) in enumerate(zip(self.link_schemes.pairs, schemes.pairs, strict=True)):
             if not (old == new or (old and new and all(map(Scheme.follows, new, old)))):
                 raise ValueError(
                     f"edge {edge} can't change from {self.plan} to {plan} during a run: their "
@@ -520,7 +526,7 @@ class Pipeline:
                 end.recode(*pair)
         if plan.tied_exchange != self._gradients.tied.exchange:
             self._gradients.tied.use(plan.tied_exchange)
-        self.plan, self._schemes = plan, schemes
+        self.plan, self.link_schemes = plan, schemes
 
     def close(self) -> None:
         """Release the transport; the pipeline is unusable afterwards."""
@@ -601,34 +607,38 @@ class Pipeline:
             context=context,
             shapes=microbatch_shapes,
         )
-        return self._train(self._planned(request), inputs, target, count)
+        return self._run_train_step(self._plan_step(request), inputs, target, count)
 
-    def _train(
-        self, plan: StepPlan, inputs: Sequence[Tensor], target: Tensor | None, count: int | None
+    def _run_train_step(
+        self,
+        plan: StepPlan,
+        inputs: Sequence[Tensor],
+        target: Tensor | None,
+        num_targets: int | None,
     ) -> StepResult:
         """Run the step, on whose plan all ranks have agreed."""
         self._frozen.accept()
         with self._failures.shared():
-            if self._schemes.remembers:
+            if self.link_schemes.remembers:
                 self._references.acquire(plan, self._control.gather_result)
             divisor = len(plan.microbatches) if self._setup.mean_loss else 1
-            earlier = self._gradients.set_apart(plan.loss_scale is not None or divisor > 1)
+            old_grads = self._gradients.set_apart(plan.loss_scale is not None or divisor > 1)
             scale = (plan.loss_scale or 1.0) * divisor
             if routers := self._router_loss:
                 routers.begin_step(plan, scale / len(plan.microbatches))
-            self._losses = self._run(plan, inputs, target, count)
-            loss = self._total(self._losses, plan)
+            self._losses = self._run_schedule(plan, inputs, target, num_targets)
+            loss = self._reduce_losses(self._losses, plan)
             aux_loss = routers.end_step() if routers else None
-            sums = loss, self._tokens(target), self._asked_to_stop
-            replicas = self._gradients.gather(earlier, scale, sums, plan.step)
-            result = self._finish(plan, *_summed(replicas))
+            sums = loss, self._count_target_tokens(target), self._stop_requested
+            replicas = self._gradients.gather(old_grads, scale, sums, plan.step)
+            result = self._reduce_and_clip(plan, *_reduce_replicas(replicas))
             self._gradients.settle(not result.overflow)
             if result.overflow:
-                for parameter, before in earlier:
-                    parameter.grad = before
+                for parameter, grad in old_grads:
+                    parameter.grad = grad
             return dataclasses.replace(result, aux_loss=aux_loss)
 
-    def _planned(self, request: Request) -> StepPlan:
+    def _plan_step(self, request: Request) -> StepPlan:
         """Return the step's plan; if this replica refuses it, notify the other replicas."""
         try:
             return self._agreement.plan(request)
@@ -679,15 +689,15 @@ class Pipeline:
                 for stage in self.stages:
                     stage.submod.eval()
                 with torch.no_grad():
-                    losses = self._run(plan, inputs, target)
+                    losses = self._run_schedule(plan, inputs, target)
             finally:
                 for module, mode in modes:  # one by one, as users may set parts of a stage to eval
                     module.training = mode
-            sums = [self._total(losses, plan), self._tokens(target)]
+            sums = [self._reduce_losses(losses, plan), self._count_target_tokens(target)]
             sums += self._loss.counts if isinstance(self._loss, ClassLoss) else []
             by_rank = self._control.gather_result(sums)
-            self._settle()
-        counts = [sum(each) for each in zip(*(more for _, _, *more in by_rank), strict=True)]
+            self._flush_and_reset_timeout()
+        counts = [sum(column) for column in zip(*(rest for _, _, *rest in by_rank), strict=True)]
         return EvalResult(
             math.fsum(loss for loss, *_ in by_rank),
             sum(tokens for _, tokens, *_ in by_rank),
@@ -695,77 +705,81 @@ class Pipeline:
             tuple(counts[1:]),
         )
 
-    def _total(self, losses: Sequence[float], plan: StepPlan) -> float:
+    def _reduce_losses(self, losses: Sequence[float], plan: StepPlan) -> float:
         """Return the batch's loss: the sum of its micro-batches, or their mean weighted by rows."""
-        if self._unfit_stages():  # The loss takes this news to all stages and replicas.
+        if self._nonfinite_stages():  # The loss takes this news to all stages and replicas.
             return math.nan
         if not self._setup.mean_loss:
             return math.fsum(losses)
-        weighted = (loss * plan.weight(number) for number, loss in enumerate(losses))
+        weighted = (loss * plan.weight(index) for index, loss in enumerate(losses))
         return math.fsum(weighted) / len(plan.microbatches)
 
-    def _unfit_stages(self) -> list[int]:
+    def _nonfinite_stages(self) -> list[int]:
         """Return the stages of this rank that have sent zeros in place of their output."""
-        places = (end.outgoing.place for end in self._ends if end.outgoing._unfit)
+        places = (end.outgoing.place for end in self._ends if end.outgoing.nonfinite)
         return [place.edge for place in places if place.direction == Direction.FORWARD]
 
-    def _fault(self) -> _Fault:
+    def locate_nonfinite(self) -> _Fault:
         """Locate the fault of the step that has just been dropped (collective)."""
-        unfit = {k for k, loss in enumerate(self._losses) if not math.isfinite(loss)}
-        unfit.update(*(end.outgoing._unfit for end in self._ends))
-        unfit = set(self._gathered(sorted(unfit)))
-        microbatches = enumerate(self.stages[0]._plan.microbatches)
+        affected = {k for k, loss in enumerate(self._losses) if not math.isfinite(loss)}
+        affected.update(*(end.outgoing.nonfinite for end in self._ends))
+        affected = set(self._all_gather_list(sorted(affected)))
+        microbatches = enumerate(self.stages[0].step_plan.microbatches)
         owners = [k for k, microbatch in microbatches for _ in range(microbatch.rows)]
-        rows = [row for row, owner in enumerate(owners) if owner in unfit]
-        return _Fault(min(self._gathered(self._unfit_stages()), default=None), rows)
+        rows = [row for row, owner in enumerate(owners) if owner in affected]
+        return _Fault(min(self._all_gather_list(self._nonfinite_stages()), default=None), rows)
 
-    def _count(self, target: Tensor, count: int | None) -> float:
+    def _loss_divisor(self, target: Tensor, num_targets: int | None) -> float:
         """Return the number by which a training step's loss is divided."""
-        if count is None:
+        if num_targets is None:
             return float(self._loss.tokens(target))
-        return count / (1 if self._replicas is None else self._replicas.size)
+        return num_targets / (1 if self._replicas is None else self._replicas.size)
 
-    def _tokens(self, target: Tensor | None) -> int:
-        counts = self._last is not None and isinstance(self._loss, TokenLoss)
-        return self._loss.tokens(target) if counts else 0
+    def _count_target_tokens(self, target: Tensor | None) -> int:
+        has_tokens = self._last_stage is not None and isinstance(self._loss, TokenLoss)
+        return self._loss.tokens(target) if has_tokens else 0
 
-    def _run(
+    def _run_schedule(
         self,
         plan: StepPlan,
         inputs: Sequence[Tensor],
         target: Tensor | None,
-        count: int | None = None,
+        num_targets: int | None = None,
     ) -> list[float]:
         """Run the schedule, and return the micro-batches' losses if the last stage is here."""
         if isinstance(self._loss, TokenLoss) and target is not None:
-            self._loss.count = self._count(target, count) if plan.train else 1
+            self._loss.count = self._loss_divisor(target, num_targets) if plan.train else 1
         if isinstance(self._loss, ClassLoss):
             self._loss.reset()
-        self._begin(plan)
+        self._begin_step(plan)
         losses: list[Tensor] = []
-        arguments: dict[str, Any] = {"return_outputs": False}
-        given = []
+        kwargs: dict[str, Any] = {"return_outputs": False}
+        args = []
         is_uneven = bool(plan.microbatches[0].widths)
         run = self.schedule.step if plan.train else self.schedule.eval
-        with engine.undivided(self.schedule), self._head_in_loss(), contextlib.ExitStack() as stack:
-            if self._first is not None and is_uneven:
-                stack.enter_context(uneven.inputs_given(self._first, plan, inputs))
-            elif self._first is not None:
-                given = [_uploaded(x, self._first) for x in inputs]
-            if self._last is not None:
-                target = _uploaded(target, self._last)
+        with (
+            engine.undivided(self.schedule),
+            self._fuse_head_and_loss(),
+            contextlib.ExitStack() as stack,
+        ):
+            if self._first_stage is not None and is_uneven:
+                stack.enter_context(uneven.inputs_given(self._first_stage, plan, inputs))
+            elif self._first_stage is not None:
+                args = [_to_stage_device(x, self._first_stage) for x in inputs]
+            if self._last_stage is not None:
+                target = _to_stage_device(target, self._last_stage)
                 if is_uneven and target is not None and self._loss is not None:
                     target = stack.enter_context(uneven.target_given(self.schedule, plan, target))
-                arguments |= {"target": target, "losses": losses}
-            run(*given, **arguments)
+                kwargs |= {"target": target, "losses": losses}
+            run(*args, **kwargs)
         for end in self._ends:
-            end.outgoing.finish()
+            end.outgoing.wait_for_encoding()
         return devices.numbers(losses[: len(plan.microbatches)])
 
     @contextlib.contextmanager
-    def _head_in_loss(self) -> Iterator[None]:
+    def _fuse_head_and_loss(self) -> Iterator[None]:
         """Move the head of the last stage into the loss within the block, if both allow it."""
-        last, loss = self._last, self._loss
+        last, loss = self._last_stage, self._loss
         if last is None or type(loss) is not TokenLoss:  # a subclass may read the logits
             yield
             return
@@ -776,7 +790,7 @@ class Pipeline:
         finally:
             loss.head, last.options = None, {}
 
-    def _begin(self, plan: StepPlan) -> None:
+    def _begin_step(self, plan: StepPlan) -> None:
         """Pass the plan to the edges, then to the stages, the last one first."""
         for end in self._ends:
             forward = end.incoming.place.direction == Direction.FORWARD
@@ -785,24 +799,26 @@ class Pipeline:
         for stage in sorted(self.stages, key=lambda s: s.stage_index, reverse=True):
             stage.begin_step(plan, local.get(stage.stage_index + 1))
             local[stage.stage_index] = stage
-        if plan.train and self._schemes.remembers:
+        if plan.train and self.link_schemes.remembers:
             self._references.fetch(plan)
 
-    def _finish(self, plan: StepPlan, loss: float, tokens: int, stop: bool) -> StepResult:
+    def _reduce_and_clip(self, plan: StepPlan, loss: float, tokens: int, stop: bool) -> StepResult:
         """Exchange losses and norms, clip, and check that the gradient is finite."""
         reports = self._gather_reports(plan, loss, tokens, stop)
         self._frozen.conclude(report.frozen for report in reports)
-        if self._schemes.remembers:
+        if self.link_schemes.remembers:
             references = [report.references for report in reports]
             self._references.conclude(plan, references, self._control.gather_result)
-        self._settle()
+        self._flush_and_reset_timeout()
         loss, tokens = math.fsum(r.loss for r in reports), sum(r.tokens for r in reports)
         squares, stop = [r.square_norm for r in reports], any(r.stop for r in reports)
         norm = math.sqrt(sum(squares)) if min(squares) >= 0 else math.nan
-        if self._drops_bad_steps and not math.isfinite(loss):
-            self._references._drop(plan.keys)  # They may hold zeros, or what was computed of them.
+        if self._skips_bad_steps and not math.isfinite(loss):
+            self._references.drop_shared(
+                plan.keys
+            )  # They may hold zeros, or what was computed of them.
             return StepResult(loss, tokens, math.nan, stop, overflow=True)
-        if not math.isfinite(norm) and (self._drops_bad_steps or plan.loss_scale is not None):
+        if not math.isfinite(norm) and (self._skips_bad_steps or plan.loss_scale is not None):
             return StepResult(loss, tokens, norm, stop, overflow=True)
         if not math.isfinite(norm):
             # a non-finite gradient spreads to all earlier stages, so the last edge is the origin
@@ -821,7 +837,7 @@ class Pipeline:
     def _gather_reports(
         self, plan: StepPlan, loss: float, tokens: int, stop: bool
     ) -> list[_RankReport]:
-        flagged = [(end.outgoing.place.edge, end.outgoing.flagged) for end in self._ends]
+        flagged = [(end.outgoing.place.edge, end.outgoing.nonfinite_at) for end in self._ends]
         slices = self._gradients.slices
         sliced, stop = (0.0, stop) if slices is None else slices.agree(stop)
         report = _RankReport(
@@ -830,14 +846,14 @@ class Pipeline:
             self._gradients.square_norm() + sliced,
             max((f for f in flagged if f[1]), default=(-1, "")),
             stop,
-            self._references.report(plan) if self._schemes.remembers else None,
+            self._references.report(plan) if self.link_schemes.remembers else None,
             self._frozen.report(),
             self._expectations.report(),
         )
-        self._have_patience()
+        self._extend_timeout()
         return [_RankReport(*values) for values in self._control.gather_result(list(report))]
 
-    def _have_patience(self) -> None:
+    def _extend_timeout(self) -> None:
         """Wait longer than for a single message if no gradient is sent back.
 
         A rank may then be done at once, while the others still have the whole step to run.
@@ -846,39 +862,39 @@ class Pipeline:
             turns = self.n_microbatches + self.stages[0].num_stages
             self._control.deadline = max(self._control.deadline, turns * self.deadline)
 
-    def _settle(self) -> None:
+    def _flush_and_reset_timeout(self) -> None:
         """Free the sent buffers, as all ranks have received everything, and end the longer timeouts
         of the first step."""
         self.transport.flush(self.deadline)
-        self._set_deadline(self.deadline)
+        self._set_timeout(self.deadline)
 
-    def _set_deadline(self, seconds: float) -> None:
+    def _set_timeout(self, seconds: float) -> None:
         self._control.deadline = seconds
         for end in self._ends:
             end.incoming.deadline = seconds
 
     @contextlib.contextmanager
-    def _uncounted(self) -> Iterator[None]:
+    def preserve_step_state(self) -> Iterator[None]:
         """Let evaluations in this context change neither the seeds nor the timeouts of steps."""
         step = self._agreement.step
-        deadline = self._control.deadline
+        timeout = self._control.deadline
         yield
         self._agreement.step = step
-        self._set_deadline(deadline)
+        self._set_timeout(timeout)
 
     def ask_to_stop(self) -> None:
         """Request that ``StepResult.stop`` be set on all ranks after the same step.
 
         It is safe to call this method from a signal handler.
         """
-        self._asked_to_stop = True
+        self._stop_requested = True
 
 
-def _uploaded(x: Tensor | None, stage: PipelineStage) -> Tensor | None:
+def _to_stage_device(x: Tensor | None, stage: PipelineStage) -> Tensor | None:
     return devices.upload(x, stage.device) if isinstance(x, Tensor) else x
 
 
-def _summed(replicas: Sequence[Sequence[Any]]) -> tuple[float, int, bool]:
+def _reduce_replicas(replicas: Sequence[Sequence[Any]]) -> tuple[float, int, bool]:
     """Combine the replicas' results: loss, number of valid targets, and whether to stop after the
     step."""
     losses, tokens, stops = zip(*replicas, strict=True)

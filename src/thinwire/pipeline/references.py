@@ -354,7 +354,7 @@ class LinkReferences:
                 len(keys),
             )
 
-    def _drop(self, keys: Sequence[int]) -> None:
+    def drop_shared(self, keys: Sequence[int]) -> None:
         """Drop the shared references of a step's samples, as all other ranks do."""
         for _, link in self.ends:
             if link.shares:

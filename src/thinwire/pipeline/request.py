@@ -15,10 +15,10 @@ from torch import Tensor
 from thinwire.pipeline.link.boundary import Boundary
 from thinwire.store import signed
 
-_MOST_PREFIX_ROWS = 8  # of a micro-batch
+MAX_PREFIX_ROWS = 8  # of a micro-batch
 
 
-class _SharedShape(tuple[int, ...]):
+class SharedShape(tuple[int, ...]):
     """An entry of ``microbatch_shapes`` whose first ``prefix_rows`` rows are no samples.
 
     They hold a prefix end to end, which each of the other rows continues.
@@ -50,9 +50,9 @@ class Request:
     shapes: Any = None
 
     @property
-    def _prefix_rows(self) -> list[int]:
+    def prefix_rows(self) -> list[int]:
         """The prefix rows of each micro-batch, or nothing if prefixes are not shared."""
-        return [x.prefix_rows for x in self.shapes or () if isinstance(x, _SharedShape)]
+        return [x.prefix_rows for x in self.shapes or () if isinstance(x, SharedShape)]
 
 
 def input_error(
@@ -84,8 +84,8 @@ def input_error(
             f"a batch of {rows} rows cannot fill {n_microbatches} micro-batches; "
             "use fewer micro-batches, or leave the rest of the epoch out"
         )
-    if request._prefix_rows:
-        max_rows += _MOST_PREFIX_ROWS
+    if request.prefix_rows:
+        max_rows += MAX_PREFIX_ROWS
     for boundary, x in zip(boundaries, inputs, strict=True):
         most = boundary.shape_for(max_rows * n_microbatches, None)
         if x.dim() != len(most) or any(d > m for d, m in zip(x.shape, most, strict=True)):

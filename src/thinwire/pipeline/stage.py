@@ -81,7 +81,7 @@ class PipelineStage(pipelining.PipelineStage):
         **kwargs: Any,
     ) -> None:
         check_hooks()
-        inputs, outputs = _tuple(input_args), _tuple(output_args)
+        inputs, outputs = _to_tuple(input_args), _to_tuple(output_args)
         if not inputs or not outputs:
             raise ValueError(
                 f"stage {stage_index}: input_args and output_args are needed, example tensors of "
@@ -98,9 +98,9 @@ class PipelineStage(pipelining.PipelineStage):
             group=group,
             **kwargs,
         )
-        entering, leaving = getattr(submodule, "layouts", None) or (None, None)
-        self.inputs = _boundaries(inputs, entering)
-        self.outputs = _boundaries(outputs, leaving)
+        input_layouts, output_layouts = getattr(submodule, "layouts", None) or (None, None)
+        self.inputs = _make_boundaries(inputs, input_layouts)
+        self.outputs = _make_boundaries(outputs, output_layouts)
         self.previous: EdgeEnd | None = None
         self.next: EdgeEnd | None = None
         spare_buffers(self)
@@ -120,12 +120,14 @@ class PipelineStage(pipelining.PipelineStage):
         self.options: Mapping[str, Any] = {}
         #: Set by the pipeline if the module has ``routers``.
         self.router_loss: RouterLoss | None = None
-        self._plan = StepPlan(0, False, ())
+        self.step_plan = StepPlan(0, False, ())
         #: The first stage's inputs by micro-batch, if the schedule does not split the batch.
-        self._given: Sequence[tuple[Tensor, ...]] = ()
+        self.presplit_inputs: Sequence[tuple[Tensor, ...]] = ()
         self._outputs: dict[int, tuple[Tensor, ...]] = {}  # by micro-batch, until its backward
         self._backward_passes = 0  # of this step
-        self._whole: set[int] = set()  # micro-batches whose weight gradients are done already
+        self._weight_grads_done: set[int] = (
+            set()
+        )  # micro-batches whose weight gradients are done already
 
     def begin_step(self, plan: StepPlan, following: PipelineStage | None) -> None:
         """Prepare the stage for a step. ``Pipeline`` calls this method.
@@ -135,7 +137,7 @@ class PipelineStage(pipelining.PipelineStage):
             following: The next stage, if no edge leads to it, or None. It must already have begun
                 the step.
         """
-        self._plan = plan
+        self.step_plan = plan
         self.stopwatch.begin_step(plan.train)
         self._outputs.clear()
         self._backward_passes = 0
@@ -146,15 +148,15 @@ class PipelineStage(pipelining.PipelineStage):
 
     def _is_unused(self, chunk: int) -> bool:
         """Return whether the step has fewer micro-batches than the schedule, and not this one."""
-        return chunk >= len(self._plan.microbatches) > 0
+        return chunk >= len(self.step_plan.microbatches) > 0
 
     def _is_skipped(self, chunk: int) -> bool:
         """Return whether a micro-batch skips this stage; inputs that torch has received must be
         processed."""
-        return chunk in self.resting and (self.previous is not None or self._begins_here)
+        return chunk in self.resting and (self.previous is not None or self._has_local_inputs)
 
     @property
-    def _begins_here(self) -> bool:
+    def _has_local_inputs(self) -> bool:
         """Whether no other rank sends inputs to this stage by torch's own operations."""
         owners = self.stage_index_to_group_rank
         return self.is_first or owners[self.stage_index - 1] == self.group_rank
@@ -163,13 +165,15 @@ class PipelineStage(pipelining.PipelineStage):
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> list[Any]:
         if self.previous is None:
-            return self._routed(super().get_fwd_recv_ops(fwd_chunk_id), self.stage_index - 1)
+            return self._use_edge_group(
+                super().get_fwd_recv_ops(fwd_chunk_id), self.stage_index - 1
+            )
         self.previous.incoming.post(fwd_chunk_id)
         return []
 
     def get_bwd_recv_ops(self, bwd_chunk_id: int) -> list[Any]:
         if self.next is None:
-            return self._routed(super().get_bwd_recv_ops(bwd_chunk_id), self.stage_index)
+            return self._use_edge_group(super().get_bwd_recv_ops(bwd_chunk_id), self.stage_index)
         if self.has_backward:
             self.next.incoming.post(bwd_chunk_id)
         return []
@@ -178,7 +182,7 @@ class PipelineStage(pipelining.PipelineStage):
         if self._is_unused(fwd_chunk_id):
             return []
         if self.next is None:
-            return self._counted(super().get_fwd_send_ops(fwd_chunk_id), self.activations)
+            return self._count_and_route(super().get_fwd_send_ops(fwd_chunk_id), self.activations)
         self.next.outgoing.send(fwd_chunk_id, self._outputs[fwd_chunk_id])
         return []
 
@@ -186,7 +190,7 @@ class PipelineStage(pipelining.PipelineStage):
         if self._is_unused(bwd_chunk_id):
             return []
         if self.previous is None:
-            return self._counted(super().get_bwd_send_ops(bwd_chunk_id), self.gradients)
+            return self._count_and_route(super().get_bwd_send_ops(bwd_chunk_id), self.gradients)
         if self.has_backward:
             gradients = self.get_local_bwd_output(bwd_chunk_id)
             self.previous.outgoing.send(bwd_chunk_id, gradients)
@@ -195,20 +199,20 @@ class PipelineStage(pipelining.PipelineStage):
     @property
     def left_to_torch(self) -> list[LinkCounters]:
         """The traffic counters of the edges that are ``off``, which torch sends uncompressed."""
-        rank_of, here = self.stage_index_to_group_rank, self.stage_index
-        left = [] if self.is_last or self.next is not None else [(here + 1, self.activations)]
-        left += [] if self.is_first or self.previous is not None else [(here - 1, self.gradients)]
-        return [counters for other, counters in left if rank_of[other] != rank_of[here]]
+        ranks, index = self.stage_index_to_group_rank, self.stage_index
+        edges = [] if self.is_last or self.next is not None else [(index + 1, self.activations)]
+        edges += [] if self.is_first or self.previous is not None else [(index - 1, self.gradients)]
+        return [counters for peer, counters in edges if ranks[peer] != ranks[index]]
 
-    def _counted(self, operations: list[Any], counters: LinkCounters) -> list[Any]:
+    def _count_and_route(self, operations: list[Any], counters: LinkCounters) -> list[Any]:
         """Return torch's ``operations`` after counting their uncompressed tensors."""
         for tensor in (operation.tensor for operation in operations):
             counters.value_bytes = tensor.itemsize
-            tally = counters.training if self._plan.train else counters.evaluation
+            tally = counters.training if self.step_plan.train else counters.evaluation
             tally.add(tensor.nbytes, tensor.nbytes, tensor.numel())
-        return self._routed(operations, counters.edge)
+        return self._use_edge_group(operations, counters.edge)
 
-    def _routed(self, operations: list[Any], edge: int) -> list[Any]:
+    def _use_edge_group(self, operations: list[Any], edge: int) -> list[Any]:
         """Return torch's ``operations`` on an edge, in that edge's own group if it has one."""
         if (group := self.edge_groups.get(edge)) is None:
             return operations
@@ -221,7 +225,7 @@ class PipelineStage(pipelining.PipelineStage):
         if self._is_unused(mb_index):
             return
         if self.previous is not None and self.previous.peer is not None:
-            self.previous.peer.outgoing.send(mb_index, _tuple(prev_stage_outputs))
+            self.previous.peer.outgoing.send(mb_index, _to_tuple(prev_stage_outputs))
         elif not self._is_skipped(
             mb_index
         ):  # torch keeps what nobody takes, and refuses the next step
@@ -247,14 +251,14 @@ class PipelineStage(pipelining.PipelineStage):
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         if self._is_unused(fwd_chunk_id):
             return ()
-        if self._given:
-            args = (self._given[fwd_chunk_id], *args[1:])
-        if self.router_loss is None or not self._plan.train:
-            return self._forward(fwd_chunk_id, *args, **kwargs)
+        if self.presplit_inputs:
+            args = (self.presplit_inputs[fwd_chunk_id], *args[1:])
+        if self.router_loss is None or not self.step_plan.train:
+            return self._receive_and_forward(fwd_chunk_id, *args, **kwargs)
         with self.router_loss.forward(self.stage_index, fwd_chunk_id):
-            return self._forward(fwd_chunk_id, *args, **kwargs)
+            return self._receive_and_forward(fwd_chunk_id, *args, **kwargs)
 
-    def _forward(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
+    def _receive_and_forward(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         is_skipped = self._is_skipped(fwd_chunk_id)
         if self.next is not None:  # Our edges bring their own tensors.
             release_gradients(self)
@@ -263,44 +267,44 @@ class PipelineStage(pipelining.PipelineStage):
             # Messages are decoded even if the stage is skipped, to update the references.
             received = self.previous.incoming.receive(fwd_chunk_id, wanted=not is_skipped)
             if not is_skipped:
-                super().set_local_fwd_input(self._on_device(received), fwd_chunk_id)
+                super().set_local_fwd_input(self._to_device(received), fwd_chunk_id)
         if is_skipped:
-            return self._placeholders(fwd_chunk_id)
+            return self._make_dummy_outputs(fwd_chunk_id)
         options = dict(self.options)
-        microbatch = self._plan.microbatches[fwd_chunk_id]
+        microbatch = self.step_plan.microbatches[fwd_chunk_id]
         if microbatch.prefix_rows:
             options["lengths"] = torch.tensor(microbatch.lengths)
             options["_prefix_rows"] = microbatch.prefix_rows
         elif getattr(self.submod, "takes_lengths", False):
-            options["lengths"] = self._lengths(fwd_chunk_id)
+            options["lengths"] = self._get_row_lengths(fwd_chunk_id)
         if options:
             args = (args[0], {**(args[1] or {}), **options}, *args[2:])
-        watch = self.watch if self._plan.train else None
+        watch = self.watch if self.step_plan.train else None
         with self.stopwatch.running(), watch.running() if watch else contextlib.nullcontext():
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
-        self._outputs[fwd_chunk_id] = _tuple(output)
+        self._outputs[fwd_chunk_id] = _to_tuple(output)
         return output
 
-    def _on_device(self, received: Sequence[Tensor | None]) -> tuple[Any, ...]:
+    def _to_device(self, received: Sequence[Tensor | None]) -> tuple[Any, ...]:
         return tuple(None if x is None else devices.upload(x, self.device) for x in received)
 
-    def _lengths(self, chunk: int) -> Tensor | None:
+    def _get_row_lengths(self, chunk: int) -> Tensor | None:
         """Return the valid positions of a micro-batch's rows; None if there is no padding."""
-        microbatch = self._plan.microbatches[chunk]
+        microbatch = self.step_plan.microbatches[chunk]
         lengths, texts = microbatch.lengths, microbatch.texts
-        if (most := max(map(len, texts), default=0)) > 1:
-            return torch.tensor([[*row, *[0] * (most - len(row))] for row in texts])
-        if lengths is None or min(lengths) == self._plan._widths_in(chunk)[0]:
+        if (width := max(map(len, texts), default=0)) > 1:
+            return torch.tensor([[*row, *[0] * (width - len(row))] for row in texts])
+        if lengths is None or min(lengths) == self.step_plan.input_widths(chunk)[0]:
             return None
-        if getattr(self.submod, "_tokens_a_pass", None) is not None:
+        if getattr(self.submod, "tokens_per_pass", None) is not None:
             return torch.tensor(lengths)  # It reads them, for which it would wait for a device.
         return devices.upload(torch.tensor(lengths), self.device)
 
-    def _placeholders(self, chunk: int) -> tuple[Tensor, ...]:
+    def _make_dummy_outputs(self, chunk: int) -> tuple[Tensor, ...]:
         """Return placeholders for the outputs of a micro-batch, which nobody reads."""
         zero = torch.zeros((), device=self.device)
         outputs = tuple(
-            zero.to(boundary.dtype).expand(self._plan._shape_in(boundary, chunk))
+            zero.to(boundary.dtype).expand(self.step_plan.max_shape(boundary, chunk))
             for boundary in self.outputs
         )
         self._outputs[chunk] = outputs
@@ -315,9 +319,9 @@ class PipelineStage(pipelining.PipelineStage):
             return
         outputs = self._outputs.pop(bwd_chunk_id)
         is_skipped = self._is_skipped(bwd_chunk_id)
-        whole = kwargs.get("full_backward", True)
+        is_full = kwargs.get("full_backward", True)
         self._backward_passes += 1
-        if whole and self._backward_passes == len(self._plan.microbatches):
+        if is_full and self._backward_passes == len(self.step_plan.microbatches):
             kwargs["last_backward"] = True  # DDP and FSDP reduce their gradients in this one.
         if self.next is not None:
             received = self.next.incoming.receive(bwd_chunk_id)
@@ -327,26 +331,26 @@ class PipelineStage(pipelining.PipelineStage):
                 for boundary, output, grad in zip(self.outputs, outputs, received, strict=True)
             )
             if not is_skipped:
-                super().set_local_bwd_input(self._on_device(grads), bwd_chunk_id)
-        if not whole and not self._splits(outputs):
+                super().set_local_bwd_input(self._to_device(grads), bwd_chunk_id)
+        if not is_full and not self._can_split_backward(outputs):
             kwargs["full_backward"] = True
-            self._whole.add(bwd_chunk_id)
+            self._weight_grads_done.add(bwd_chunk_id)
         if is_skipped:
             return
         if self.router_loss is not None:
             self.router_loss.before_backward(self.stage_index, bwd_chunk_id, self.device)
         if (loss := kwargs.get("loss")) is not None:
-            weight = self._plan.weight(bwd_chunk_id) if self.mean_loss else 1.0
-            if (factor := weight * (self._plan.loss_scale or 1.0)) != 1.0:
+            weight = self.step_plan.weight(bwd_chunk_id) if self.mean_loss else 1.0
+            if (factor := weight * (self.step_plan.loss_scale or 1.0)) != 1.0:
                 kwargs["loss"] = loss * factor
         with self.stopwatch.running():
             super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
         if self.next is not None:
             release_gradients(self)
-        if whole and loss is not None and base_of(loss) is None:
+        if is_full and loss is not None and base_of(loss) is None:
             loss.detach_()  # The schedule keeps the losses, whose graphs would keep the inputs.
 
-    def _splits(self, outputs: Sequence[Tensor]) -> bool:
+    def _can_split_backward(self, outputs: Sequence[Tensor]) -> bool:
         """Return whether torch can split the backward pass.
 
         It would lose the gradients of all weights if no input has one, and fail on a shared weight,
@@ -356,24 +360,24 @@ class PipelineStage(pipelining.PipelineStage):
             return False
         if self.is_first:  # torch leaves all of it for later
             return True
-        inputs = any(boundary.requires_grad for boundary in self.inputs)
-        return inputs and not _uses_a_parameter_twice(outputs)
+        needs_grad = any(boundary.requires_grad for boundary in self.inputs)
+        return needs_grad and not _has_reused_parameter(outputs)
 
     def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> None:
         if self._is_unused(bwd_chunk_id):
             return
-        if bwd_chunk_id in self._whole:
-            self._whole.remove(bwd_chunk_id)
+        if bwd_chunk_id in self._weight_grads_done:
+            self._weight_grads_done.remove(bwd_chunk_id)
             return
         with self.stopwatch.running():
             super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
 
 
-def _tuple(tensors: Any) -> tuple[Tensor, ...]:
+def _to_tuple(tensors: Any) -> tuple[Tensor, ...]:
     return (tensors,) if isinstance(tensors, Tensor) else tuple(tensors)
 
 
-def _boundaries(tensors: Sequence[Tensor], layouts: Sequence[Layout] | None) -> list[Boundary]:
+def _make_boundaries(tensors: Sequence[Tensor], layouts: Sequence[Layout] | None) -> list[Boundary]:
     per_tensor: Sequence[Layout | None] = layouts or [None] * len(tensors)
     return [
         Boundary(i, tuple(x.shape), x.dtype, x.requires_grad, layout=layout)
@@ -381,7 +385,7 @@ def _boundaries(tensors: Sequence[Tensor], layouts: Sequence[Layout] | None) -> 
     ]
 
 
-def _uses_a_parameter_twice(outputs: Sequence[Tensor]) -> bool:
+def _has_reused_parameter(outputs: Sequence[Tensor]) -> bool:
     """Return whether a leaf of the outputs' autograd graph is reached on more than one edge."""
     stack = [t.grad_fn for t in outputs if t.grad_fn is not None]
     visited: set[Any] = set(stack)

@@ -30,7 +30,7 @@ from thinwire.utils.json_checks import (
     values_of,
     whole,
 )
-from thinwire.utils.spec import _respelled
+from thinwire.utils.spec import respell_spec
 
 _FROZEN_FILE = "frozen.safetensors"
 _TIED_FILE = "tied.safetensors"
@@ -196,7 +196,7 @@ def load_tied(tied: TiedGradients, folder: Path, written: str | None) -> str | N
     if written is None or not tied.state():
         return None
     reason = f"saved for {written}, not {tied.exchange}"
-    if _respelled(written, exchange) == str(tied.exchange):
+    if respell_spec(written, exchange) == str(tied.exchange):
         try:
             tied.load(load_file(folder / _TIED_FILE))
             return None
@@ -227,9 +227,9 @@ def without_references(reasons: Mapping[str, str]) -> list[str]:
 
 def restore_counters(counters: Sequence[LinkCounters], saved: Sequence[Mapping[str, Any]]) -> None:
     """Continue counting from ``saved``; a link with a changed codec starts from zero."""
-    by_link = {(one["edge"], one["direction"], _respelled(one["codec"])): one for one in saved}
+    by_link = {(one["edge"], one["direction"], respell_spec(one["codec"])): one for one in saved}
     for counter in counters:
-        before = by_link.get((counter.edge, counter.direction, _respelled(counter.codec)))
+        before = by_link.get((counter.edge, counter.direction, respell_spec(counter.codec)))
         if before is not None:
             counter.add(before)
 

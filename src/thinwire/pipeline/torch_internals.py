@@ -169,7 +169,7 @@ def loss_of(schedule: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _with_loss(schedule: Any, loss_fn: Any) -> Iterator[None]:
+def replace_loss(schedule: Any, loss_fn: Any) -> Iterator[None]:
     """Replace the loss function of a schedule object inside the block."""
     before = schedule._loss_fn
     schedule._loss_fn = loss_fn

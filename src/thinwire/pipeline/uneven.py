@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.pipeline.agreement import _narrowed
+from thinwire.pipeline.agreement import narrow_like_input
 from thinwire.pipeline.link.boundary import StepPlan
 from thinwire.pipeline.stage import PipelineStage
-from thinwire.pipeline.torch_internals import _with_loss, loss_of, microbatches_of
+from thinwire.pipeline.torch_internals import loss_of, microbatches_of, replace_loss
 from thinwire.utils import devices
 
 
@@ -26,14 +26,14 @@ def inputs_given(stage: PipelineStage, plan: StepPlan, inputs: Sequence[Tensor])
     """Let the first stage take its micro-batches from ``inputs`` inside the block."""
     rows = [microbatch.rows for microbatch in plan.microbatches]
     parts = zip(*(devices.upload(x, stage.device).split(rows) for x in inputs), strict=True)
-    stage._given = [
+    stage.presplit_inputs = [
         tuple(x[:, :width].contiguous() for x, width in zip(part, microbatch.widths, strict=True))
         for part, microbatch in zip(parts, plan.microbatches, strict=True)
     ]
     try:
         yield
     finally:
-        stage._given = ()
+        stage.presplit_inputs = ()
 
 
 @contextlib.contextmanager
@@ -48,7 +48,7 @@ def target_given(schedule: Any, plan: StepPlan, target: Tensor) -> Iterator[Tens
         if number >= len(targets):
             return torch.zeros(())
         widths = plan.microbatches[number].widths
-        return loss_fn(output, _narrowed(targets[number], batch_widths, widths))
+        return loss_fn(output, narrow_like_input(targets[number], batch_widths, widths))
 
-    with _with_loss(schedule, loss_by_number):
+    with replace_loss(schedule, loss_by_number):
         yield torch.arange(microbatches_of(schedule))

@@ -18,11 +18,11 @@ from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.utils.cgroups import cpu_quotas
 
-_WATCHED_S = 0.15
-_IDLE = 0.5  # of that time, for a core to count
+_SAMPLE_S = 0.15
+_IDLE_SHARE = 0.5  # of that time, for a core to count
 
 
-def requested(config: Config, local_world_size: int) -> int | None:
+def requested_threads(config: Config, local_world_size: int) -> int | None:
     """Return the setting, else OMP_NUM_THREADS, unless that is the 1 which torchrun sets."""
     text = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     by_torchrun = text == "1" and "TORCHELASTIC_RUN_ID" in os.environ and local_world_size > 1
@@ -35,59 +35,65 @@ def requested(config: Config, local_world_size: int) -> int | None:
 
 def default_threads(config: Config, local_world_size: int) -> int:
     """Return what was requested, else an equal share of the cores."""
-    return requested(config, local_world_size) or _share(
-        len(_cores()), local_world_size * _stages(config)
+    return requested_threads(config, local_world_size) or _threads_per_process(
+        len(_allowed_cores()), local_world_size * _stages_in_process(config)
     )
 
 
-def beside_other_work(config: Config, local_world_size: int) -> int:
+def share_idle_cores(config: Config, local_world_size: int) -> int:
     """Like ``default_threads``, but of idle cores, among all ranks that use them: containers and
     namespaces of one host may look like machines of their own (collective)."""
-    cores = _cores()
-    kernel = socket.gethostname()
+    cores = _allowed_cores()
+    host_id = socket.gethostname()
     # The containers of a host have their own host names, but the same boot ID.
     with contextlib.suppress(OSError):
-        kernel = Path("/proc/sys/kernel/random/boot_id").read_text()
-    everyone = ranks.gather_json([kernel, sorted(cores)])
-    sharing = sum(other == kernel and not cores.isdisjoint(theirs) for other, theirs in everyone)
-    sharing *= _stages(config)
-    if _share(len(cores), sharing) == 1:
-        return requested(config, local_world_size) or 1
-    return requested(config, local_world_size) or _share(_idle_cores(cores), sharing)
+        host_id = Path("/proc/sys/kernel/random/boot_id").read_text()
+    gathered = ranks.gather_json([host_id, sorted(cores)])
+    sharing = sum(
+        other == host_id and not cores.isdisjoint(peer_cores) for other, peer_cores in gathered
+    )
+    sharing *= _stages_in_process(config)
+    if _threads_per_process(len(cores), sharing) == 1:
+        return requested_threads(config, local_world_size) or 1
+    return requested_threads(config, local_world_size) or _threads_per_process(
+        _count_idle_cores(cores), sharing
+    )
 
 
-def idle_threads(config: Config) -> int:
+def count_idle_threads(config: Config) -> int:
     """Return the threads of a process that has the idle cores to itself."""
-    return requested(config, 1) or _share(_idle_cores(_cores()), 1)
+    return requested_threads(config, 1) or _threads_per_process(
+        _count_idle_cores(_allowed_cores()), 1
+    )
 
 
-def _stages(config: Config) -> int:
+def _stages_in_process(config: Config) -> int:
     """Stages that share a process get the threads that one of them would have alone."""
     return config.num_stages if config.link.transport == "memory" else 1
 
 
-def _share(cores: int, processes: int) -> int:
+def _threads_per_process(cores: int, processes: int) -> int:
     return max(1, int(min([cores, *cpu_quotas()])) // processes)
 
 
-def _cores() -> set[int]:
+def _allowed_cores() -> set[int]:
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)
     return set(range(os.cpu_count() or 1))
 
 
-def _idle_cores(cores: set[int]) -> int:
+def _count_idle_cores(cores: set[int]) -> int:
     """Return how many of ``cores`` are idle; all where the system doesn't tell."""
     try:
-        before = _ticks(cores)
-        time.sleep(_WATCHED_S)
-        busy, total = (now - then for now, then in zip(_ticks(cores), before, strict=True))
+        before = _read_cpu_times(cores)
+        time.sleep(_SAMPLE_S)
+        busy, total = (now - then for now, then in zip(_read_cpu_times(cores), before, strict=True))
     except (OSError, ValueError):
         return len(cores)
-    return int(len(cores) * (1 - busy / (total or 1)) + _IDLE)
+    return int(len(cores) * (1 - busy / (total or 1)) + _IDLE_SHARE)
 
 
-def _ticks(cores: set[int]) -> tuple[float, float]:
+def _read_cpu_times(cores: set[int]) -> tuple[float, float]:
     """Return the seconds for which these cores have been busy, and all."""
     times = [spent for core, spent in enumerate(psutil.cpu_times(percpu=True)) if core in cores]
     busy = sum(spent.user + getattr(spent, "nice", 0) + spent.system for spent in times)

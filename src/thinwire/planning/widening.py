@@ -21,7 +21,7 @@ from thinwire.utils._torch_internals import (
 )
 
 _ATEN = torch.ops.aten
-_PRODUCTS = {
+_MATMUL_OPS = {
     _ATEN.mm.default,
     _ATEN.addmm.default,
     _ATEN.bmm.default,
@@ -31,28 +31,30 @@ _PRODUCTS = {
     CPU_ATTENTION,
     CPU_ATTENTION_BACKWARD,
 }
-_HALVES = (torch.bfloat16, torch.float16)
+_HALF_DTYPES = (torch.bfloat16, torch.float16)
 
 
-def widening(config: Config) -> contextlib.AbstractContextManager[Any]:
+def upcast_if_slow(config: Config) -> contextlib.AbstractContextManager[Any]:
     """Return the context in which a run computes; ``torch.compile`` chooses its own kernels."""
     precision = config.train.precision
     has_bf16 = precision == "bf16" or config.model.dtype == "bfloat16"
     if not config.is_on_cpu or config.train.compile or not (has_bf16 or precision == "fp16"):
         return contextlib.nullcontext()
     is_fast = has_fast_cpu_products(torch.bfloat16 if has_bf16 else torch.float16)
-    return contextlib.nullcontext() if is_fast else Widened()  # type: ignore[no-untyped-call]
+    return contextlib.nullcontext() if is_fast else UpcastMode()  # type: ignore[no-untyped-call]
 
 
-class Widened(TorchDispatchMode):
+class UpcastMode(TorchDispatchMode):
     """Computes products in float32, those of the backward pass too, and rounds their results."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func not in _PRODUCTS or args[0].dtype not in _HALVES:
+        if func not in _MATMUL_OPS or args[0].dtype not in _HALF_DTYPES:
             return func(*args, **kwargs)
         dtype = args[0].dtype
-        result = func(*map(_wide, args), **{name: _wide(x) for name, x in kwargs.items()})
+        result = func(
+            *map(_upcast_half, args), **{name: _upcast_half(x) for name, x in kwargs.items()}
+        )
         if isinstance(result, Tensor):
             return result.to(dtype)
         if func is CPU_ATTENTION:  # its second result is always in float32
@@ -60,5 +62,5 @@ class Widened(TorchDispatchMode):
         return tuple(None if x is None else x.to(dtype) for x in result)
 
 
-def _wide(x: Any) -> Any:
-    return x.float() if isinstance(x, Tensor) and x.dtype in _HALVES else x
+def _upcast_half(x: Any) -> Any:
+    return x.float() if isinstance(x, Tensor) and x.dtype in _HALF_DTYPES else x

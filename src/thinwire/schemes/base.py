@@ -85,7 +85,7 @@ def check_finite(x: Tensor, coder: object, lengths: Sequence[int] | None) -> Non
         raise unfit_value(x, coder, lengths, len(rows))
 
 
-def _limit(cache: dict[Any, Any]) -> None:
+def limit_cache(cache: dict[Any, Any]) -> None:
     """Empty a cache by shape once it is large; texts of uneven lengths keep bringing new shapes."""
     if len(cache) > _CACHED_SHAPES:
         cache.clear()
@@ -245,7 +245,7 @@ class End(ABC):  # noqa: B024  its two roles are abstract
             return None
         return values.contiguous().unbind(), torch.float32
 
-    def _note_gradient(self, microbatch: int, gradient: Tensor) -> None:  # noqa: B027  as above
+    def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:  # noqa: B027  as above
         """Learn from the gradient that has come back for a tensor that this end has sent."""
 
     def remembers(self, microbatch: int) -> bool:

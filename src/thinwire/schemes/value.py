@@ -25,8 +25,8 @@ from thinwire.schemes.base import (
     Scheme,
     Sender,
     Visit,
-    _limit,
     expect_sections,
+    limit_cache,
 )
 from thinwire.schemes.rows import as_rows
 from thinwire.utils.errors import FrameError
@@ -103,7 +103,7 @@ class _ValueEnd(End):
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         self.dense = dense
         self._transmitted.clear()
-        _limit(self._fast_messages)
+        limit_cache(self._fast_messages)
 
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
         return self._transmitted.get(microbatch)

@@ -16,7 +16,7 @@ from thinwire.config.config import BY_REPLICAS, ConfigError
 from thinwire.tasks import cuts
 from thinwire.utils.console.words import printable
 
-_QUICK = 256, 64  # samples to train, and to validate and test on, with --quick
+_QUICK_LIMITS = 256, 64  # samples to train, and to validate and test on, with --quick
 
 if TYPE_CHECKING:
     import torch
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     import thinwire as tw
     from thinwire.config.config import Config
     from thinwire.data.table import LeftOut
-    from thinwire.tasks.batches import Split
+    from thinwire.tasks.batches import Splits
     from thinwire.tasks.stage import BuiltInStage
 
 
-def limits(config: Config) -> tuple[int | None, int | None]:
+def sample_limits(config: Config) -> tuple[int | None, int | None]:
     """Return the maximum numbers of training samples and of validation or test samples."""
-    trained, held = _QUICK if config.train.quick else (None, None)
-    return config.train.samples or trained, held
+    max_train, max_eval = _QUICK_LIMITS if config.train.quick else (None, None)
+    return config.train.samples or max_train, max_eval
 
 
 class Undivided(ConfigError):
@@ -65,16 +65,16 @@ class Data(ABC):
     #: The date that a chat template has written into the samples, if it writes one.
     date: str | None = None
     #: The names of the classes, in the order of the model's outputs.
-    names: Sequence[str] = ()
+    class_names: Sequence[str] = ()
 
     @property
-    def described(self) -> str:
+    def description(self) -> str:
         """The description of the data in the first lines of a run."""
         return self.source
 
     @property
     @abstractmethod
-    def facts(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, Any]:
         """The JSON values that a summary lists beside the source and the digest."""
 
 
@@ -91,12 +91,12 @@ class Activations(NamedTuple):
     Attributes:
         held: The memory that the blocks keep from the forward to the backward pass.
         boundary: The memory that is kept at the stage's boundary for the same time.
-        passing: The memory that is needed only during a pass.
+        transient: The memory that is needed only during a pass.
     """
 
     held: float = 0
     boundary: float = 0
-    passing: float = 0
+    transient: float = 0
 
 
 class Load(NamedTuple):
@@ -119,7 +119,7 @@ class Load(NamedTuple):
     math_attention: tuple[str, ...] = ()
 
 
-class SlicedLayer(NamedTuple):
+class ShardedLayer(NamedTuple):
     """A linear layer that tensor parallelism shards by its outputs (``dim`` 0) or inputs (1).
 
     Each of its ``fused`` matrices, such as queries, keys and values, is sharded separately.
@@ -143,7 +143,7 @@ def ties_across_ranks(config: Config, ties: Sequence[Tie]) -> list[Tie]:
     return [tie for tie in ties if len({owner[stage] for stage in tie.stages}) > 1]
 
 
-def averages_parameters(config: Config) -> bool:
+def is_averaging_weights(config: Config) -> bool:
     """Return whether replicas average their parameters instead of the gradients of each step.
 
     Copies of a tied matrix on two ranks of a pipeline would then diverge.
@@ -163,29 +163,29 @@ class Model(ABC):
     """
 
     #: Whether the forward pass draws random numbers in training.
-    draws: bool
+    is_stochastic: bool
     #: Whether texts can share a row of a forward pass without seeing each other.
-    _packs = False
+    can_pack = False
     #: Whether the texts of a micro-batch can attend to one copy of their prefix.
-    _shares_prefixes = False
+    shares_prefixes = False
 
     @property
     @abstractmethod
-    def parameters(self) -> int:
+    def num_parameters(self) -> int:
         """The number of parameters of the whole model; tied ones count once."""
 
     @property
     @abstractmethod
-    def frozen(self) -> str:
+    def frozen_summary(self) -> str:
         """A description of the frozen layers."""
 
     @property
-    def trained(self) -> int:
+    def num_trainable(self) -> int:
         """An upper bound on the number of trainable parameters."""
-        return self.parameters
+        return self.num_parameters
 
     @property
-    def learning(self) -> str:
+    def adapter_summary(self) -> str:
         """A phrase about the trainable parameters if only adapters are trained."""
         return ""
 
@@ -195,57 +195,57 @@ class Model(ABC):
         return ()
 
     @abstractmethod
-    def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
+    def build_stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
         """Return some stages on the CPU. Their initial weights do not depend on the cuts."""
 
-    def stages_on(self, indices: Sequence[int], device: torch.device) -> list[BuiltInStage]:
-        """Return the same as ``stages``, on ``device``."""
-        return [stage.to(device) for stage in self.stages(indices)]
+    def build_stages_on(self, indices: Sequence[int], device: torch.device) -> list[BuiltInStage]:
+        """Return the same as ``build_stages``, on ``device``."""
+        return [stage.to(device) for stage in self.build_stages(indices)]
 
-    def weight_bytes(self, indices: Sequence[int]) -> tuple[int, int] | None:
+    def estimate_weights(self, indices: Sequence[int]) -> tuple[int, int] | None:
         """Return the bytes of the weights of some stages, and how many of their parameters learn;
         None if this kind of model has no estimate."""
         return None
 
-    def activations(self, index: int, load: Load) -> Activations:
+    def estimate_activations(self, index: int, load: Load) -> Activations:
         """Estimate the memory of a micro-batch of texts in a stage."""
         return Activations()
 
-    def _layers(self, stage_index: int) -> range:
+    def block_range(self, stage_index: int) -> range:
         """Return the numbers of a stage's blocks, or none if they have no numbers."""
         return range(0)
 
-    def math_attention(self, device: torch.device) -> tuple[str, ...]:
+    def math_attention_dtypes(self, device: torch.device) -> tuple[str, ...]:
         """Return the value of ``Load.math_attention``, for which this computes on ``device``."""
         return ()
 
-    def shortened(self, positions: int) -> Model:
+    def copy_for_length(self, positions: int) -> Model:
         """Return the same model for samples of so many tokens, if their length may vary."""
         return self
 
-    def stand_in(self, index: int, device: torch.device) -> BuiltInStage:
+    def build_dummy_stage(self, index: int, device: torch.device) -> BuiltInStage:
         """Return a stage that computes as fast as the real one, without reading its weights."""
-        return self.stages_on([index], device)[0]
+        return self.build_stages_on([index], device)[0]
 
-    def economize(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
+    def reduce_memory(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
         """Prepare stages with weights to need less memory in a pipeline."""
 
     @property
-    def vocabulary(self) -> int:
+    def vocab_size(self) -> int:
         """The number of different tokens in its inputs; the built-in GPT reads bytes."""
         return 256
 
     @abstractmethod
-    def inputs(self, rows: int) -> Tensor:
+    def meta_input(self, rows: int) -> Tensor:
         """Return the input of the first stage for ``rows`` samples, on the meta device."""
 
     @abstractmethod
-    def boundary(self, edge: int, rows: int) -> Tensor:
+    def meta_boundary(self, edge: int, rows: int) -> Tensor:
         """Return the tensor that crosses an edge; it requires a gradient unless all earlier layers
         are frozen."""
 
     @abstractmethod
-    def outputs(self, rows: int) -> Tensor:
+    def meta_output(self, rows: int) -> Tensor:
         """Return the output of the last stage, which the loss receives."""
 
     @abstractmethod
@@ -257,36 +257,40 @@ class Model(ABC):
         """The trainable parameters that several stages share."""
         return ()
 
-    def tied(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
+    def tied_parameters(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
         """Return the parameters that this process shares with other processes, by name."""
         return {}
 
-    def sliced(self, stages: Sequence[BuiltInStage]) -> list[SlicedLayer]:
+    def sharded_layers(self, stages: Sequence[BuiltInStage]) -> list[ShardedLayer]:
         """Return the layers of some stages that tensor parallelism shards."""
         return []
 
-    def arguments(self, stage_index: int, num_stages: int, rows: int) -> tuple[Tensor, Tensor]:
+    def main_stage_io(self, stage_index: int, num_stages: int, rows: int) -> tuple[Tensor, Tensor]:
         """Return the input and the output of a stage for a micro-batch of ``rows`` samples."""
         last = num_stages - 1
         return (
-            self.inputs(rows) if stage_index == 0 else self.boundary(stage_index - 1, rows),
-            self.outputs(rows) if stage_index == last else self.boundary(stage_index, rows),
+            self.meta_input(rows)
+            if stage_index == 0
+            else self.meta_boundary(stage_index - 1, rows),
+            self.meta_output(rows)
+            if stage_index == last
+            else self.meta_boundary(stage_index, rows),
         )
 
-    def tensors(
+    def meta_stage_io(
         self, stage_index: int, num_stages: int, rows: int
     ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
         """Return all inputs and all outputs of a stage, which may have several of each."""
-        entering, leaving = self.arguments(stage_index, num_stages, rows)
-        return (entering,), (leaving,)
+        x, y = self.main_stage_io(stage_index, num_stages, rows)
+        return (x,), (y,)
 
-    def values(self, edge: int) -> int:
+    def boundary_numel(self, edge: int) -> int:
         """Return the number of values of one sample that cross an edge."""
-        return self.boundary(edge, 1).numel()
+        return self.meta_boundary(edge, 1).numel()
 
     def has_gradients(self, edge: int) -> bool:
         """Return whether gradients cross an edge; they do not if all earlier layers are frozen."""
-        return self.boundary(edge, 1).requires_grad
+        return self.meta_boundary(edge, 1).requires_grad
 
 
 class Generation(ABC):
@@ -294,9 +298,9 @@ class Generation(ABC):
 
     model: Model
     #: The token that ends a text, or None if there is none.
-    end: int | None
+    eos_token: int | None
     #: The maximum number of tokens of the prompt and the answer together.
-    limit: int
+    max_length: int
     #: Whether the output continues the prompt instead of answering it.
     continues: bool = True
     #: The argument of ``TextGenerator``; None leaves the logits unchanged.
@@ -304,11 +308,11 @@ class Generation(ABC):
     #: The notes that are printed before the text is generated.
     notes: Sequence[str] = ()
 
-    def ends(self, as_message: bool) -> Collection[int]:
+    def stop_tokens(self, as_message: bool) -> Collection[int]:
         """Return the tokens that end the answer to a prompt; ``as_message`` as in ``encode``."""
-        return () if self.end is None else (self.end,)
+        return () if self.eos_token is None else (self.eos_token,)
 
-    def generator(self, temperature: float, top_p: float, seed: int) -> Any:
+    def make_local_generator(self, temperature: float, top_p: float, seed: int) -> Any:
         """Return a replacement for ``TextGenerator``, or None if the stages generate together."""
         return None
 
@@ -319,7 +323,7 @@ class Generation(ABC):
         With ``as_message``, the text is a user's message to an assistant.
         """
 
-    def _encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
+    def encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
         """Return the tokens after which the assistant answers ``messages``. Raises ConfigError."""
         raise ConfigError("this model has no chat template; try it with thinwire generate")
 
@@ -335,50 +339,50 @@ class Task(ABC):
     unit: ClassVar[str]
     noun: ClassVar[str]
     #: The message for a run that finds other data than it was trained on.
-    other_data: ClassVar[str]
+    mismatch_message: ClassVar[str]
     #: A description of the files that ``data.path`` names.
-    path: ClassVar[str]
+    path_help: ClassVar[str]
     #: The minimum number of samples in a micro-batch.
-    least_rows: ClassVar[int] = 1
+    min_rows: ClassVar[int] = 1
     #: The tensors of a batch that both ends of a link have, and may use for prediction.
     context: ClassVar[frozenset[str]]
     #: Whether links predict by default. They do not if the per-token tables would be huge.
     predicts: ClassVar[bool] = True
     #: Whether the loss is over meaningful tokens, so that a perplexity is reported.
-    perplexity: ClassVar[bool] = False
+    has_perplexity: ClassVar[bool] = False
     #: Whether the ranks between the first and the last stage run without the data.
-    outlines: ClassVar[bool] = False
+    uses_outline: ClassVar[bool] = False
     #: The settings to lower if memory is short.
-    to_lower: ClassVar[str]
+    memory_options: ClassVar[str]
 
     # These methods need only the settings.
 
     @abstractmethod
-    def check(self, config: Config) -> None:
+    def check_config(self, config: Config) -> None:
         """Refuse settings of model and data that do not fit each other."""
 
-    def _check_weights(self, config: Config) -> None:  # noqa: B027  Most tasks have none to read.
+    def check_weights(self, config: Config) -> None:  # noqa: B027  Most tasks have none to read.
         """Refuse a model whose weights are missing, or can't be fetched."""
 
     @abstractmethod
-    def blocks(self, config: Config) -> int:
+    def count_blocks(self, config: Config) -> int:
         """Return the number of blocks between which the model can be cut."""
 
     @abstractmethod
     def check_stages(self, config: Config) -> None:
         """Refuse a number of stages that the model cannot be split into, once it is known."""
 
-    def cuts(self, config: Config) -> tuple[int, ...]:
+    def parse_cuts(self, config: Config) -> tuple[int, ...]:
         """Return the number of blocks before each cut that the settings name. Raises
         ConfigError."""
-        named = config.pipeline.cuts
-        return () if named is None else cuts.read(named)
+        text = config.pipeline.cuts
+        return () if text is None else cuts.parse_cuts(text)
 
-    def cut_at(self, config: Config) -> tuple[int, ...]:
+    def partition_key(self, config: Config) -> tuple[int, ...]:
         """Return a value that distinguishes two partitions with the same number of stages."""
-        return self.cuts(config)
+        return self.parse_cuts(config)
 
-    def early_model(self, config: Config) -> Model | None:
+    def build_early_model(self, config: Config) -> Model | None:
         """Return the run's model if its weights are known without the data."""
         return None
 
@@ -386,25 +390,25 @@ class Task(ABC):
         """Refuse a model that cannot fit into this machine's memory with ``local_processes``."""
 
     @abstractmethod
-    def more_compute(self, config: Config) -> str:
+    def suggest_more_compute(self, config: Config) -> str:
         """Return the option that gives more compute for the same link traffic."""
 
     # These methods need torch.
 
     @abstractmethod
-    def load(self, config: Config, shared: Path | None = None) -> Data:
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         """Read and check the data.
 
-        ``shared`` is a folder that all processes of this machine share while they run. A process
+        ``cache_dir`` is a folder that all processes of this machine share while they run. A process
         finds the data there that another one has read.
         """
 
-    def outline(self, data: Data) -> bytes:
+    def encode_outline(self, data: Data) -> bytes:
         """Return the description of the data that is sent to ranks that do not read them."""
         raise NotImplementedError
 
-    def outlined(self, message: bytes) -> Data:
-        """Return the data of such a rank from the result of ``outline``."""
+    def decode_outline(self, message: bytes) -> Data:
+        """Return the data of such a rank from the result of ``encode_outline``."""
         raise NotImplementedError
 
     @abstractmethod
@@ -412,14 +416,14 @@ class Task(ABC):
         """Refuse a run whose ``count`` training samples are too few."""
 
     @abstractmethod
-    def split(self, config: Config, data: Data) -> Split:
+    def build_splits(self, config: Config, data: Data) -> Splits:
         """Return the training, validation and test samples of a run."""
 
     @abstractmethod
-    def model(self, config: Config, data: Data) -> Model:
+    def build_model(self, config: Config, data: Data) -> Model:
         """Return the model of a resolved configuration."""
 
-    def generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> Generation:
         """Return the text generation of the run in ``folder``.
 
         The stages of its model are allocated, but the caller has to load the run's weights.
@@ -428,7 +432,7 @@ class Task(ABC):
             f"{folder} has trained a {config.model.kind}, which can't continue a text"
         )
 
-    def keep(self, config: Config, data: Data, folder: Path) -> None:  # noqa: B027  optional
+    def save_base_files(self, config: Config, data: Data, folder: Path) -> None:  # noqa: B027  optional
         """Save the files that the model needs beside its weights into the folder of a new run."""
 
     def export(
@@ -449,7 +453,7 @@ class Task(ABC):
             "--to safetensors"
         )
 
-    def loss(self, model: Model) -> tw.TokenLoss:
+    def build_loss(self, model: Model) -> tw.TokenLoss:
         """Return the loss, which is the mean over the valid targets of a batch."""
         import thinwire as tw
         from thinwire.tasks.batches import IGNORED

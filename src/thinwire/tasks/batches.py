@@ -18,7 +18,7 @@ from torch import Tensor
 from thinwire.models.initial_weights import seeded_generator
 
 IGNORED = -100  # the target of positions that the loss ignores
-_LOOKED_AT = 32  # samples at a time, to find their size
+_PROBE_ROWS = 32  # samples at a time, to find their size
 
 
 @dataclass(frozen=True)
@@ -41,10 +41,10 @@ class Batch:
     decoder_inputs: Tensor | None = None
     decoder_lengths: Tensor | None = None
 
-    def entering(self, device: torch.device | None = None) -> tuple[Tensor, ...]:
+    def model_inputs(self, device: torch.device | None = None) -> tuple[Tensor, ...]:
         """Return the inputs of the first stage."""
-        given = (self.inputs, self.decoder_inputs)
-        return tuple(x.to(device) for x in given if x is not None)
+        tensors = (self.inputs, self.decoder_inputs)
+        return tuple(x.to(device) for x in tensors if x is not None)
 
     @property
     def context(self) -> dict[str, Tensor]:
@@ -78,7 +78,7 @@ class Extent(NamedTuple):
     prefixes: tuple[tuple[int, ...], ...] = ()
 
     @property
-    def _longest_prefix(self) -> int:
+    def longest_prefix(self) -> int:
         return max(map(len, self.prefixes), default=0)
 
 
@@ -92,53 +92,55 @@ class Samples(ABC):
     def __len__(self) -> int: ...
 
     @abstractmethod
-    def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
+    def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
         """Return the samples with these numbers (1-D int64), as they are in ``epoch``."""
 
     @abstractmethod
-    def filled(self, batch: Batch, rows: int) -> Batch:
+    def pad_batch(self, batch: Batch, rows: int) -> Batch:
         """Pad ``batch`` to ``rows`` rows of one shape; the added rows have no valid target."""
 
-    def longest(self) -> int:
+    def max_width(self) -> int:
         """Return the width of the widest batch of texts, or 0 for other samples."""
-        inputs = self.batch(evenly_spread(len(self), _LOOKED_AT)).inputs
+        inputs = self.get_batch(spaced_indices(len(self), _PROBE_ROWS)).inputs
         return 0 if inputs.is_floating_point() else inputs.shape[1]
 
-    def _largest(self, count: int) -> tuple[int, ...]:
+    def longest_lengths(self, count: int) -> tuple[int, ...]:
         """Return the tokens of the ``count`` longest samples, or nothing if they are not known."""
         return ()
 
-    def extent(self, batch: int) -> Extent:
-        """Return the size of the samples, from a few batches of ``batch`` of them."""
-        if not len(self) or not (longest := self.longest()):
+    def measure_extent(self, batch_size: int) -> Extent:
+        """Return the size of the samples, from a few batches of ``batch_size`` of them."""
+        if not len(self) or not (longest := self.max_width()):
             return Extent()
-        rows = min(batch, _LOOKED_AT)
-        some = [*map(self.batch, evenly_spread(len(self), 8 * rows).split(rows))]
-        positions = sum(one.inputs.numel() for one in some)
-        valid = sum(x.inputs.numel() if x.lengths is None else int(x.lengths.sum()) for x in some)
-        counts = [(one.target != IGNORED).reshape(len(one.target), -1).sum(1) for one in some]
+        rows = min(batch_size, _PROBE_ROWS)
+        probes = [*map(self.get_batch, spaced_indices(len(self), 8 * rows).split(rows))]
+        positions = sum(probe.inputs.numel() for probe in probes)
+        valid = sum(x.inputs.numel() if x.lengths is None else int(x.lengths.sum()) for x in probes)
+        counts = [
+            (probe.target != IGNORED).reshape(len(probe.target), -1).sum(1) for probe in probes
+        ]
         targets, width = torch.cat(counts), positions / sum(map(len, counts))
-        most = int(targets.max()) / max(one.inputs.shape[1] for one in some)
+        peak = int(targets.max()) / max(probe.inputs.shape[1] for probe in probes)
         return Extent(
-            longest, round(width), valid / positions, int(targets.sum()) / positions, most
+            longest, round(width), valid / positions, int(targets.sum()) / positions, peak
         )
 
-    def ids(self, numbers: Tensor, epoch: int) -> Tensor:
+    def sample_ids(self, indices: Tensor, epoch: int) -> Tensor:
         """The ``sample_ids`` of a batch of these numbers in ``epoch``."""
-        return numbers
+        return indices
 
-    def targets(self, numbers: Tensor) -> int:
+    def count_targets(self, indices: Tensor) -> int:
         """How many valid targets the samples of these numbers have."""
-        return len(numbers)
+        return len(indices)
 
-    def input_tokens(self, numbers: Tensor) -> int:
+    def count_tokens(self, indices: Tensor) -> int:
         """Return the number of tokens in these samples of text, without padding."""
-        batch = self.batch(numbers)
+        batch = self.get_batch(indices)
         return batch.inputs.numel() if batch.lengths is None else int(batch.lengths.sum())
 
 
 @dataclass(frozen=True)
-class Split:
+class Splits:
     """The splits of a run. The test split is used only for the final metrics."""
 
     training: Samples
@@ -146,12 +148,12 @@ class Split:
     test: Samples | None = None
 
     @property
-    def parts(self) -> dict[str, Samples]:
+    def eval_splits(self) -> dict[str, Samples]:
         """The evaluation splits, by the names that their losses have in a summary."""
         return {"val": self.validation} | ({} if self.test is None else {"test": self.test})
 
 
-def evenly_spread(count: int, limit: int | None) -> Tensor:
+def spaced_indices(count: int, limit: int | None) -> Tensor:
     """Return at most ``limit`` evenly spaced indices below ``count``; None returns all of them."""
     if limit is None or limit >= count:
         return torch.arange(count)
@@ -167,24 +169,24 @@ def epoch_order(count: int, seed: int, epoch: int) -> Tensor:
 class BatchSampler:
     """The batches of a run with ``count`` samples; ``replicas`` share the ``batch`` of each step.
 
-    A short last batch is kept, unless a replica would get fewer than ``least`` samples of it, which
+    A short last batch is kept, unless a replica would get fewer than ``min_last_batch`` samples of it, which
     may be a number for each. With 0 it is always kept, even if a replica gets none of it. With
     ``fixed``, every epoch has the batches of the first epoch in a new order. With ``shards``, each
     replica has the same samples in all epochs. ``shares`` are the samples of a step in each
     replica, if they are not equal. If the replicas have separate data,
-    ``own`` has their numbers of samples. An epoch then lasts until all have seen theirs, and a
+    ``local_counts`` has their numbers of samples. An epoch then lasts until all have seen theirs, and a
     replica that is done earlier begins again.
     """
 
     count: int
     batch: int
-    least: int | Sequence[int]
+    min_last_batch: int | Sequence[int]
     seed: int = 0
     fixed: bool = False
     replicas: int = 1
     shards: bool = True
     shares: Sequence[int] = ()
-    own: Sequence[int] = ()
+    local_counts: Sequence[int] = ()
 
     @functools.cached_property
     def _shares(self) -> Tensor:
@@ -203,60 +205,62 @@ class BatchSampler:
     @functools.cached_property
     def counts(self) -> Tensor:
         """The number of samples that each replica has."""
-        if self.own:
-            return torch.tensor(self.own)
+        if self.local_counts:
+            return torch.tensor(self.local_counts)
         return self._owners.bincount(minlength=self.replicas)
 
     @functools.cached_property
     def steps_per_epoch(self) -> int:
         """The number of steps of the replica that has the fewest, unless all samples are kept."""
         counts, shares = self.counts, self._shares
-        if self.own or self.least == 0:
+        if self.local_counts or self.min_last_batch == 0:
             return int((-(-counts // shares)).max())
-        return int((counts // shares + (counts % shares >= torch.tensor(self.least))).min())
+        return int(
+            (counts // shares + (counts % shares >= torch.tensor(self.min_last_batch))).min()
+        )
 
     @property
-    def left_out(self) -> int:
+    def num_dropped(self) -> int:
         """The samples of an epoch that are not trained on."""
         return int((self.counts - self.steps_per_epoch * self._shares).clamp(min=0).sum())
 
-    def steps(self, done: int = 0) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
+    def iter_steps(self, done: int = 0) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
         """Yield ``(epoch, sample numbers of each replica)`` for every step after the first
         ``done``, without end."""
         steps, sizes = self.steps_per_epoch, self._shares.tolist()
         epoch, skipped = divmod(done, steps)
         while True:
-            orders = [*zip(self._orders(0 if self.fixed else epoch), sizes, strict=True)]
-            places: Sequence[int] = range(steps)
+            orders = [*zip(self._replica_orders(0 if self.fixed else epoch), sizes, strict=True)]
+            slots: Sequence[int] = range(steps)
             if self.fixed and epoch:
-                places = epoch_order(steps, self.seed, epoch).tolist()
-            for place in places[skipped:]:
-                yield epoch, tuple(own[place * size : (place + 1) * size] for own, size in orders)
+                slots = epoch_order(steps, self.seed, epoch).tolist()
+            for slot in slots[skipped:]:
+                yield epoch, tuple(order[slot * size : (slot + 1) * size] for order, size in orders)
             epoch, skipped = epoch + 1, 0
 
-    def _orders(self, epoch: int) -> list[Tensor]:
+    def _replica_orders(self, epoch: int) -> list[Tensor]:
         """Return each replica's samples in the order of an epoch."""
-        if self.own:
-            places = (torch.arange(self.steps_per_epoch * n) for n in self._shares.tolist())
-            pairs = zip(self.own, places, strict=True)
+        if self.local_counts:
+            offsets = (torch.arange(self.steps_per_epoch * n) for n in self._shares.tolist())
+            pairs = zip(self.local_counts, offsets, strict=True)
             return [epoch_order(count, self.seed, epoch)[x % count] for count, x in pairs]
-        stays = self.replicas > 1 and self.shards
-        dealt = epoch_order(self.count, self.seed, -1 if stays else epoch)
-        shards = [dealt[self._owners == replica] for replica in range(self.replicas)]
-        return [x[epoch_order(len(x), self.seed, epoch)] for x in shards] if stays else shards
+        is_sharded = self.replicas > 1 and self.shards
+        order = epoch_order(self.count, self.seed, -1 if is_sharded else epoch)
+        shards = [order[self._owners == replica] for replica in range(self.replicas)]
+        return [x[epoch_order(len(x), self.seed, epoch)] for x in shards] if is_sharded else shards
 
 
-def evaluation_batches(
-    samples: Samples, batch: int, microbatches: int, before: int = 0, after: int = 0
+def iter_eval_batches(
+    samples: Samples, batch_size: int, microbatches: int, before: int = 0, after: int = 0
 ) -> Iterator[Batch]:
     """Yield the samples in order, except those that other replicas take ``before`` and ``after``
     each batch.
 
     A last batch too small for the micro-batches is filled with copies that have no valid target.
     """
-    for first in range(before, len(samples), before + batch + after):
-        numbers = torch.arange(first, min(first + batch, len(samples)))
-        filled = torch.cat([numbers, numbers[-1:].expand(max(0, microbatches - len(numbers)))])
-        part = samples.batch(filled)
-        part.target[len(numbers) :] = IGNORED
-        yield part
+    for first in range(before, len(samples), before + batch_size + after):
+        indices = torch.arange(first, min(first + batch_size, len(samples)))
+        padded = torch.cat([indices, indices[-1:].expand(max(0, microbatches - len(indices)))])
+        batch = samples.get_batch(padded)
+        batch.target[len(indices) :] = IGNORED
+        yield batch

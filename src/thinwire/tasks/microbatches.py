@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from thinwire.config.config import Config
-from thinwire.models.packing import _MOST_POSITIONS
-from thinwire.pipeline.request import _SharedShape, row_lengths
+from thinwire.models.packing import MAX_PADDING
+from thinwire.pipeline.request import SharedShape, row_lengths
 from thinwire.tasks import shared_prefixes
 from thinwire.tasks.base import Model
-from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, epoch_order, evenly_spread
+from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, epoch_order, spaced_indices
 from thinwire.tasks.shared_prefixes import Prefix
 
 #: The tokens of a sample in each input of the model. An encoder-decoder has two.
@@ -26,13 +26,13 @@ Size = tuple[int, ...]
 #: The rows of a micro-batch, and then its width in each input.
 Shape = tuple[int, ...]
 
-_LOOKED_AT = 256  # samples whose lengths stand for all
-_LARGEST = 64  # A stage hardly holds more micro-batches at once.
+_NUM_PROBES = 256  # samples whose lengths stand for all
+_NUM_LONGEST = 64  # A stage hardly holds more micro-batches at once.
 _FIRST_SHARE = 4  # The micro-batches that fill a pipeline may have this fraction of the tokens.
-_LEAST_SAVING = 0.1  # of the positions of a step, from which prefixes are shared
+_MIN_SAVING = 0.1  # of the positions of a step, from which prefixes are shared
 
 
-class Sharing(NamedTuple):
+class PrefixSharing(NamedTuple):
     """The prefixes that a run shares, and the share of the positions that this saves."""
 
     prefixes: frozenset[Prefix] = frozenset()
@@ -69,7 +69,7 @@ class Microbatching(NamedTuple):
     has_own_widths: bool = True
     declared_rows: int = 1
     padded_rows: int | None = None
-    sharing: Sharing = Sharing()
+    sharing: PrefixSharing = PrefixSharing()
 
     @classmethod
     def from_config(
@@ -86,13 +86,13 @@ class Microbatching(NamedTuple):
         if replica is None:
             replica = config.shares.index(config.replica_batch)
         pipeline = config.pipeline
-        sharing = Sharing()
-        if training is not None and model is not None and model._shares_prefixes:
+        sharing = PrefixSharing()
+        if training is not None and model is not None and model.shares_prefixes:
             # The largest replica decides, so that all share the same prefixes.
-            extent = extent_of(config, training, model)
+            extent = measure_run_extent(config, training, model)
             saving = cls.from_config(config, model).estimate_saving(extent)
             if saving:
-                sharing = Sharing(frozenset(filter(None, extent.prefixes)), saving)
+                sharing = PrefixSharing(frozenset(filter(None, extent.prefixes)), saving)
         return cls(
             share=config.shares[replica],
             batch=config.train.batch,
@@ -100,35 +100,37 @@ class Microbatching(NamedTuple):
             tokens=pipeline.microbatch_tokens,
             ranks=config.ranks,
             stages=config.num_stages,
-            packs=model is not None and model._packs,
-            has_own_widths=config._has_own_widths,
+            packs=model is not None and model.can_pack,
+            has_own_widths=config.has_own_widths,
             declared_rows=1 if pipeline.microbatch_tokens else config.microbatch_rows,
-            padded_rows=config.microbatch_rows * pipeline.microbatches if config._pads else None,
+            padded_rows=config.microbatch_rows * pipeline.microbatches
+            if config.needs_padding
+            else None,
             sharing=sharing,
         )
 
     @property
-    def least_samples(self) -> int:
+    def min_samples(self) -> int:
         """The fewest samples that a batch must have, since even micro-batches can't be empty."""
         return 1 if self.has_own_widths else self.number
 
     @property
-    def most_samples(self) -> int:
+    def max_samples(self) -> int:
         """The most samples that the replica may get of a step."""
         if self.tokens is None:  # More samples would make micro-batches larger.
             return self.share
         return min(2 * self.share, self.batch)
 
     @property
-    def most_microbatches(self) -> int:
+    def max_microbatches(self) -> int:
         """The most micro-batches of a step. By tokens, each sample may need its own."""
-        return self.number if self.tokens is None else self.most_samples
+        return self.number if self.tokens is None else self.max_samples
 
     def count_slots(self, filled: int | None = None) -> int:
         """Return the micro-batches of a schedule with room for ``filled`` ones, or for any step."""
         if self.tokens is None:
             return self.number
-        return slots(filled or self.most_microbatches, self.ranks, self.stages)
+        return round_microbatches(filled or self.max_microbatches, self.ranks, self.stages)
 
     def split_batch(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
         """Return a batch of ``samples`` as it enters the pipeline, and its ``microbatch_shapes``.
@@ -136,13 +138,13 @@ class Microbatching(NamedTuple):
         Its rows are in the order of the micro-batches, each of which holds a prefix only once.
         """
         if self.padded_rows is not None:  # torch's edges take one shape only, that of a full batch.
-            return samples.filled(batch, self.padded_rows), None
+            return samples.pad_batch(batch, self.padded_rows), None
         if not self.has_own_widths:
             return batch, None
         if self.sharing.prefixes:
             return self._split_with_prefixes(batch)
-        sizes = sizes_of(batch)
-        groups = self.groups(sizes)
+        sizes = sample_sizes(batch)
+        groups = self.group_rows(sizes)
         shapes = []
         for rows in groups:
             by_input = zip(*(sizes[row] for row in rows), strict=True)
@@ -152,20 +154,22 @@ class Microbatching(NamedTuple):
         return dataclasses.replace(batch, **tensors), shapes
 
     def _split_with_prefixes(self, batch: Batch) -> tuple[Batch, list[Shape]]:
-        prefixes = shared_prefixes.longest_prefixes(
-            shared_prefixes.beginnings(batch), self.sharing.prefixes
+        prefixes = shared_prefixes.match_prefixes(
+            shared_prefixes.extract_prompts(batch), self.sharing.prefixes
         )
-        groups = self.groups(sizes_of(batch), prefixes)
-        shared = [_prefix_of(rows, prefixes) for rows in groups]
-        batch, counts = shared_prefixes.split_off(batch, groups, shared)
+        groups = self.group_rows(sample_sizes(batch), prefixes)
+        shared = [_group_prefix(rows, prefixes) for rows in groups]
+        batch, counts = shared_prefixes.split_off_prefixes(batch, groups, shared)
         assert batch.lengths is not None
-        parts = batch.lengths.split([n + len(rows) for n, rows in zip(counts, groups, strict=True)])
+        chunks = batch.lengths.split(
+            [n + len(rows) for n, rows in zip(counts, groups, strict=True)]
+        )
         return batch, [
-            _SharedShape(len(lengths), int(lengths.max()), prefix_rows)
-            for lengths, prefix_rows in zip(parts, counts, strict=True)
+            SharedShape(len(lengths), int(lengths.max()), prefix_rows)
+            for lengths, prefix_rows in zip(chunks, counts, strict=True)
         ]
 
-    def groups(self, sizes: Sequence[Size], prefixes: Sequence[Prefix] = ()) -> list[list[int]]:
+    def group_rows(self, sizes: Sequence[Size], prefixes: Sequence[Prefix] = ()) -> list[list[int]]:
         """Return the rows of each micro-batch, with the shortest ones first and last.
 
         If the samples have ``prefixes``, those with equal ones are kept together.
@@ -174,46 +178,46 @@ class Microbatching(NamedTuple):
         ascending = sorted(range(len(sizes)), key=lambda row: (prefixes[row], sum(sizes[row])))
         groups = []
         if self.tokens is not None:
-            for prefix, alike in itertools.groupby(ascending, prefixes.__getitem__):
-                rests = [(size[0] - len(prefix), *size[1:]) for size in sizes]
-                groups += self._by_tokens([*alike], rests, self.tokens, len(prefix))
+            for prefix, same_prefix in itertools.groupby(ascending, prefixes.__getitem__):
+                suffixes = [(size[0] - len(prefix), *size[1:]) for size in sizes]
+                groups += self._group_by_tokens([*same_prefix], suffixes, self.tokens, len(prefix))
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
             rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
-            groups = [part.tolist() for part in rows.tensor_split(min(self.number, len(sizes)))]
-        groups.sort(key=lambda rows: _positions(rows, sizes, prefixes))
+            groups = [chunk.tolist() for chunk in rows.tensor_split(min(self.number, len(sizes)))]
+        groups.sort(key=lambda rows: _num_positions(rows, sizes, prefixes))
         return groups[::2] + groups[1::2][::-1]
 
-    def _by_tokens(
-        self, ascending: Sequence[int], sizes: Sequence[Size], tokens: int, prefix: int
+    def _group_by_tokens(
+        self, ascending: Sequence[int], sizes: Sequence[Size], budget: int, prefix_len: int
     ) -> list[list[int]]:
         groups: list[list[int]] = [[]]
         before = 0  # the tokens of the groups that are complete
         for row in ascending:
-            limit = tokens
+            limit = budget
             if self.stages > 1:
                 # Half of the earlier groups run before this one, and keep the next stage busy
                 # meanwhile. The other half does the same at the end of the step. A group much
                 # smaller than its prefix would cost another copy of that, and be no faster.
-                limit = min(tokens, max(tokens // _FIRST_SHARE, before // 2, 2 * prefix))
+                limit = min(budget, max(budget // _FIRST_SHARE, before // 2, 2 * prefix_len))
             group = [sizes[other] for other in groups[-1]]
-            if group and not self._fit([*group, sizes[row]], limit, prefix):
+            if group and not self._can_group([*group, sizes[row]], limit, prefix_len):
                 before += sum(map(sum, group))
                 groups.append([])
             groups[-1].append(row)
         return groups
 
-    def _fit(self, group: Sequence[Size], limit: int, prefix: int) -> bool:
+    def _can_group(self, group: Sequence[Size], limit: int, prefix_len: int) -> bool:
         """Return whether samples may share a micro-batch, beside a prefix of so many tokens."""
         by_input = list(zip(*group, strict=True))
         if sum(map(sum, group)) > limit:
             return False
         # The tensors between the stages have a row for each sample, even if a model packs them.
         # Their padding is neither computed nor sent, and is cheaper than another copy of a prefix.
-        if len(group) * sum(map(max, by_input)) > limit + prefix:
+        if len(group) * sum(map(max, by_input)) > limit + prefix_len:
             return False
         return self.packs or all(
-            len(group) * max(lengths) <= _MOST_POSITIONS * sum(lengths) for lengths in by_input
+            len(group) * max(lengths) <= MAX_PADDING * sum(lengths) for lengths in by_input
         )
 
     def estimate_step_tokens(self, extent: Extent) -> list[int]:
@@ -223,7 +227,7 @@ class Microbatching(NamedTuple):
         mixed = [*itertools.chain(*(spread[k :: self.number] for k in range(self.number)))]
         shares = self.estimate_saving(extent) > 0
         prefixes = [extent.prefixes[k] if shares else () for k in mixed]
-        return self._step([known[k] for k in mixed], prefixes)
+        return self._count_positions([known[k] for k in mixed], prefixes)
 
     def estimate_saving(self, extent: Extent) -> float:
         """Return the share of the positions that shared prefixes save; 0 if it is too small."""
@@ -233,20 +237,20 @@ class Microbatching(NamedTuple):
         for part in epoch_order(len(extent.lengths), 0, 0).split(self.share):
             step = part.tolist()
             lengths = [extent.lengths[k] for k in step]
-            computed += sum(self._step(lengths, [extent.prefixes[k] for k in step]))
+            computed += sum(self._count_positions(lengths, [extent.prefixes[k] for k in step]))
         saving = (sum(extent.lengths) - computed) / sum(extent.lengths)
-        return saving if saving >= _LEAST_SAVING else 0.0
+        return saving if saving >= _MIN_SAVING else 0.0
 
-    def _step(self, lengths: Sequence[int], prefixes: Sequence[Prefix]) -> list[int]:
+    def _count_positions(self, lengths: Sequence[int], prefixes: Sequence[Prefix]) -> list[int]:
         sizes = [(length,) for length in lengths]
-        return [_positions(rows, sizes, prefixes) for rows in self.groups(sizes, prefixes)]
+        return [_num_positions(rows, sizes, prefixes) for rows in self.group_rows(sizes, prefixes)]
 
     def bound_rows(self, extent: Extent, held: int, available: int | None = None) -> list[float]:
         """Return upper bounds for the ``held`` largest micro-batches of any step.
 
         They count rows of the longest sample. A step has at most the ``available`` samples.
         """
-        samples = min(self.most_samples, available or self.batch)
+        samples = min(self.max_samples, available or self.batch)
         rows = min(samples, -(-self.share // self.number))
         if not extent.longest:
             return [rows] * held
@@ -254,7 +258,7 @@ class Microbatching(NamedTuple):
         lengths = known + known[-1:] * max(samples, held * rows)
         if self.tokens is None:
             return [rows * lengths[number * rows] for number in range(held)]
-        tokens = self.tokens + extent._longest_prefix
+        tokens = self.tokens + extent.longest_prefix
         sizes: list[float] = []
         left = sum(lengths[:samples])
         while len(sizes) < held and left > 1e-9:
@@ -263,18 +267,20 @@ class Microbatching(NamedTuple):
         return sizes
 
 
-def _prefix_of(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
+def _group_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
     """Return the prefix of a micro-batch, which has one if all its samples have the same."""
     first = prefixes[rows[0]]
     return first if all(prefixes[row] == first for row in rows) else ()
 
 
-def _positions(rows: Sequence[int], sizes: Sequence[Size], prefixes: Sequence[Prefix]) -> int:
+def _num_positions(rows: Sequence[int], sizes: Sequence[Size], prefixes: Sequence[Prefix]) -> int:
     """Return the number of positions that a micro-batch computes."""
-    return sum(sum(sizes[row]) for row in rows) - (len(rows) - 1) * len(_prefix_of(rows, prefixes))
+    return sum(sum(sizes[row]) for row in rows) - (len(rows) - 1) * len(
+        _group_prefix(rows, prefixes)
+    )
 
 
-def sizes_of(batch: Batch) -> list[Size]:
+def sample_sizes(batch: Batch) -> list[Size]:
     """Return the size of each sample in a batch of texts."""
     if batch.lengths is None:
         return [(batch.inputs.shape[1],)] * len(batch.inputs)
@@ -284,65 +290,65 @@ def sizes_of(batch: Batch) -> list[Size]:
     return list(zip(*columns, strict=True))
 
 
-def filler(samples: Samples) -> Batch:
+def make_filler_batch(samples: Samples) -> Batch:
     """Return a batch without a target, for a replica that gets none of an epoch's last samples."""
-    batch = samples.batch(torch.tensor([0]))
-    one = torch.tensor([1])
+    batch = samples.get_batch(torch.tensor([0]))
+    length = torch.tensor([1])
     return dataclasses.replace(
         batch,
         target=torch.full_like(batch.target, IGNORED),
         sample_ids=torch.tensor([len(samples)]),  # No link takes it for a real sample.
-        lengths=one,
-        decoder_lengths=None if batch.decoder_lengths is None else one,
+        lengths=length,
+        decoder_lengths=None if batch.decoder_lengths is None else length,
     )
 
 
-def divided(config: Config, samples: Samples, numbers: Tensor) -> list[Tensor]:
+def divide_samples(config: Config, samples: Samples, indices: Tensor) -> list[Tensor]:
     """Divide the samples of a step among the replicas, with tokens in proportion to their shares.
 
     Each sample, from the longest on, goes to the replica that would be done with it first.
     """
     shares = config.shares
-    limits = [Microbatching.from_config(config, replica=k).most_samples for k in range(len(shares))]
-    tokens = [sum(size) for size in sizes_of(samples.batch(numbers))]
+    limits = [Microbatching.from_config(config, replica=k).max_samples for k in range(len(shares))]
+    tokens = [sum(size) for size in sample_sizes(samples.get_batch(indices))]
     loads = [0] * len(shares)
-    taken: list[list[int]] = [[] for _ in shares]
+    assigned: list[list[int]] = [[] for _ in shares]
     for row in sorted(range(len(tokens)), key=tokens.__getitem__, reverse=True):
         _, replica = min(
             ((loads[other] + tokens[row]) / share, other)
             for other, share in enumerate(shares)
-            if len(taken[other]) < limits[other]
+            if len(assigned[other]) < limits[other]
         )
         loads[replica] += tokens[row]
-        taken[replica].append(row)
-    return [numbers[sorted(rows)] for rows in taken]
+        assigned[replica].append(row)
+    return [indices[sorted(rows)] for rows in assigned]
 
 
-def slots(count: int, ranks: int, stages: int) -> int:
+def round_microbatches(count: int, ranks: int, stages: int) -> int:
     """Return a number of micro-batches, at least ``count``, that every schedule can run."""
     return -(-max(count, stages) // ranks) * ranks
 
 
-def extent_of(config: Config, samples: Samples, model: Model | None = None) -> Extent:
+def measure_run_extent(config: Config, samples: Samples, model: Model | None = None) -> Extent:
     """Return the size of the samples as a run computes them.
 
     Their prefixes are looked for only if a ``model`` is given that can share them.
     """
-    extent = samples.extent(config.replica_batch)
-    if not config._has_own_widths or not extent.longest:
+    extent = samples.measure_extent(config.replica_batch)
+    if not config.has_own_widths or not extent.longest:
         return extent
-    numbers = evenly_spread(len(samples), _LOOKED_AT)
+    indices = spaced_indices(len(samples), _NUM_PROBES)
     # At equal distances, they might all be of one of several kinds of samples that take turns.
-    numbers += epoch_order(len(numbers), 0, 0) % (len(samples) // len(numbers))
-    batches = [samples.batch(part) for part in numbers.split(_LOOKED_AT // 8)]
-    lengths = [size[0] for batch in batches for size in sizes_of(batch)]
-    if model is not None and model._shares_prefixes:
-        texts = [text for batch in batches for text in shared_prefixes.beginnings(batch)]
-        common = shared_prefixes.common_prefixes(texts, config.replica_batch)
+    indices += epoch_order(len(indices), 0, 0) % (len(samples) // len(indices))
+    batches = [samples.get_batch(chunk) for chunk in indices.split(_NUM_PROBES // 8)]
+    lengths = [size[0] for batch in batches for size in sample_sizes(batch)]
+    if model is not None and model.shares_prefixes:
+        texts = [text for batch in batches for text in shared_prefixes.extract_prompts(batch)]
+        common = shared_prefixes.choose_prefixes(texts, config.replica_batch)
         if config.pipeline.microbatch_tokens is None:
             common = common[:1]  # A given number of micro-batches has to mix all samples.
-        prefixes = shared_prefixes.longest_prefixes(texts, common)
-        if sum(map(len, prefixes)) >= _LEAST_SAVING * sum(lengths):
+        prefixes = shared_prefixes.match_prefixes(texts, common)
+        if sum(map(len, prefixes)) >= _MIN_SAVING * sum(lengths):
             order = sorted(range(len(texts)), key=lengths.__getitem__)
             extent = extent._replace(prefixes=tuple(prefixes[k] for k in order))
     return extent._replace(
@@ -350,11 +356,11 @@ def extent_of(config: Config, samples: Samples, model: Model | None = None) -> E
         valid=1.0,
         trained=min(1.0, extent.trained / extent.valid),
         lengths=tuple(sorted(lengths)),
-        largest=samples._largest(_LARGEST),
+        largest=samples.longest_lengths(_NUM_LONGEST),
     )
 
 
-def typical(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:
+def make_timing_setup(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:
     """Return settings and a model whose equal micro-batches stand for those of a typical step."""
     microbatching = Microbatching.from_config(config, model)
     if microbatching.tokens is not None:
@@ -364,4 +370,4 @@ def typical(config: Config, model: Model, extent: Extent) -> tuple[Config, Model
         count = microbatching.count_slots(-(-config.replica_batch // rows))
         pipeline = dataclasses.replace(config.pipeline, microbatches=count)
         config = dataclasses.replace(config.draft(), pipeline=pipeline)
-    return config, model.shortened(extent.usual)
+    return config, model.copy_for_length(extent.usual)

@@ -14,37 +14,39 @@ from thinwire.data.rules import switches
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 
 
-def of_bytes(data: DataConfig) -> Request:
+def make_gpt_request(data: DataConfig) -> Request:
     """Return the request for the texts of the built-in GPT."""
     assert data.path is not None
-    wanted = Wanted(labelled=False, plain=True, rules=data.rules)
-    return Request(data.path, wanted, data.format, fraction=data.held_out, seed=data.seed)
+    columns = Wanted(labelled=False, plain=True, rules=data.rules)
+    return Request(data.path, columns, data.format, fraction=data.held_out, seed=data.seed)
 
 
-def of_pretrained(config: Config, known: Sequence[str] | None = None) -> Request:
-    """Return the request for the texts of a pretrained model that has the ``known`` classes."""
+def make_pretrained_request(config: Config, classes: Sequence[str] | None = None) -> Request:
+    """Return the request for the texts of a pretrained model that has the ``classes`` classes."""
     data, kind, form = config.data, KINDS[config.model.kind], config.data.format
     assert data.path is not None
-    is_first = not switches(data.rules).detects_columns and kind != SEQ2SEQ
+    is_legacy = not switches(data.rules).detects_columns and kind != SEQ2SEQ
     labelled = kind not in (CAUSAL, SEQ2SEQ)
-    if is_first and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
+    if is_legacy and Path(data.path).is_file() and Path(data.path).suffix not in _FIRST_TABLES:
         form = "text"
-    wanted = Wanted(
+    columns = Wanted(
         data.text,
         data.label if labelled else None,
         labelled,
         answers=data.loss == "assistant" or kind == SEQ2SEQ,
-        by_name=is_first,
+        by_name=is_legacy,
         tagged=kind == TOKEN_CLASSIFIER,
         pairs=kind == SEQ2SEQ,
         rules=data.rules,
         completions=data.loss == "completion",
-        has_classes=bool(known),
+        has_classes=bool(classes),
     )
     validation = data.validation_path
-    return Request(data.path, wanted, form, validation, (*(known or ()),), data.held_out, data.seed)
+    return Request(
+        data.path, columns, form, validation, (*(classes or ()),), data.held_out, data.seed
+    )
 
 
-def beside_contents(field: Field) -> str | None:
+def why_field_unused(field: Field) -> str | None:
     """Return why a field of messages is lost if only their contents are used."""
     return None if field.key == "content" else "only the contents of messages are used"

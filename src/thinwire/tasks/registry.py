@@ -14,21 +14,21 @@ from thinwire.config.config import (
     Config,
 )
 from thinwire.tasks.base import Task
-from thinwire.tasks.gpt.task import Language
+from thinwire.tasks.gpt.task import GptTask
 from thinwire.tasks.pretrained.image_task import ImageClassifier
 from thinwire.tasks.pretrained.seq2seq_task import Seq2Seq
-from thinwire.tasks.pretrained.task import Causal, Classifier
+from thinwire.tasks.pretrained.task import CausalTask, TextClassifier
 from thinwire.tasks.pretrained.token_task import TokenClassifier
-from thinwire.tasks.vision.task import Vision
+from thinwire.tasks.vision.task import VisionTask
 
 _TASKS: dict[str, Task] = {
-    LANGUAGE: Language(),
-    CAUSAL: Causal(),
-    CLASSIFIER: Classifier(),
+    LANGUAGE: GptTask(),
+    CAUSAL: CausalTask(),
+    CLASSIFIER: TextClassifier(),
     TOKEN_CLASSIFIER: TokenClassifier(),
     SEQ2SEQ: Seq2Seq(),
     IMAGE_CLASSIFIER: ImageClassifier(),
-    VISION: Vision(),
+    VISION: VisionTask(),
 }
 
 

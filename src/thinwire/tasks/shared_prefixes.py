@@ -15,17 +15,17 @@ import torch
 import xxhash
 from torch import Tensor
 
-from thinwire.pipeline.request import _MOST_PREFIX_ROWS
+from thinwire.pipeline.request import MAX_PREFIX_ROWS
 from thinwire.tasks.batches import IGNORED, Batch
 
 #: The tokens of a prefix. A sample without one has the empty tuple.
 Prefix = tuple[int, ...]
 
 #: A further prefix needs micro-batches of its own, and has to save so many tokens a step for that.
-_WORTH_A_PASS = 64
+_MIN_SAVED_TOKENS = 64
 
 
-def beginnings(batch: Batch) -> list[Prefix]:
+def extract_prompts(batch: Batch) -> list[Prefix]:
     """Return the tokens of each sample before the first position that has a target.
 
     A shared position would have to count in the loss once for each sample.
@@ -36,13 +36,13 @@ def beginnings(batch: Batch) -> list[Prefix]:
     return [tuple(row[:stop].tolist()) for row, stop in zip(batch.inputs, stops, strict=True)]
 
 
-def common_prefixes(texts: Sequence[Prefix], batch: int) -> list[Prefix]:
-    """Return the prefixes that save most if steps draw ``batch`` samples that begin like these.
+def choose_prefixes(texts: Sequence[Prefix], batch_size: int) -> list[Prefix]:
+    """Return the prefixes that save most if steps draw ``batch_size`` samples that begin like these.
 
     The first is the one that all texts have.
     """
 
-    def best(group: Sequence[Prefix]) -> tuple[float, list[Prefix]]:
+    def search(group: Sequence[Prefix]) -> tuple[float, list[Prefix]]:
         """Return the tokens that sorted texts save in a step, and the prefixes for that."""
         pairs = zip(group[0], group[-1], strict=False)
         depth = sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
@@ -51,30 +51,32 @@ def common_prefixes(texts: Sequence[Prefix], batch: int) -> list[Prefix]:
         staying = len(group)
         for token, texts_of_branch in itertools.groupby(group, lambda x: x[depth : depth + 1]):
             branch = list(texts_of_branch)
-            expected = batch * len(branch) / len(texts)
+            expected = batch_size * len(branch) / len(texts)
             if not token or len(branch) < 2 or expected < 1:
                 continue
-            gain, longer = best(branch)
+            gain, longer = search(branch)
             # The branch that most samples take needs no more passes than they would have anyway.
-            price = 0 if 2 * len(branch) > len(group) else _WORTH_A_PASS
+            price = 0 if 2 * len(branch) > len(group) else _MIN_SAVED_TOKENS
             if gain > depth * expected + price:
                 saved += gain - price
                 prefixes += longer
                 staying -= len(branch)
         share = staying / len(texts)
-        is_present = 1 - math.pow(1 - share, batch)  # One copy is computed in such a step.
-        return saved + depth * (batch * share - is_present), prefixes
+        is_present = 1 - math.pow(1 - share, batch_size)  # One copy is computed in such a step.
+        return saved + depth * (batch_size * share - is_present), prefixes
 
-    return best(sorted(texts))[1]
+    return search(sorted(texts))[1]
 
 
-def longest_prefixes(texts: Iterable[Prefix], prefixes: Iterable[Prefix]) -> list[Prefix]:
+def match_prefixes(texts: Iterable[Prefix], prefixes: Iterable[Prefix]) -> list[Prefix]:
     """Return the longest of the ``prefixes`` with which each text begins."""
     ordered = sorted(prefixes, key=len, reverse=True)
-    return [next((one for one in ordered if text[: len(one)] == one), ()) for text in texts]
+    return [
+        next((prefix for prefix in ordered if text[: len(prefix)] == prefix), ()) for text in texts
+    ]
 
 
-def split_off(
+def split_off_prefixes(
     batch: Batch, groups: Sequence[Sequence[int]], prefixes: Sequence[Prefix]
 ) -> tuple[Batch, list[int]]:
     """Let each micro-batch begin with rows that hold its prefix, which its samples then lack.
@@ -95,7 +97,7 @@ def split_off(
     copies = collections.Counter[tuple[object, ...]]()
     for rows, prefix in zip(groups, prefixes, strict=True):
         size = len(prefix)
-        count = _rows_for(size, [lengths[row] - size for row in rows])
+        count = _count_prefix_rows(size, [lengths[row] - size for row in rows])
         counts.append(count)
         for piece in range(count):
             start = size * piece // count
@@ -108,20 +110,24 @@ def split_off(
             key = -1 - (xxhash.xxh3_64_intdigest(name.encode()) >> 1)  # No sample's is negative.
             spans.append((rows[0], start, stop - start, key))
         spans += [(row, size, lengths[row] - size, ids[row]) for row in rows]
-    return _gathered(batch, *torch.tensor(spans).unbind(1)), counts
+    return _gather_spans(batch, *torch.tensor(spans).unbind(1)), counts
 
 
-def _rows_for(size: int, rests: Sequence[int]) -> int:
-    """Return into how many rows a prefix is cut, so that it leaves little padding beside ``rests``.
+def _count_prefix_rows(prefix_len: int, suffixes: Sequence[int]) -> int:
+    """Return into how many rows a prefix is cut, so that it leaves little padding beside ``suffixes``.
 
     It is a power of two, so that the same rows recur in other steps.
     """
-    counts = [1 << k for k in range(min(size, _MOST_PREFIX_ROWS).bit_length())]
-    return min(counts, key=lambda n: (n + len(rests)) * max(*rests, -(-size // n)), default=0)
+    counts = [1 << k for k in range(min(prefix_len, MAX_PREFIX_ROWS).bit_length())]
+    return min(
+        counts, key=lambda n: (n + len(suffixes)) * max(*suffixes, -(-prefix_len // n)), default=0
+    )
 
 
-def _gathered(batch: Batch, rows: Tensor, starts: Tensor, lengths: Tensor, ids: Tensor) -> Batch:
+def _gather_spans(
+    batch: Batch, rows: Tensor, starts: Tensor, lengths: Tensor, ids: Tensor
+) -> Batch:
     positions = torch.arange(int(lengths.max()))
-    places = rows[:, None], (starts[:, None] + positions).clamp(max=batch.inputs.shape[1] - 1)
-    target = batch.target[places].masked_fill(positions >= lengths[:, None], IGNORED)
-    return Batch(batch.inputs[places], target, ids, lengths)
+    index = rows[:, None], (starts[:, None] + positions).clamp(max=batch.inputs.shape[1] - 1)
+    target = batch.target[index].masked_fill(positions >= lengths[:, None], IGNORED)
+    return Batch(batch.inputs[index], target, ids, lengths)

@@ -17,59 +17,63 @@ from thinwire.config.config import (
 from thinwire.data import files, large, tables
 from thinwire.data.images import pictures
 from thinwire.data.rules import switches
-from thinwire.data.table import Document, Table, _united
+from thinwire.data.table import Document, Table, unite_sets
 from thinwire.tasks import reading
 from thinwire.utils.errors import DataError
 
 
-def files_read(config: Config, shared: Path | None = None) -> frozenset[str]:
+def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[str]:
     """Return the files on disk that it takes to read a run's data. Raises ConfigError.
 
-    ``shared`` is the argument of ``Task.load``, which spares large files a second reading.
+    ``cache_dir`` is the argument of ``Task.load_data``, which spares large files a second reading.
     """
     data = config.data
     kind = KINDS[config.model.kind]
     try:
         if kind in (VISION, IMAGE_CLASSIFIER):
-            return _of_images(data)
+            return _list_image_files(data)
         if kind == LANGUAGE and not switches(data.rules).weighs_texts_against_tables:
-            return _by_earlier_rules(data)
-        request = reading.of_bytes(data) if kind == LANGUAGE else reading.of_pretrained(config)
+            return _list_legacy_files(data)
+        request = (
+            reading.make_gpt_request(data)
+            if kind == LANGUAGE
+            else reading.make_pretrained_request(config)
+        )
         if request.wanted.labelled:  # The classes are checked where the model is known.
-            wanted = dataclasses.replace(request.wanted, has_classes=True)
-            request = dataclasses.replace(request, wanted=wanted)
+            columns = dataclasses.replace(request.wanted, has_classes=True)
+            request = dataclasses.replace(request, wanted=columns)
         requests = [dataclasses.replace(request, path=path) for path in data.weights]
         if data.mix or request.wanted.tagged or request.wanted.pairs:
-            return _united(one.read().sources for one in requests)
-        return large.load(request, shared).sources
+            return unite_sets(source.read().sources for source in requests)
+        return large.load(request, cache_dir).sources
     except DataError as error:
         raise ConfigError(f"--data.path: {error}") from None
 
 
-def _of_images(data: DataConfig) -> frozenset[str]:
+def _list_image_files(data: DataConfig) -> frozenset[str]:
     assert data.path is not None
-    first = not switches(data.rules).finds_image_layouts
-    found = pictures.find(data.path, first, data.label, data.rules)
-    if found is None:
+    legacy = not switches(data.rules).finds_image_layouts
+    images = pictures.find(data.path, legacy, data.label, data.rules)
+    if images is None:
         raise DataError(f"no images in {data.path}")
     if data.validation_path is not None:
-        found = pictures.validated(found, data.validation_path, data.label, data.rules)
-    return found.sources
+        images = pictures.validated(images, data.validation_path, data.label, data.rules)
+    return images.sources
 
 
-def _by_earlier_rules(data: DataConfig) -> frozenset[str]:
+def _list_legacy_files(data: DataConfig) -> frozenset[str]:
     """Return the files of the built-in GPT in an older run, which may read every UTF-8 file."""
-    from thinwire.tasks.gpt.text import documents
+    from thinwire.tasks.gpt.text import read_documents
 
     assert data.path is not None
-    found: frozenset[str] = frozenset()
+    paths: frozenset[str] = frozenset()
     has_splits = any(entry.suffix for entry in files.entries(data.path, data.rules))
     if switches(data.rules).gpt_reads_tables and (data.format != "text" or has_splits):
         contents = tables.read(data.path, data.format, rules=data.rules)
-        every: list[Table | Document] = [*contents.tables, *contents.documents]
-        found = _united(one.sources for one in every)
+        sources: list[Table | Document] = [*contents.tables, *contents.documents]
+        paths = unite_sets(source.sources for source in sources)
         if not (contents.tables and contents.documents):
-            return found
+            return paths
     root = Path(data.path)
-    names = documents(data.path)[0]
-    return found | {str(root / name if root.is_dir() else root) for name in names}
+    names = read_documents(data.path)[0]
+    return paths | {str(root / name if root.is_dir() else root) for name in names}

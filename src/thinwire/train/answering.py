@@ -16,7 +16,7 @@ from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.build import Run
 
 
-class _Joined(nn.Module):
+class _JoinedStages(nn.Module):
     """All stages of a model, which are in one process, as a single stage."""
 
     stage_index = 0
@@ -31,12 +31,12 @@ class _Joined(nn.Module):
         return [stage.new_cache() for stage in self.stages]
 
     def forward(self, x: Tensor, *, cache: list[Any]) -> Tensor:
-        for stage, own in zip(self.stages, cache, strict=True):
-            x = stage(x, cache=own)
+        for stage, stage_cache in zip(self.stages, cache, strict=True):
+            x = stage(x, cache=stage_cache)
         return x
 
 
-def obstacle(run: Run) -> str | None:
+def why_cannot_generate(run: Run) -> str | None:
     """Return why the stages of a run can't generate text, or None if they can."""
     stage: Any = run.stages[0]
     if len(run.stages) not in (1, run.config.num_stages):
@@ -53,28 +53,28 @@ class Answerer:
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        self._deadline = run.config.pipeline.first_deadline
+        self._timeout = run.config.pipeline.first_deadline
         self._transport: tw.Transport
         if run.config.ranks == 1:
             self._transport = tw.MemoryTransport()
         else:
-            self._transport = transport_of(run.place.pipeline_ranks, self._deadline)
+            self._transport = transport_of(run.place.pipeline_ranks, self._timeout)
         stage: Any = run.stages[0]
-        config = stage._whole_config.get_text_config()
+        config = stage.model_config.get_text_config()
         #: The most tokens that a prompt and its answer may have.
-        self.limit: int = getattr(config, "max_position_embeddings", 1 << 30)
+        self.max_length: int = getattr(config, "max_position_embeddings", 1 << 30)
 
     @contextlib.contextmanager
-    def generator(self) -> Iterator[TextGenerator | None]:
+    def open_generator(self) -> Iterator[TextGenerator | None]:
         """Yield the generator on the first rank, and None on the others once they have served."""
         run = self._run
-        if run.place.shard:
+        if run.place.data_shard:
             yield None
             return
-        stage: Any = run.stages[0] if len(run.stages) == 1 else _Joined(run.stages)
-        generator = TextGenerator(stage, self._transport, "raw", deadline=self._deadline)
+        stage: Any = run.stages[0] if len(run.stages) == 1 else _JoinedStages(run.stages)
+        generator = TextGenerator(stage, self._transport, "raw", deadline=self._timeout)
         with evaluating(stage), contextlib.closing(generator):
-            if run.place.position == 0:
+            if run.place.pipeline_rank == 0:
                 yield generator
             else:
                 generator.serve()
@@ -85,6 +85,6 @@ class Answerer:
         self._transport.close()
 
 
-def ends_of(tokenizer: Tokenizer) -> set[int]:
+def end_token_ids(tokenizer: Tokenizer) -> set[int]:
     """Return the tokens with which training ends an answer."""
     return {end for end in (tokenizer.end, tokenizer.end_of_turn) if end is not None}

@@ -14,9 +14,9 @@ import thinwire as tw
 from thinwire.config import by_name
 from thinwire.config.config import Config
 from thinwire.train.build import ReplicaBatch, Run
-from thinwire.train.checkpoint.latest import _mark_diverged
+from thinwire.train.checkpoint.latest import mark_diverged
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.step import _BadStep, _batch_of, _loss_of
+from thinwire.train.step import SkippedStep, compute_step_loss, load_batch
 from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import listed, shell_line
 from thinwire.utils.devices import has_bf16
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from thinwire.train.report.journal import Journal
 
 #: So many bad steps in a row end a run. A few bad samples hardly ever fill as many batches.
-_IN_A_ROW = 5
+_MAX_IN_A_ROW = 5
 #: A learning rate of so many times the default is a suspect even in fp16.
-_RECKLESS = 100
+_HIGH_LR_FACTOR = 100
 
 
-class _NotFinite(tw.NonFiniteError):
+class NotFinite(tw.NonFiniteError):
     """Ends the run in ``folder``, which can go on after ``step`` if it is given ``options``."""
 
     def __init__(self, text: str, folder: Path, step: int, options: Sequence[str]) -> None:
@@ -39,7 +39,7 @@ class _NotFinite(tw.NonFiniteError):
         self.step = step
         self.options = options
 
-    def remedy(self, resume_command: Callable[[Path], str]) -> str:
+    def format_remedy(self, resume_command: Callable[[Path], str]) -> str:
         """Return the end of the message, with the launcher's command that resumes the run."""
         if not self.options:
             return ""
@@ -47,7 +47,7 @@ class _NotFinite(tw.NonFiniteError):
         return f"; {start} with: {resume_command(self.folder)} {shell_line(*self.options)}"
 
 
-class _BadSteps:
+class BadSteps:
     """Decides what follows from a step whose loss or gradient is not finite.
 
     All ranks see the same bad steps, and come to the same decision. The exception is local steps,
@@ -62,57 +62,61 @@ class _BadSteps:
         self._reason = "the gradient is not finite"  # of the last step that was skipped
         self._is_in_link = False
 
-    def end_step(self, step: int, part: ReplicaBatch, result: tw.StepResult) -> None:
+    def end_step(self, step: int, batch: ReplicaBatch, result: tw.StepResult) -> None:
         """Record how a step went. Raises _NotFinite if it is one bad step too many."""
-        if isinstance(result, _BadStep):
-            self._report(step, part, result)
+        if isinstance(result, SkippedStep):
+            self._report_bad_step(step, batch, result)
         elif not result.overflow:  # A step that only lowers the loss scale is neither good nor bad.
-            self._journal._health.learn(step, result)
+            self._journal.health.record_good_step(step, result)
 
-    def _report(self, step: int, part: ReplicaBatch, result: tw.StepResult) -> None:
+    def _report_bad_step(self, step: int, batch: ReplicaBatch, result: tw.StepResult) -> None:
         """Count and print a bad step, and end the run after too many (collective)."""
         run = self._run
-        stage, samples = self._located(part)
+        stage, samples = self._locate_fault(batch)
         self._is_in_link = stage is not None
         if stage is not None:
-            what = f"the output of stage {stage} is not finite, or too large for its codec,"
+            problem = f"the output of stage {stage} is not finite, or too large for its codec,"
         elif math.isfinite(result.loss):
-            what = "the gradient is not finite"
+            problem = "the gradient is not finite"
         else:
-            what = "the loss is not finite"
-        self._reason = f"{what} for {samples}"
-        self._journal._note_skipped(step, self._reason)
+            problem = "the loss is not finite"
+        self._reason = f"{problem} for {samples}"
+        self._journal.record_skipped_step(step, self._reason)
         screen = self._screen
         line = f"step {step} is skipped: {self._reason}"
         size = run.place.world_size // run.place.replicas
         if screen.quiet and run.replicas.reducer is None and run.place.rank % size == 0:
             # The replica that shows the progress does not hear of another one's local steps.
             screen = console(run.config.json)
-            line = f"replica {run.place.shard}: {line}"
+            line = f"replica {run.place.data_shard}: {line}"
         say(screen, line)
-        if self._journal._health.in_a_row >= _IN_A_ROW:
-            cause = f"{_IN_A_ROW} steps in a row were skipped; in step {step}, {self._reason}"
-            are_weights_sound = self._loss() <= self._journal._health.ceiling
-            raise self._ending(cause, are_weights_sound)
+        if self._journal.health.in_a_row >= _MAX_IN_A_ROW:
+            cause = f"{_MAX_IN_A_ROW} steps in a row were skipped; in step {step}, {self._reason}"
+            are_weights_sound = self._recompute_loss() <= self._journal.health.ceiling
+            raise self._diagnose_failure(cause, are_weights_sound)
 
-    def _located(self, part: ReplicaBatch) -> tuple[int | None, str]:
+    def _locate_fault(self, batch: ReplicaBatch) -> tuple[int | None, str]:
         """Return the stage whose output was replaced, if any, and the samples that are suspect."""
-        from thinwire.tasks.origins import _origins  # It imports the tasks of pretrained models.
+        from thinwire.tasks.origins import (
+            describe_origins,  # It imports the tasks of pretrained models.
+        )
 
         run = self._run
-        fault = run.pipeline._fault()
+        fault = run.pipeline.locate_nonfinite()
         samples = ""
-        if run.place.position == 0:  # Later stages may not have the data.
-            numbers = part.numbers.tolist()
+        if run.place.pipeline_rank == 0:  # Later stages may not have the data.
+            indices = batch.indices.tolist()
             if fault.rows:
-                batch, _ = run.microbatching.split_batch(_batch_of(run, part), run.samples.training)
-                ids = batch.sample_ids[fault.rows]
+                inputs, _ = run.microbatching.split_batch(
+                    load_batch(run, batch), run.samples.training
+                )
+                ids = inputs.sample_ids[fault.rows]
                 faulty = set(ids.reshape(len(ids), -1)[:, 0].tolist())
                 # Rows that only fill a batch have other ids.
-                numbers = sorted(set(numbers) & faulty)
-            samples = _origins(run.data, run.samples.training, numbers) if numbers else ""
-        own = run.groups.first([bool(fault.rows), fault.stage, samples])
-        reports = [own] if run.replicas.reducer is None else run.replicas.gather(own)
+                indices = sorted(set(indices) & faulty)
+            samples = describe_origins(run.data, run.samples.training, indices) if indices else ""
+        local = run.groups.broadcast_json([bool(fault.rows), fault.stage, samples])
+        reports = [local] if run.replicas.reducer is None else run.replicas.gather(local)
         # The replicas that have found faulty rows are the suspects. If none has, all are.
         suspects = [report for report in reports if report[0]] or reports
         stages = [stage for _, stage, _ in suspects if stage is not None]
@@ -121,40 +125,40 @@ class _BadSteps:
 
     def check_trained(self) -> None:
         """Raise _NotFinite after the last step if no step has changed the weights."""
-        if not self._journal._health.applied:
+        if not self._journal.health.applied:
             cause = f"all steps were skipped, so nothing was learned; in the last, {self._reason}"
-            raise self._ending(cause, are_weights_sound=True)
+            raise self._diagnose_failure(cause, are_weights_sound=True)
 
-    def check_result(self, reached: Mapping[str, float]) -> None:
+    def check_final_model(self, scores: Mapping[str, float]) -> None:
         """Raise _NotFinite if the run's last steps have ruined the model (collective)."""
-        if not self._journal._health.in_a_row and all(map(math.isfinite, reached.values())):
+        if not self._journal.health.in_a_row and all(map(math.isfinite, scores.values())):
             return
-        if not math.isfinite(self._loss()):  # Otherwise single samples are at fault.
+        if not math.isfinite(self._recompute_loss()):  # Otherwise single samples are at fault.
             cause = "the loss of the trained model is not finite"
-            if self._journal._health.in_a_row:
+            if self._journal.health.in_a_row:
                 cause += f"; in the last step, {self._reason}"
-            raise self._ending(cause, are_weights_sound=False)
+            raise self._diagnose_failure(cause, are_weights_sound=False)
 
     @contextlib.contextmanager
-    def explaining(self) -> Iterator[None]:
+    def explain_errors(self) -> Iterator[None]:
         """Add a remedy to the error of a method that can't skip a step, such as HALP."""
         try:
             yield
-        except _NotFinite:
+        except NotFinite:
             raise
         except tw.NonFiniteError as error:
             cause = f"this run can't skip a step that is not finite: {error}"
-            raise self._ending(cause, are_weights_sound=False) from None
+            raise self._diagnose_failure(cause, are_weights_sound=False) from None
 
-    def _loss(self) -> float:
+    def _recompute_loss(self) -> float:
         """Return the loss of the current weights on the last samples that were learned from."""
-        applied = self._journal._health.applied
-        return _loss_of(self._run, applied) if applied else 0.0
+        applied = self._journal.health.applied
+        return compute_step_loss(self._run, applied) if applied else 0.0
 
-    def _ending(self, cause: str, are_weights_sound: bool) -> _NotFinite:
+    def _diagnose_failure(self, cause: str, are_weights_sound: bool) -> NotFinite:
         """Return the error that ends the run, and mark the checkpoints that would repeat it."""
         config = self._run.config
-        health = self._journal._health
+        health = self._journal.health
         default = _default_lr(config)
         lower_lr = ["--train.lr", f"{min(config.train.lr / 10, default):g}"]
         options: list[str] = []
@@ -181,13 +185,13 @@ class _BadSteps:
         has_diverged = bool(health.applied) and not are_weights_sound
         if has_diverged and options != lower_lr:
             # Weights that overflow fp16 may be sound in a wider type, unless there are other signs.
-            is_reckless = config.train.lr > _RECKLESS * default
+            is_reckless = config.train.lr > _HIGH_LR_FACTOR * default
             has_diverged = self._journal.loss > health.ceiling or is_reckless
             if has_diverged:
                 advice += ", and the weights have diverged"
                 options += lower_lr
-        step = _mark_diverged(self._run_folder, health.sound if has_diverged else health.applied)
-        return _NotFinite(f"{cause}. {advice}", self._run_folder.folder, step, options)
+        step = mark_diverged(self._run_folder, health.sound if has_diverged else health.applied)
+        return NotFinite(f"{cause}. {advice}", self._run_folder.folder, step, options)
 
 
 def _default_lr(config: Config) -> float:

@@ -25,24 +25,24 @@ from thinwire.network.tls.group import transport_of
 from thinwire.optim.registry import OptimizerSpec
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory, storage
-from thinwire.planning.resolve.choosing import sampler_of
+from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.base import Data, Model, Task
-from thinwire.tasks.batches import Batch, BatchSampler, Samples, Split
-from thinwire.tasks.microbatches import Microbatching, divided
+from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
+from thinwire.tasks.microbatches import Microbatching, divide_samples
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory
 from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.place import RankPlace
-from thinwire.train.replicas import Groups, Replicas, groups_of
-from thinwire.train.report.machine_table import _Machines
+from thinwire.train.replicas import Groups, Replicas, create_groups
+from thinwire.train.report.machine_table import Machines
 from thinwire.train.slices import Slices
-from thinwire.train.trial_step import try_widest
-from thinwire.train.waiting import for_each_other
+from thinwire.train.trial_step import try_widest_batches
+from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils import devices
-from thinwire.utils.console.words import _Detail, counted
+from thinwire.utils.console.words import Detail, counted
 
-_LOOKED_AT = 256  # samples at a time, in the search for one with a target
+_SCAN_CHUNK = 256  # samples at a time, in the search for one with a target
 
 
 class ReplicaBatch(NamedTuple):
@@ -50,12 +50,12 @@ class ReplicaBatch(NamedTuple):
 
     Attributes:
         epoch: The epoch, from 0.
-        numbers: The indices of the samples.
+        indices: The indices of the samples.
         targets: The number of valid targets in the batches of all replicas.
     """
 
     epoch: int
-    numbers: Tensor
+    indices: Tensor
     targets: int
 
 
@@ -67,7 +67,7 @@ class Run:
     place: RankPlace
     task: Task
     data: Data
-    samples: Split
+    samples: Splits
     model: Model
     microbatching: Microbatching
     stages: list[BuiltInStage]
@@ -76,31 +76,31 @@ class Run:
     replicas: Replicas
     groups: Groups
     busy_s: Callable[[], float] | None  # how long the emulated link was busy sending
-    remembered: str | None  # a description of this rank's cache of references
-    scale: precision.Scale
+    cache_summary: str | None  # a description of this rank's cache of references
+    scale: precision.LossScale
     slices: Slices | None = None
     #: The devices of the run, and the slowest link between its machines.
-    machines: _Machines = dataclasses.field(default_factory=_Machines)
-    need: memory.Need | None = None  # of this rank, as estimated
+    machines: Machines = dataclasses.field(default_factory=Machines)
+    need: memory.MemoryNeed | None = None  # of this rank, as estimated
 
-    def entries(self) -> dict[str, weights.Entry]:
+    def collect_state(self) -> dict[str, weights.Entry]:
         """Return the weights and optimizer state of this rank's stages.
 
         This is collective among their tensor-parallel shards.
         """
         tensors = self.model.named_tensors(self.stages)
-        entries = weights.collect(tensors, self.optimizer)
-        return entries if self.slices is None else self.slices.whole(entries, tensors)
+        entries = weights.collect_entries(tensors, self.optimizer)
+        return entries if self.slices is None else self.slices.gather_entries(entries, tensors)
 
-    def adopt(self, entries: dict[str, weights.Entry]) -> None:
+    def load_state(self, entries: dict[str, weights.Entry]) -> None:
         """Load saved weights and optimizer state. Raises ValueError if they don't fit."""
         tensors = self.model.named_tensors(self.stages)
-        own = entries if self.slices is None else self.slices.own(entries, tensors)
-        weights.apply(own, tensors, self.optimizer)
+        local = entries if self.slices is None else self.slices.shard_entries(entries, tensors)
+        weights.load_entries(local, tensors, self.optimizer)
 
-    def accounted(self) -> contextlib.AbstractContextManager[None]:
+    def annotate_oom(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which a failed allocation says what holds the memory."""
-        return out_of_memory.accounted(self.place.device, self.stages, self.optimizer)
+        return out_of_memory.annotate_oom(self.place.device, self.stages, self.optimizer)
 
     @functools.cached_property
     def stopwatch(self) -> devices.Stopwatch:
@@ -110,23 +110,25 @@ class Run:
     @functools.cached_property
     def sampler(self) -> BatchSampler:
         """The order in which samples are trained on."""
-        return sampler_of(self.config, self.task, self.samples.training)
+        return build_sampler(self.config, self.task, self.samples.training)
 
-    def upcoming(self, done: int = 0) -> Iterator[ReplicaBatch]:
+    def iter_batches(self, done: int = 0) -> Iterator[ReplicaBatch]:
         """Yield this replica's batches after the first ``done`` steps, without end."""
-        for epoch, numbers in self.sampler.steps(done):
+        for epoch, indices in self.sampler.iter_steps(done):
             if self._divides_by_tokens:
-                numbers = tuple(divided(self.config, self.samples.training, torch.cat(numbers)))
+                indices = tuple(
+                    divide_samples(self.config, self.samples.training, torch.cat(indices))
+                )
             own_targets = self.config.data.own_targets
             if own_targets:  # This replica knows only the sizes of the others' samples.
                 targets = sum(
                     own_targets[replica][sample]
-                    for replica, samples in enumerate(numbers)
+                    for replica, samples in enumerate(indices)
                     for sample in samples.tolist()
                 )
             else:
-                targets = self.samples.training.targets(torch.cat(numbers))
-            yield ReplicaBatch(epoch, numbers[self.place.shard], targets)
+                targets = self.samples.training.count_targets(torch.cat(indices))
+            yield ReplicaBatch(epoch, indices[self.place.data_shard], targets)
 
     @functools.cached_property
     def _divides_by_tokens(self) -> bool:
@@ -136,7 +138,7 @@ class Run:
         if parallel.data == 1 or parallel.sync_every or config.data.own:
             return False
         # A link that caches samples needs to see the same ones again.
-        stays = parallel.shards == "fixed" and self.pipeline._schemes.needs_keys
+        stays = parallel.shards == "fixed" and self.pipeline.link_schemes.needs_keys
         return self.microbatching.has_own_widths and not stays
 
     @property
@@ -144,24 +146,24 @@ class Run:
         return self.sampler.steps_per_epoch
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this is the first rank of the first remaining replica, and keeps records."""
         lost = self.replicas.lost
         size = self.place.world_size // self.place.replicas
         return self.place.rank == size * next(k for k in itertools.count() if k not in lost)
 
     @functools.cached_property
-    def takes_closures(self) -> bool:
+    def needs_closure(self) -> bool:
         """Whether the optimizer computes the gradients itself, as HALP does."""
         return optim.optimizer(self.config.train.optimizer).takes_closures
 
     @functools.cached_property
-    def _norms(self) -> list[nn.Module]:
+    def norm_layers(self) -> list[nn.Module]:
         """The normalization layers of this rank that keep running statistics."""
         modules = nn.ModuleList(self.stages).modules()
         return [module for module in modules if getattr(module, "track_running_stats", False)]
 
-    def surviving(self) -> contextlib.AbstractContextManager[None]:
+    def tolerate_lost_ranks(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which ``parallel.keep_going`` holds for all ranks (collective)."""
         place = self.place
         deadline = self.config.pipeline.first_deadline
@@ -183,15 +185,15 @@ class Run:
         """Run the forward pass of a batch of ``samples``, with the plan's codecs or without."""
         batch, shapes = self.microbatching.split_batch(batch, samples)
         return self.pipeline.eval(
-            *batch.entering(),
+            *batch.model_inputs(),
             target=batch.target,
             lengths=batch.lengths,
             codec=codec,
-            context=self.context_of(batch) if codec else None,
+            context=self.prediction_context(batch) if codec else None,
             microbatch_shapes=shapes,
         )
 
-    def context_of(self, batch: Batch) -> dict[str, Tensor] | None:
+    def prediction_context(self, batch: Batch) -> dict[str, Tensor] | None:
         """Return the tensors from which both ends of a link predict ``batch``, if any does."""
         return batch.context if self.pipeline.takes else None
 
@@ -218,7 +220,7 @@ class Run:
             self.slices.collective.close()
 
 
-def _check_samples(config: Config, data: Data, samples: Split) -> None:
+def _check_samples(config: Config, data: Data, samples: Splits) -> None:
     """Refuse data with too few samples, or with nothing to predict in them."""
     count = len(samples.training)
     asked = config.train.samples
@@ -228,41 +230,41 @@ def _check_samples(config: Config, data: Data, samples: Split) -> None:
             "on; lower it or leave it out"
         )
     replicas = config.parallel.data
-    counts = sampler_of(config, task_of(config), samples.training).counts.tolist()
+    counts = build_sampler(config, task_of(config), samples.training).counts.tolist()
     for replica in reversed(range(replicas)):
         pipeline = dataclasses.replace(
             config.pipeline, microbatches=config.microbatches_of(replica)
         )
         try:
-            own = dataclasses.replace(config.draft(), pipeline=pipeline)
-            task_of(config).check_samples(own, data, counts[replica])
+            draft = dataclasses.replace(config.draft(), pipeline=pipeline)
+            task_of(config).check_samples(draft, data, counts[replica])
         except ConfigError as error:
             if replicas > 1:
                 raise ConfigError(f"replica {replica}: {error}") from None
             raise error from None
     if not len(samples.validation) and (config.train.keeps_best or config.compare):
-        what = "--compare" if config.compare else "keeping the best model, or stopping early,"
+        purpose = "--compare" if config.compare else "keeping the best model, or stopping early,"
         raise ConfigError(
-            f"{what} needs a validation loss, but nothing is held out; set --data.validation, as "
+            f"{purpose} needs a validation loss, but nothing is held out; set --data.validation, as "
             "0.05"
         )
-    for what, part in (("train", samples.training), ("validate", samples.validation)):
-        chunks = torch.arange(len(part)).split(_LOOKED_AT)
-        if len(part) and not any(map(part.targets, chunks)):
+    for purpose, split in (("train", samples.training), ("validate", samples.validation)):
+        chunks = torch.arange(len(split)).split(_SCAN_CHUNK)
+        if len(split) and not any(map(split.count_targets, chunks)):
             raise ConfigError(
-                f"{data.source} has nothing to {what} on: no sample has anything to be predicted; "
+                f"{data.source} has nothing to {purpose} on: no sample has anything to be predicted; "
                 "give more, or raise --model.context"
             )
 
 
-def build(
+def build_run(
     config: ResolvedConfig,
     data: Data,
     place: RankPlace,
-    own: Path,
+    rank_folder: Path,
     is_on_disk: bool = False,
-    check: Callable[[Model, Samples, int], memory.Need | None] = lambda *given: None,
-    is_tried: bool = False,
+    check_memory: Callable[[Model, Samples, int], memory.MemoryNeed | None] = lambda *args: None,
+    try_batches: bool = False,
 ) -> Run:
     """Cut the data into samples, and build this rank's stages, its pipeline and its optimizer.
 
@@ -270,62 +272,79 @@ def build(
         config: The run's settings.
         data: The data to train and validate on.
         place: This process's rank and device.
-        own: The folder of this rank alone, which need not exist yet.
+        rank_folder: The folder of this rank alone, which need not exist yet.
         is_on_disk: Whether a resumed run has references on disk, which will be brought here.
-        check: Estimates this rank's memory before the model is loaded. It is given the model, its
+        check_memory: Estimates this rank's memory before the model is loaded. It is given the model, its
             samples, and the bytes of the references that this rank keeps in RAM.
-        is_tried: Whether the stages try their widest micro-batches once they are loaded.
+        try_batches: Whether the stages try their widest micro-batches once they are loaded.
     """
     task = task_of(config)
-    samples = task.split(config, data)
-    model = task.model(config, data)
+    samples = task.build_splits(config, data)
+    model = task.build_model(config, data)
     _check_samples(config, data, samples)
-    microbatching = Microbatching.from_config(config, model, place.shard, samples.training)
+    microbatching = Microbatching.from_config(config, model, place.data_shard, samples.training)
     count = len(samples.training)
     variants = samples.training.variants
-    sampler = sampler_of(config, task, samples.training)
+    sampler = build_sampler(config, task, samples.training)
     if config.parallel.shards == "fixed":  # A replica sees only the samples of its own shard.
         count = int(sampler.counts.max())
-    need = storage.need_of(config, model, place.position, count, variants)
-    need = storage._trimmed(need, config, model, samples.training)
-    tables = storage.checked_tables(config, model, place.position, place.local_world_size)
-    kept = storage.storage_of(
-        config, need, own / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk
+    need = storage.estimate_storage(config, model, place.pipeline_rank, count, variants)
+    need = storage.subtract_padding(need, config, model, samples.training)
+    tables = storage.check_table_memory(config, model, place.pipeline_rank, place.local_world_size)
+    references = storage.choose_storage(
+        config, need, rank_folder / checkpoint_part.REFERENCES, place.local_world_size, is_on_disk
     )
-    reference_bytes = need.total if kept.ram is None else min(need.total, kept.ram)
-    estimate = check(model, samples.training, reference_bytes)
+    reference_bytes = need.total if references.ram is None else min(need.total, references.ram)
+    estimate = check_memory(model, samples.training, reference_bytes)
 
-    groups = groups_of(config)
-    transport, among, busy_s = build_transports(config, place)
-    with for_each_other(config.pipeline.first_deadline):
+    groups = create_groups(config)
+    transport, between, busy_s = build_transports(config, place)
+    with wait_for_all_ranks(config.pipeline.first_deadline):
         stages = build_stages(config, model, place)
-        if is_tried:
-            try_widest(config, model, stages, samples, place)
+        if try_batches:
+            try_widest_batches(config, model, stages, samples, place)
     slices = None
     if place.slices > 1:
-        layers = model.sliced(stages)
-        slices = Slices(config, layers, _beside(transport, config, place.tensor_ranks))
+        layers = model.sharded_layers(stages)
+        slices = Slices(config, layers, _open_side_transport(transport, config, place.tensor_ranks))
     optimizer = build_optimizer(
         config.train,
         stages,
-        transport=among or tw.MemoryTransport(1),
+        transport=between or tw.MemoryTransport(1),
         deadline=config.pipeline.first_deadline,
         steps_of_epoch=sampler.steps_per_epoch,
     )
-    replicas = Replicas(config, model.named_tensors(stages), among, optimizer, groups, place.shard)
+    replicas = Replicas(
+        config, model.named_tensors(stages), between, optimizer, groups, place.data_shard
+    )
     pipeline = build_pipeline(
-        config, place, task, model, microbatching, stages, transport, kept, replicas, groups, slices
+        config,
+        place,
+        task,
+        model,
+        microbatching,
+        stages,
+        transport,
+        references,
+        replicas,
+        groups,
+        slices,
     )
     if not optim.optimizer(config.train.optimizer).takes_closures:  # They can't skip a pass.
-        pipeline._drop_bad_steps()
+        pipeline.tolerate_nonfinite()
     ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
 
-    kept_on = pipeline.references_device
-    storage.check_device(need, kept, kept_on)
-    lines = [storage.sentence(config, model, need, kept, stages, place.device, kept_on), tables]
+    cache_device = pipeline.references_device
+    storage.check_device(need, references, cache_device)
+    lines = [
+        storage.describe_references(
+            config, model, need, references, stages, place.device, cache_device
+        ),
+        tables,
+    ]
     remembered = "\n".join(filter(None, lines))
-    if isinstance(lines[0], _Detail):  # Prediction tables are shown only with their references.
-        remembered = _Detail(remembered)
+    if isinstance(lines[0], Detail):  # Prediction tables are shown only with their references.
+        remembered = Detail(remembered)
     return Run(
         config=config,
         place=place,
@@ -340,8 +359,8 @@ def build(
         replicas=replicas,
         groups=groups,
         busy_s=busy_s,
-        remembered=remembered or None,
-        scale=precision.Scale(config.train.precision == "fp16"),
+        cache_summary=remembered or None,
+        scale=precision.LossScale(config.train.precision == "fp16"),
         slices=slices,
         need=estimate,
     )
@@ -365,41 +384,41 @@ def build_transports(
     rate = link_rate(config.link)
     latency = link_latency(config.link)
     emulated = None if rate is None else tw.EmulatedTransport(inner, rate, latency)
-    among: tw.Transport | None = None if place.hub is None else tw.MemoryTransport(1)
+    between: tw.Transport | None = None if place.coordinator is None else tw.MemoryTransport(1)
     if place.replicas > 1:
-        among = _beside(emulated or inner, config, place.data_ranks)
+        between = _open_side_transport(emulated or inner, config, place.data_ranks)
     if emulated is None:
-        return inner, among, None
+        return inner, between, None
     hosts = [emulated]
     if is_in_memory:  # Each stage is a host of its own.
         hosts = [emulated.endpoint(stage) for stage in range(config.num_stages)]
-    return emulated, among, lambda: max(host.busy_seconds for host in hosts)
+    return emulated, between, lambda: max(host.busy_seconds for host in hosts)
 
 
-def _beside(first: tw.Transport, config: Config, members: list[int]) -> tw.Transport:
-    return over_link(transport_of(members, config.pipeline.first_deadline), first)
+def _open_side_transport(base: tw.Transport, config: Config, members: list[int]) -> tw.Transport:
+    return share_emulated_link(transport_of(members, config.pipeline.first_deadline), base)
 
 
-def over_link(transport: tw.Transport, first: tw.Transport) -> tw.Transport:
-    """Return ``transport``, over the emulated link of ``first`` if that has one."""
-    if not isinstance(first, tw.EmulatedTransport):
+def share_emulated_link(transport: tw.Transport, base: tw.Transport) -> tw.Transport:
+    """Return ``transport``, over the emulated link of ``base`` if that has one."""
+    if not isinstance(base, tw.EmulatedTransport):
         return transport
-    return tw.EmulatedTransport(transport, first.rate, first.latency, beside=first)
+    return tw.EmulatedTransport(transport, base.rate, base.latency, beside=base)
 
 
 def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltInStage]:
     """Build this rank's stages on its device. Their weights do not depend on the cuts."""
     indices = tw.stages_of_rank(
-        config.pipeline.schedule, place.position, config.ranks, config.num_stages
+        config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
     )
-    with out_of_memory.accounted(place.device):
-        stages = model.stages_on(indices, place.device)
-        model.economize(stages)
-    tokens = config._kept_tokens(place.rank)
+    with out_of_memory.annotate_oom(place.device):
+        stages = model.build_stages_on(indices, place.device)
+        model.reduce_memory(stages)
+    tokens = config.kept_tokens(place.rank)
     if tokens:
         for stage in stages:
-            vars(stage)["_checkpointing"] = Checkpointing(stage, tokens)
-    return [precision.prepared(stage, config, place.device) for stage in stages]
+            vars(stage)["checkpointing"] = Checkpointing(stage, tokens)
+    return [precision.prepare_stage(stage, config, place.device) for stage in stages]
 
 
 def build_pipeline(
@@ -418,9 +437,9 @@ def build_pipeline(
     """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
     rows = microbatching.declared_rows
     wrapped = []
-    edge_groups = fast_edges.groups(config, place.pipeline_ranks, place.device)
+    edge_groups = fast_edges.create_nccl_groups(config, place.pipeline_ranks, place.device)
     for stage in stages:
-        args, outputs = model.tensors(stage.stage_index, config.num_stages, rows)
+        args, outputs = model.meta_stage_io(stage.stage_index, config.num_stages, rows)
         wrapped.append(
             tw.PipelineStage(
                 stage,
@@ -437,7 +456,7 @@ def build_pipeline(
         config.pipeline.schedule,
         wrapped,
         microbatching.count_slots(),
-        task.loss(model),
+        task.build_loss(model),
         config.pipeline.ahead,
     )
     return tw.Pipeline(
@@ -449,7 +468,7 @@ def build_pipeline(
         deadline=config.pipeline.deadline,
         first_deadline=config.pipeline.first_deadline,
         window=config.pipeline.window,
-        tied=model.tied(stages),
+        tied=model.tied_parameters(stages),
         references=references,
         skip_frozen=config.pipeline.skip_frozen,
         reducer=replicas.reducer,
@@ -459,11 +478,11 @@ def build_pipeline(
 
 
 def build_optimizer(
-    config: TrainConfig, stages: list[BuiltInStage], **given: Any
+    config: TrainConfig, stages: list[BuiltInStage], **kwargs: Any
 ) -> torch.optim.Optimizer:
     """Build the optimizer of this rank's trainable parameters.
 
-    Weight decay applies only to matrices and convolutions. ``given`` has the arguments that some
+    Weight decay applies only to matrices and convolutions. ``kwargs`` has the arguments that some
     optimizers need, such as the transport for one that exchanges with other replicas.
     """
     # Stages may share a parameter, which the optimizer must get only once.
@@ -474,20 +493,20 @@ def build_optimizer(
         {"params": matrices, "weight_decay": config.weight_decay},
         {"params": vectors, "weight_decay": 0.0},
     ]
-    chosen = _with_adam_settings(optim.optimizer(config.optimizer), config)
-    if not parameters and not chosen.takes_closures:  # a frozen stage, which some optimizers refuse
+    spec = _apply_adam_settings(optim.optimizer(config.optimizer), config)
+    if not parameters and not spec.takes_closures:  # a frozen stage, which some optimizers refuse
         return torch.optim.SGD(groups, config.lr)
-    return chosen.over(groups, config.lr, seed=config.seed, **given)
+    return spec.over(groups, config.lr, seed=config.seed, **kwargs)
 
 
-def _with_adam_settings(spec: OptimizerSpec, config: TrainConfig) -> OptimizerSpec:
+def _apply_adam_settings(spec: OptimizerSpec, config: TrainConfig) -> OptimizerSpec:
     """Return ``spec`` with the betas and the epsilon that the user has set."""
-    given = config.adam_beta1, config.adam_beta2, config.adam_epsilon
-    if given == (None, None, None):
+    overrides = config.adam_beta1, config.adam_beta2, config.adam_epsilon
+    if overrides == (None, None, None):
         return spec
-    own = vars(spec)
-    if not {"betas", "eps"} <= own.keys():
+    fields = vars(spec)
+    if not {"betas", "eps"} <= fields.keys():
         raise ConfigError(f"{config.optimizer} has no betas and epsilon; leave --train.adam-… out")
-    pairs = zip(given, (*own["betas"], own["eps"]), strict=True)
+    pairs = zip(overrides, (*fields["betas"], fields["eps"]), strict=True)
     *betas, eps = (old if new is None else new for new, old in pairs)
-    return type(spec)(**own | {"betas": tuple(betas), "eps": eps})
+    return type(spec)(**fields | {"betas": tuple(betas), "eps": eps})

@@ -20,13 +20,13 @@ from thinwire.tasks.registry import task_of
 from thinwire.train import own_data
 
 
-def reads(config: Config, rank: int, world_size: int) -> bool:
+def needs_data(config: Config, rank: int, world_size: int) -> bool:
     """Return whether a rank needs the data: it has the first or last stage, or all stages do."""
     task = task_of(config)
     # In elastic training, the process group has only one replica.
     replicas = 1 if config.parallel.elastic else config.parallel.data
     size = world_size // replicas
-    if not task.outlines or rank == 0 or config.data.own or _needs_tokens(config):
+    if not task.uses_outline or rank == 0 or config.data.own or _needs_tokens(config):
         return True
     stages = tw.stages_of_rank(config.pipeline.schedule, rank % size, size, config.num_stages)
     return 0 in stages or config.num_stages - 1 in stages
@@ -35,35 +35,35 @@ def reads(config: Config, rank: int, world_size: int) -> bool:
 def _needs_tokens(config: Config) -> bool:
     """Return whether all stages may need the tokens: for predictions, or to find prefixes."""
     plan = config.plan
-    if plan.forward == BY_EPOCHS and budgets.apply_to(config):
+    if plan.forward == BY_EPOCHS and budgets.is_applicable(config):
         return True
     specs = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
-    return config._may_share_prefixes or any(tw.scheme(spec).takes for spec in specs)
+    return config.may_share_prefixes or any(tw.scheme(spec).takes for spec in specs)
 
 
-def share(
+def share_outline(
     config: ResolvedConfig, data: Data | None, rank: int, world_size: int
 ) -> tuple[ResolvedConfig, Data]:
     """Return the settings and data on every rank (collective). Ranks that have not read the data
     receive its outline, and the plan chosen by it, from rank 0."""
     task = task_of(config)
-    ranks_without_data = [r for r in range(world_size) if not reads(config, r, world_size)]
+    ranks_without_data = [r for r in range(world_size) if not needs_data(config, r, world_size)]
     if rank in ranks_without_data:
         config = ResolvedConfig.of(config, plan=PlanConfig(**json.loads(ranks.receive_bytes(0))))
-        return config, task.outlined(ranks.receive_bytes(0))
+        return config, task.decode_outline(ranks.receive_bytes(0))
     assert data is not None
     if config.data.own and config.parallel.data > 1:
-        return own_data.pooled(config, data)
+        return own_data.pool_data_sizes(config, data)
     if rank == 0 and ranks_without_data:
         plan = json.dumps(dataclasses.asdict(config.plan)).encode()
-        outline = task.outline(data)
+        outline = task.encode_outline(data)
         for target in ranks_without_data:
             ranks.send_bytes(plan, target)
             ranks.send_bytes(outline, target)
     return config, data
 
 
-def agree(config: Config, data: Data | None) -> None:
+def check_ranks_agree(config: Config, data: Data | None) -> None:
     """Raise ConfigError on all ranks if any has other settings, data or plugins than rank 0.
 
     Ranks may have different releases of torch, if each gives the golden bytes.
@@ -77,15 +77,15 @@ def agree(config: Config, data: Data | None) -> None:
     }
     joined = bytearray(b"".join(digests.values()))
     digest_rows = torch.frombuffer(joined, dtype=torch.uint8).view(-1, 32)
-    digests_of_ranks = [torch.empty_like(digest_rows) for _ in range(dist.get_world_size())]
-    dist.all_gather(digests_of_ranks, digest_rows)
+    all_digests = [torch.empty_like(digest_rows) for _ in range(dist.get_world_size())]
+    dist.all_gather(all_digests, digest_rows)
     # The first row is the release of torch, which may differ. All other rows must be equal.
-    if any(not torch.equal(rows[0], digest_rows[0]) for rows in digests_of_ranks):
+    if any(not torch.equal(rows[0], digest_rows[0]) for rows in all_digests):
         _check_golden_bytes()
-    for rank, digests_of_rank in enumerate(digests_of_ranks):
-        for part, subject in [*enumerate(digests)][1:]:
+    for rank, rank_digests in enumerate(all_digests):
+        for row, subject in [*enumerate(digests)][1:]:
             # all ranks compare the same digests, so all raise the same error
-            if not torch.equal(digests_of_rank[part], digests_of_ranks[0][part]):
+            if not torch.equal(rank_digests[row], all_digests[0][row]):
                 hosts = ranks.gather_json(socket.gethostname())
                 name = f"rank {rank}"
                 first_name = "rank 0"
@@ -99,7 +99,7 @@ def agree(config: Config, data: Data | None) -> None:
 
 def _check_golden_bytes() -> None:
     """Raise ConfigError on all ranks if the codecs of any give other bytes (collective)."""
-    own = [reference_hashes.first_difference(), socket.gethostname(), torch.__version__]
-    for difference, host, release in ranks.gather_json(own):
+    report = [reference_hashes.first_difference(), socket.gethostname(), torch.__version__]
+    for difference, host, release in ranks.gather_json(report):
         if difference:
             raise ConfigError(f"{host}, with torch {release}: {difference}; see thinwire selftest")

@@ -14,37 +14,41 @@ import torch
 
 from thinwire.data_parallel import ReplicaGroup
 from thinwire.data_parallel.averager import digest_of
-from thinwire.train.build import Run, over_link
+from thinwire.train.build import Run, share_emulated_link
 from thinwire.train.checkpoint import weights
 from thinwire.train.place import Roster
 from thinwire.utils.errors import LinkError
 
 _ADMIT_EVERY = 10  # steps, if the replicas exchange in each
-_TRANSFER_S = 86400.0  # for a model to arrive; the hub notices a lost machine meanwhile
+_TRANSFER_TIMEOUT_S = 86400.0  # for a model to arrive; the hub notices a lost machine meanwhile
 
 
-def enter(run: Run, done: int) -> int:
+def join_replicas(run: Run, done: int) -> int:
     """Join the other replicas after ``done`` steps, and return the step that they continue from."""
-    hub = run.place.hub
-    return done if hub is None else _regroup(run, hub.join(done), done, is_new=True)
+    coordinator = run.place.coordinator
+    return (
+        done
+        if coordinator is None
+        else _reform_group(run, coordinator.join(done), done, is_new=True)
+    )
 
 
-def admit(run: Run, step: int, is_last: bool) -> None:
+def admit_replicas(run: Run, step: int, is_last: bool) -> None:
     """Admit the replicas that wait, if no exchange is under way after this step (collective)."""
-    hub = run.place.hub
+    coordinator = run.place.coordinator
     parallel = run.config.parallel
     interval = (parallel.sync_every or _ADMIT_EVERY) // parallel.fragments
-    if hub is None:
+    if coordinator is None:
         return
     if is_last:
-        hub.finish()
+        coordinator.finish()
     elif step % interval == parallel.overlap:
-        roster = hub.roster(step)
+        roster = coordinator.roster(step)
         if roster is not None:
-            _regroup(run, roster, step, is_new=False)
+            _reform_group(run, roster, step, is_new=False)
 
 
-def _regroup(run: Run, roster: Roster, done: int, is_new: bool) -> int:
+def _reform_group(run: Run, roster: Roster, done: int, is_new: bool) -> int:
     """Form the group of ``roster``, and return the step that it continues from (collective).
 
     ``is_new`` says whether this replica is one of those that join.
@@ -56,31 +60,33 @@ def _regroup(run: Run, roster: Roster, done: int, is_new: bool) -> int:
     assert group is not None
     assert averages is not None
     averages.wait()
-    transport = over_link(roster.transport, run.pipeline.transport)
+    transport = share_emulated_link(roster.transport, run.pipeline.transport)
     group.reform(transport, roster.members, roster.generation)
     has_model = not is_new or (roster.is_first and group.rank == 0)
-    own = {
+    status = {
         "step": done,
         "is_new": is_new,
         "has_model": has_model,
-        "fits": is_new and saved_members == [run.place.shard, *roster.members],
-        "scale": run.scale.state().tolist(),
+        "fits": is_new and saved_members == [run.place.data_shard, *roster.members],
+        "scale": run.scale.to_tensor().tolist(),
     }
-    deadline = group.deadline
-    group.deadline = _TRANSFER_S
-    first, is_unchanged = group.attempt(lambda: _catch_up(run, group, own))
-    group.deadline = deadline
+    timeout = group.deadline
+    group.deadline = _TRANSFER_TIMEOUT_S
+    first, is_unchanged = group.attempt(lambda: _sync_new_replicas(run, group, status))
+    group.deadline = timeout
     replicas.saved = ([], {})
     if is_unchanged and group.members == roster.members:
         averages.load_state_dict(saved)
     else:
         averages.regroup(first["step"], is_new)
     if replicas.reducer is not None:
-        run.scale.load(torch.tensor(first["scale"]))
+        run.scale.load_state(torch.tensor(first["scale"]))
     return int(first["step"])
 
 
-def _catch_up(run: Run, group: ReplicaGroup, own: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+def _sync_new_replicas(
+    run: Run, group: ReplicaGroup, status: dict[str, Any]
+) -> tuple[dict[str, Any], bool]:
     """Send the first member's state to the new ones that lack it.
 
     Returns:
@@ -91,28 +97,30 @@ def _catch_up(run: Run, group: ReplicaGroup, own: dict[str, Any]) -> tuple[dict[
     assert averages is not None
     common = averages.common()
     tensors = common | run.replicas.buffers if common else run.replicas.tensors
-    is_compared = averages.agrees and (own["is_new"] or group.rank == 0)
-    state = [own["step"], is_compared and digest_of((common or tensors).values())]
-    facts = group.gather(own | {"state": state})
-    first = facts[0]
+    is_compared = averages.agrees and (status["is_new"] or group.rank == 0)
+    state = [status["step"], is_compared and digest_of((common or tensors).values())]
+    statuses = group.gather(status | {"state": state})
+    first = statuses[0]
     if not first["has_model"]:
         raise LinkError("the replicas that had the model have left")
-    lacking = [r for r, one in enumerate(facts) if one["is_new"] and one["state"] != first["state"]]
+    lacking = [
+        r for r, peer in enumerate(statuses) if peer["is_new"] and peer["state"] != first["state"]
+    ]
     if lacking and group.rank in (0, *lacking):
         peers = group.without(set(range(1, group.size)) - set(lacking))
         is_sender = peers.rank == 0
-        entries = weights.collect(tensors, run.optimizer) if is_sender else {}
-        parts = [weights.to_bytes(entry) for entry in entries.values()]
-        sizes = peers.gather([len(part) for part in parts])[0]
-        data = bytearray().join(parts) if is_sender else bytearray(sum(sizes))
+        entries = weights.collect_entries(tensors, run.optimizer) if is_sender else {}
+        blobs = [weights.serialize_entry(entry) for entry in entries.values()]
+        sizes = peers.gather([len(blob) for blob in blobs])[0]
+        data = bytearray().join(blobs) if is_sender else bytearray(sum(sizes))
         # torch.frombuffer refuses an empty buffer.
         peers.broadcast(torch.frombuffer(data, dtype=torch.uint8) if data else torch.empty(0))
         if not is_sender:
             bounds = itertools.pairwise(itertools.accumulate(sizes, initial=0))
-            received = (weights.from_bytes(bytes(data[start:end])) for start, end in bounds)
+            received = (weights.deserialize_entry(bytes(data[start:end])) for start, end in bounds)
             entries = dict(zip(tensors, received, strict=True))
             if common:  # With local steps, each replica has an inner optimizer of its own.
-                weights.fill(entries, tensors)
+                weights.copy_values(entries, tensors)
             else:
-                weights.apply(entries, tensors, run.optimizer)
-    return first, not lacking and all(one["fits"] for one in facts)
+                weights.load_entries(entries, tensors, run.optimizer)
+    return first, not lacking and all(peer["fits"] for peer in statuses)

@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Iterable
 
 from thinwire.config.config import ConfigError
-from thinwire.tasks.batches import Samples, evaluation_batches
-from thinwire.tasks.pretrained.entities import f1
+from thinwire.tasks.batches import Samples, iter_eval_batches
+from thinwire.tasks.pretrained.entities import f1_score
 from thinwire.train.build import Run
 from thinwire.train.report.scores import Evaluation
 from thinwire.utils.console.bar import tracked
@@ -31,55 +31,57 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     takes_all = config.parallel.is_tolerant or config.data.own
     is_divided = replicas.reducer is not None and not takes_all
     if run.slices is not None:
-        run.slices.begin(None, codec)
+        run.slices.begin_pass(None, codec)
     if replicas.are_in_step:
-        replicas.unite()
+        replicas.average_models()
     if replicas.reducer is not None:
-        replicas.share_buffers()
+        replicas.sync_buffers()
 
     # Of each batch, the other replicas take ``before`` and ``after`` samples around this one's.
-    shard = run.place.shard
+    shard = run.place.data_shard
     sizes = config.shares
     before = sum(sizes[:shard]) if is_divided else 0
     after = sum(sizes[shard + 1 :]) if is_divided else 0
-    least = run.microbatching.least_samples
-    batches = evaluation_batches(samples, sizes[shard], least, before, after)
+    min_rows = run.microbatching.min_samples
+    batches = iter_eval_batches(samples, sizes[shard], min_rows, before, after)
 
     # The loss and its targets. Labelled samples add the correct ones, and the counts for F1.
     sums: list[float] = [0.0, 0]
     for batch in tracked("validating", batches, len(samples) / (before + sizes[shard] + after)):
         result = run.evaluate_batch(batch, samples, codec)
         scored = () if result.correct is None else (result.correct, *result.counts)
-        sums = _added([sums, [result.loss_sum, result.tokens, *scored]])
+        sums = _sum_columns([sums, [result.loss_sum, result.tokens, *scored]])
 
     # Taking the timers resets them, since an evaluation is no part of a step.
     run.pipeline.take_timers()
     replicas.take_timers()
     if is_divided or config.data.own:
-        sums = _added(replicas.gather(sums))
+        sums = _sum_columns(replicas.gather(sums))
     loss_sum, count, *correct = sums
     accuracy = correct[0] / count if correct and count else None
-    return Evaluation(loss_sum / max(count, 1), accuracy, run.task.perplexity, f1(correct[1:]))
+    return Evaluation(
+        loss_sum / max(count, 1), accuracy, run.task.has_perplexity, f1_score(correct[1:])
+    )
 
 
-def _added(rows: Iterable[Iterable[float]]) -> list[float]:
+def _sum_columns(rows: Iterable[Iterable[float]]) -> list[float]:
     """Return the sum of each column. Some rows may lack the last columns."""
     return [sum(column) for column in itertools.zip_longest(*rows, fillvalue=0)]
 
 
-def final_numbers(run: Run) -> dict[str, float]:
+def evaluate_splits(run: Run) -> dict[str, float]:
     """Return the scores of the validation and test splits, named as in the summary (collective).
 
     Each split is evaluated without the codecs and with them.
     """
-    found: dict[str, float] = {}
+    scores: dict[str, float] = {}
     plan = run.config.plan
     exact = plan.forward in ("raw", "off") and not plan.edges and run.slices is None
-    for name, samples in run.samples.parts.items():
+    for name, samples in run.samples.eval_splits.items():
         if not len(samples):
             continue
-        off = evaluate(run, samples, codec=False).numbers
-        on = off if exact else evaluate(run, samples, codec=True).numbers
-        for ending, numbers in (("", off), ("_codec", on)):
-            found |= {f"{name}_{key}{ending}": value for key, value in numbers.items()}
-    return found
+        off = evaluate(run, samples, codec=False).scores
+        on = off if exact else evaluate(run, samples, codec=True).scores
+        for suffix, numbers in (("", off), ("_codec", on)):
+            scores |= {f"{name}_{key}{suffix}": value for key, value in numbers.items()}
+    return scores

@@ -14,23 +14,23 @@ from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.models import TextGenerator
 from thinwire.tasks.base import Data
-from thinwire.tasks.pretrained.prompts import Prompt, prompt_of
-from thinwire.tasks.pretrained.texts import Texts, held_out_records
+from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
+from thinwire.tasks.pretrained.texts import Texts, read_eval_records
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import Answerer, ends_of, obstacle
+from thinwire.train.answering import Answerer, end_token_ids, why_cannot_generate
 from thinwire.train.build import Run
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import counted
 
-_LEFT_OUT = 10  # reasons that are shown
-_BEYOND = 8  # tokens more than the expected answer has, after which an answer is cut
-_SHOWN = 200  # characters of a text
-_ROWS = 32  # of a batch of prompts
-_POSITIONS = 1024  # of a batch of prompts, for all of which logits are computed
+_MAX_REASONS = 10  # reasons that are shown
+_EXTRA_TOKENS = 8  # tokens more than the expected answer has, after which an answer is cut
+_MAX_CHARS = 200  # characters of a text
+_MAX_ROWS = 32  # of a batch of prompts
+_MAX_POSITIONS = 1024  # of a batch of prompts, for all of which logits are computed
 
 
-def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
-    """Answer up to ``most`` prompts of a split greedily, and compare with the data (collective).
+def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
+    """Answer up to ``max_prompts`` prompts of a split greedily, and compare with the data (collective).
 
     Returns:
         On the first rank, the counts and all answers as JSON values. It is empty on the others.
@@ -38,7 +38,7 @@ def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
     Raises:
         ConfigError: On all ranks, if the model can't generate or the split has no prompts.
     """
-    reason = obstacle(run)
+    reason = why_cannot_generate(run)
     if reason:
         raise ConfigError(f"--generate is not possible here, since {reason}")
     with contextlib.closing(Answerer(run)) as answerer:
@@ -48,17 +48,19 @@ def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
         fault = None
         try:
             if run.place.rank == 0:
-                tokenizer = Tokenizer.of(run.config)
-                prompts, left_out = _prompts(run, tokenizer, split, most, answerer.limit)
+                tokenizer = Tokenizer.from_config(run.config)
+                prompts, left_out = _load_prompts(
+                    run, tokenizer, split, max_prompts, answerer.max_length
+                )
         except ConfigError as error:
             fault = str(error)
         fault = ranks.gather_json(fault)[0]  # Only rank 0 reads the prompts, but all must raise.
         if fault:
             raise ConfigError(fault)
-        with answerer.generator() as generator:
+        with answerer.open_generator() as generator:
             if generator is None or tokenizer is None:
                 return {}
-            answers = _answers(generator, prompts, tokenizer, answerer.limit)
+            answers = _generate_answers(generator, prompts, tokenizer, answerer.max_length)
     matches = sum(answer["exact"] for answer in answers)
     share = matches / len(answers)
     return {
@@ -71,44 +73,50 @@ def exact_match(run: Run, split: str, most: int) -> dict[str, Any]:
     }
 
 
-def described(found: dict[str, Any], split: str, data: Data) -> list[str]:
-    """Return the lines that report a result of ``exact_match``."""
-    share = f"{100 * found['exact_match']:.1f} % ± {100 * found['standard_error']:.1f}"
-    counts = f"{found['matches']:,} of {counted(found['prompts'], 'prompt')}"
+def format_result(result: dict[str, Any], split: str, data: Data) -> list[str]:
+    """Return the lines that report a result of ``score_exact_match``."""
+    share = f"{100 * result['exact_match']:.1f} % ± {100 * result['standard_error']:.1f}"
+    counts = f"{result['matches']:,} of {counted(result['prompts'], 'prompt')}"
     lines = [f"{split} exact match with codec off: {share} ({counts})"]
-    wrong = next((answer for answer in found["answers"] if not answer["exact"]), None)
+    wrong = next((answer for answer in result["answers"] if not answer["exact"]), None)
     if wrong:
-        prompt, answer, expected = (_quoted(wrong[key]) for key in ("prompt", "answer", "expected"))
+        prompt, answer, expected = (
+            _quote_and_shorten(wrong[key]) for key in ("prompt", "answer", "expected")
+        )
         lines.append(f"first mismatch: {prompt} gave {answer} instead of {expected}")
-    if found["left_out"]:
+    if result["left_out"]:
         lines.append(
-            f"note: left out {counted(found['left_out'], 'row')} without a prompt and an answer "
+            f"note: left out {counted(result['left_out'], 'row')} without a prompt and an answer "
             "that fit the model's context"
         )
-    return lines + [f"left out of the files: {item}" for item in data.left_out[:_LEFT_OUT]]
+    return lines + [f"left out of the files: {item}" for item in data.left_out[:_MAX_REASONS]]
 
 
-def _quoted(text: str) -> str:
+def _quote_and_shorten(text: str) -> str:
     """Return a text in quotes, shortened if it is long."""
-    if len(text) > _SHOWN:
-        return f"{text[:_SHOWN]!r} …"
+    if len(text) > _MAX_CHARS:
+        return f"{text[:_MAX_CHARS]!r} …"
     return repr(text)
 
 
-def _prompts(
-    run: Run, tokenizer: Tokenizer, split: str, most: int, limit: int
+def _load_prompts(
+    run: Run, tokenizer: Tokenizer, split: str, max_prompts: int, max_length: int
 ) -> tuple[list[Prompt], int]:
     """Return the first prompts of a split, and the number of rows among them that have none."""
     assert isinstance(run.data, Texts)
     prompts: list[Prompt] = []
     left_out = 0
-    for record in held_out_records(run.config, run.data, split):
-        prompt = prompt_of(record, tokenizer, run.config.data.loss)
-        if prompt and _text(prompt.answer, tokenizer) and len(prompt.ids + prompt.answer) <= limit:
+    for record in read_eval_records(run.config, run.data, split):
+        prompt = extract_prompt(record, tokenizer, run.config.data.loss)
+        if (
+            prompt
+            and _decode_answer(prompt.answer, tokenizer)
+            and len(prompt.ids + prompt.answer) <= max_length
+        ):
             prompts.append(prompt)
         else:
             left_out += 1
-        if len(prompts) == most:
+        if len(prompts) == max_prompts:
             break
     if not prompts:
         raise ConfigError(
@@ -118,34 +126,34 @@ def _prompts(
     return prompts, left_out
 
 
-def _text(ids: list[int], tokenizer: Tokenizer) -> str:
+def _decode_answer(ids: list[int], tokenizer: Tokenizer) -> str:
     """Return an answer up to its end token, as it is compared."""
-    ends = ends_of(tokenizer)
-    kept = [*itertools.takewhile(lambda token: token not in ends, ids)]
-    return str(tokenizer.own.decode(kept, skip_special_tokens=True)).strip()
+    ends = end_token_ids(tokenizer)
+    answer = [*itertools.takewhile(lambda token: token not in ends, ids)]
+    return str(tokenizer.hf.decode(answer, skip_special_tokens=True)).strip()
 
 
-def _batches(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
+def _batch_by_length(prompts: Sequence[Prompt]) -> Iterator[list[int]]:
     """Yield the indices of prompts of equal length, which need no padding."""
     order = sorted(range(len(prompts)), key=lambda k: (len(prompts[k].ids), len(prompts[k].answer)))
     for length, group in itertools.groupby(order, lambda k: len(prompts[k].ids)):
-        rows = min(_ROWS, max(1, _POSITIONS // length))
+        rows = min(_MAX_ROWS, max(1, _MAX_POSITIONS // length))
         while batch := list(itertools.islice(group, rows)):
             yield batch
 
 
-def _answers(
-    generator: TextGenerator, prompts: Sequence[Prompt], tokenizer: Tokenizer, limit: int
+def _generate_answers(
+    generator: TextGenerator, prompts: Sequence[Prompt], tokenizer: Tokenizer, max_length: int
 ) -> list[dict[str, Any]]:
-    ends = ends_of(tokenizer)
-    batches = list(_batches(prompts))
-    found = {}
+    ends = end_token_ids(tokenizer)
+    batches = list(_batch_by_length(prompts))
+    answers = {}
     for batch in tracked("generating", batches, len(batches)):
         ids = torch.tensor([prompts[k].ids for k in batch])
-        most = min(len(prompts[batch[-1]].answer) + _BEYOND, limit - ids.shape[1])
-        for k, tokens in zip(batch, generator.answers(ids, most, ends), strict=True):
-            expected = _text(prompts[k].answer, tokenizer)
-            answer = _text(tokens[: len(prompts[k].answer) + _BEYOND], tokenizer)
+        max_tokens = min(len(prompts[batch[-1]].answer) + _EXTRA_TOKENS, max_length - ids.shape[1])
+        for k, tokens in zip(batch, generator.answers(ids, max_tokens, ends), strict=True):
+            expected = _decode_answer(prompts[k].answer, tokenizer)
+            answer = _decode_answer(tokens[: len(prompts[k].answer) + _EXTRA_TOKENS], tokenizer)
             texts = {"prompt": prompts[k].text, "expected": expected, "answer": answer}
-            found[k] = {**texts, "exact": answer == expected}
-    return [found[k] for k in range(len(prompts))]
+            answers[k] = {**texts, "exact": answer == expected}
+    return [answers[k] for k in range(len(prompts))]

@@ -12,14 +12,14 @@ from rich.console import Console
 
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import Answerer, ends_of, obstacle
+from thinwire.train.answering import Answerer, end_token_ids, why_cannot_generate
 from thinwire.train.build import Run
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.evaluation import evaluate
 from thinwire.utils.console.screen import say, waiting
 
-_TOKENS = 48
-_SECONDS = 30.0  # for all answers together, since other replicas wait meanwhile
+_MAX_TOKENS = 48
+_TIME_LIMIT_S = 30.0  # for all answers together, since other replicas wait meanwhile
 
 
 class Examples:
@@ -31,61 +31,63 @@ class Examples:
         self._screen = screen
         self._answerer: Answerer | None = None
         if isinstance(run.data, Texts):  # ``thinwire chat`` begins with it.
-            folder.note(system=run.data.system)
+            folder.update_info(system=run.data.system)
         if not run.config.train.examples:
             return
-        reason = obstacle(run)
+        reason = why_cannot_generate(run)
         if reason:
             say(screen, f"note: no answers are shown, since {reason}; use thinwire generate")
         else:
             self._answerer = Answerer(run)
 
-    def begin(self, step: int) -> None:
+    def record_baseline(self, step: int) -> None:
         """Before the first step, keep the answers and the loss in the run folder (collective)."""
         with waiting(self._screen, "answering held-out prompts …"):
-            answers = {} if step else self._answers()
+            answers = {} if step else self._generate_answers()
         if answers:
-            self._folder.note(answers=answers)
+            self._folder.update_info(answers=answers)
         run = self._run
         # Replicas with local steps, or that may be lost, do not validate together at this point.
         are_apart = run.config.parallel.sync_every or run.config.parallel.is_tolerant
         if run.config.train.examples and len(run.samples.validation) and not (step or are_apart):
-            with waiting(self._screen, "validating …"), run.pipeline._uncounted():
+            with waiting(self._screen, "validating …"), run.pipeline.preserve_step_state():
                 loss = evaluate(run, run.samples.validation, codec=True).loss
-            self._folder.note(val_loss_before=loss if math.isfinite(loss) else None)
+            self._folder.update_info(val_loss_before=loss if math.isfinite(loss) else None)
 
-    def conclude(self) -> list[dict[str, Any]]:
+    def compare_answers(self) -> list[dict[str, Any]]:
         """Return the prompts with both answers, on the first rank (collective in a pipeline)."""
-        after = self._answers()
+        after = self._generate_answers()
         if self._answerer is not None:
             self._answerer.close()
-        before = run_folder.read(self._folder.folder).get("answers") if after else None
+        before = run_folder.read_run_info(self._folder.folder).get("answers") if after else None
         before = before if isinstance(before, dict) else {}
         return [{"prompt": p, "before": before.get(p), "after": text} for p, text in after.items()]
 
-    def _answers(self) -> dict[str, str]:
+    def _generate_answers(self) -> dict[str, str]:
         """Return the greedy answer to each prompt; the ranks behind the first only serve it."""
         run = self._run
         answers: dict[str, str] = {}
         if self._answerer is None:
             return answers
-        with self._answerer.generator() as generator:
+        with self._answerer.open_generator() as generator:
             if generator is None:
                 return answers
             assert isinstance(run.data, Texts)
-            tokenizer = Tokenizer.of(run.config)
+            tokenizer = Tokenizer.from_config(run.config)
             prompts = run.data.prompts
-            ends = ends_of(tokenizer)
+            ends = end_token_ids(tokenizer)
             for prompt, ids in prompts:
-                most = min(_TOKENS, self._answerer.limit - len(ids))
+                max_tokens = min(_MAX_TOKENS, self._answerer.max_length - len(ids))
                 tokens = []
-                end = time.monotonic() + _SECONDS / len(prompts)
-                with contextlib.closing(generator.tokens(torch.tensor(ids), most, ends)) as stream:
+                end = time.monotonic() + _TIME_LIMIT_S / len(prompts)
+                with contextlib.closing(
+                    generator.tokens(torch.tensor(ids), max_tokens, ends)
+                ) as stream:
                     for token in stream:
                         tokens.append(token.id)
                         if time.monotonic() > end:
                             break
-                text = tokenizer.own.decode(tokens, skip_special_tokens=True).strip()
+                text = tokenizer.hf.decode(tokens, skip_special_tokens=True).strip()
                 has_ended = not ends.isdisjoint(tokens)
                 answers[prompt] = text if has_ended else f"{text} …"
         return answers

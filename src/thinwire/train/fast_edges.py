@@ -19,12 +19,14 @@ _BACKEND = "nccl"
 _LOG = logging.getLogger(__name__)
 
 
-def groups(config: Config, own: list[int], device: torch.device) -> dict[int, dist.ProcessGroup]:
+def create_nccl_groups(
+    config: Config, members: list[int], device: torch.device
+) -> dict[int, dist.ProcessGroup]:
     """Create a group for each pair of ranks that needs one (collective on all ranks).
 
     Args:
         config: The run's settings. Encrypted runs get no groups, since NCCL does not encrypt.
-        own: The ranks of this rank's pipeline.
+        members: The ranks of this rank's pipeline.
         device: This rank's device.
 
     Returns:
@@ -37,26 +39,28 @@ def groups(config: Config, own: list[int], device: torch.device) -> dict[int, di
         return {}
     rank_of = {
         stage: rank
-        for position, rank in enumerate(own)
-        for stage in tw.stages_of_rank(config.pipeline.schedule, position, len(own), stages)
+        for position, rank in enumerate(members)
+        for stage in tw.stages_of_rank(config.pipeline.schedule, position, len(members), stages)
     }
     pairs = {edge: sorted((rank_of[edge], rank_of[edge + 1])) for edge in edges}
-    gpus, wanted = zip(*ranks.gather_json([_gpu(device), [*pairs.values()]]), strict=True)
+    gpus, all_pairs = zip(
+        *ranks.gather_json([_unique_gpu_name(device), [*pairs.values()]]), strict=True
+    )
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
     # torch requires all ranks to create every group, and in the same order.
-    made = {
+    groups = {
         (a, b): dist.new_group([a, b], timeout, _BACKEND)
-        for a, b in sorted({tuple(pair) for of_rank in wanted for pair in of_rank})
+        for a, b in sorted({tuple(pair) for rank_pairs in all_pairs for pair in rank_pairs})
         if gpus[a] and gpus[b] and gpus[a] != gpus[b]  # NCCL refuses two ranks on one GPU
     }
-    joined = {edge: pair for edge, pair in pairs.items() if tuple(pair) in made}
+    joined = {edge: pair for edge, pair in pairs.items() if tuple(pair) in groups}
     if dist.get_rank() == 0:
         for edge in joined:
             _LOG.warning("edge %d is off: NCCL carries it", edge)
-    return {edge: made[a, b] for edge, (a, b) in joined.items() if dist.get_rank() in (a, b)}
+    return {edge: groups[a, b] for edge, (a, b) in joined.items() if dist.get_rank() in (a, b)}
 
 
-def _gpu(device: torch.device) -> str | None:
+def _unique_gpu_name(device: torch.device) -> str | None:
     """Return a name of the GPU that is unique among machines; None if NCCL cannot use it."""
     if device.type != "cuda" or not dist.is_nccl_available():
         return None

@@ -7,7 +7,7 @@ from thinwire.train.build import Run
 from thinwire.train.checkpoint import weights
 
 
-def _begin_with_adapter(run: Run) -> None:
+def load_initial_adapter(run: Run) -> None:
     """Load ``lora.adapter`` into this rank's stages (collective).
 
     Only the first rank reads it, and sends each other rank its part. Raises ConfigError there.
@@ -16,13 +16,13 @@ def _begin_with_adapter(run: Run) -> None:
 
     names = ranks.gather_json(sorted(run.model.named_tensors(run.stages)))
     if run.place.rank:
-        own = names[run.place.rank]
-        entries = {name: weights.from_bytes(ranks.receive_bytes(0)) for name in own}
+        local_names = names[run.place.rank]
+        entries = {name: weights.deserialize_entry(ranks.receive_bytes(0)) for name in local_names}
     else:
-        values = continued_adapter.weights(run.config, run.data.names)
+        values = continued_adapter.load_adapter_weights(run.config, run.data.class_names)
         entries = {name: weights.Entry(value, {}) for name, value in values.items()}
-        for rank, wanted in enumerate(names[1:], 1):
-            for name in wanted:
-                ranks.send_bytes(weights.to_bytes(entries[name]), rank)
-    run.adopt(entries)
-    run.replicas.restart(0)
+        for rank, rank_names in enumerate(names[1:], 1):
+            for name in rank_names:
+                ranks.send_bytes(weights.serialize_entry(entries[name]), rank)
+    run.load_state(entries)
+    run.replicas.reset_exchange(0)

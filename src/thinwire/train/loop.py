@@ -18,24 +18,31 @@ import torch
 from rich.console import Console
 
 from thinwire.config.config import ResolvedConfig, TrainConfig
-from thinwire.planning.resolve.traffic import keeps_shards_equal
+from thinwire.planning.resolve.traffic import has_equal_shards
 from thinwire.tasks.base import Data
 from thinwire.train import elastic
-from thinwire.train.auto.automatic import Automatic, Replan, begin, described, follow, is_early
-from thinwire.train.auto.depth import Depth
-from thinwire.train.bad_steps import _BadSteps
+from thinwire.train.auto.automatic import (
+    AutoPlanner,
+    Replan,
+    choose_initial_plan,
+    describe_plan,
+    is_early_in_epoch,
+    update_plan,
+)
+from thinwire.train.auto.depth import DepthTuner
+from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stop, Stopped
-from thinwire.train.conclusion import _conclude
+from thinwire.train.conclusion import finish_run
 from thinwire.train.evaluation import evaluate
 from thinwire.train.examples import Examples
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
-from thinwire.train.report.overview import closing, write_report
-from thinwire.train.setup import _build_run, _note_interruption, _restore, _show_opening
-from thinwire.train.step import take_step
+from thinwire.train.report.overview import print_results, write_report
+from thinwire.train.setup import print_overview, record_interruption, restore_state, set_up_run
+from thinwire.train.step import train_step
 
 
 def train(
@@ -45,8 +52,8 @@ def train(
     run_folder: RunFolder,
     screen: Console,
     stop: Stop,
-    opens: bool = True,
-    closes: bool = True,
+    show_overview: bool = True,
+    show_results: bool = True,
     interruption: str = "",
 ) -> dict[str, Any]:
     """Train, evaluate and report.
@@ -58,8 +65,8 @@ def train(
         run_folder: The run's folder on this machine.
         screen: The console for the progress and the results.
         stop: Tracks whether a signal has asked the run to stop.
-        opens: Whether to print an overview before training.
-        closes: Whether to print the results after training.
+        show_overview: Whether to print an overview before training.
+        show_results: Whether to print the results after training.
         interruption: Why the ranks have been started again, if a loss or a failure has caused it.
 
     Returns:
@@ -69,12 +76,20 @@ def train(
         Stopped: A stop was requested, and a checkpoint has been saved.
         ConfigError: Another process is working on this run.
     """
-    with run_folder.locked(place.rank):
+    with run_folder.lock(place.rank):
         restarts = 0
         while True:
             try:
-                summary = _train(
-                    config, data, place, run_folder, screen, stop, restarts, opens, interruption
+                summary = _build_and_train(
+                    config,
+                    data,
+                    place,
+                    run_folder,
+                    screen,
+                    stop,
+                    restarts,
+                    show_overview,
+                    interruption,
                 )
                 break
             except Replan:  # ``auto`` needs another pipeline, which resumes from a checkpoint.
@@ -82,16 +97,16 @@ def train(
                 restarts += 1
             except Stopped:
                 if run_folder.has_taken_over:
-                    stop.speaks = True
+                    stop.reports_stop = True
                 if place.rank == 0 or run_folder.has_taken_over:
                     write_report(run_folder.folder, screen)
                 raise
-    if closes:
-        closing(screen, summary, run_folder.folder)
+    if show_results:
+        print_results(screen, summary, run_folder.folder)
     return summary
 
 
-def _train(
+def _build_and_train(
     requested: ResolvedConfig,
     data: Data,
     place: RankPlace,
@@ -99,49 +114,51 @@ def _train(
     screen: Console,
     stop: Stop,
     restarts: int,
-    opens: bool,
+    show_overview: bool,
     interruption: str,
 ) -> dict[str, Any]:
     """Train with one pipeline, until the run ends or ``auto`` needs another pipeline."""
     # Choose the codecs that are ``auto``, build the model, and load the state to start from.
-    earlier_gradients = run_folder.gradients if run_folder.resumed and not restarts else None
-    config, automatic = begin(requested, data, place, screen, restarts, earlier_gradients)
-    run = _build_run(config, data, place, run_folder, screen, opens)
+    earlier_gradients = run_folder.saved_exchange if run_folder.resumed and not restarts else None
+    config, automatic = choose_initial_plan(
+        requested, data, place, screen, restarts, earlier_gradients
+    )
+    run = set_up_run(config, data, place, run_folder, screen, show_overview)
     # This seeds dropout. It differs between replicas, so nothing that they share may depend on it.
-    torch.manual_seed(config.train.seed + place.shard)
-    with run.accounted():
-        progress = _restore(run, run_folder, screen)
-    if opens:
-        _show_opening(run, screen, run_folder.resumed)
+    torch.manual_seed(config.train.seed + place.data_shard)
+    with run.annotate_oom():
+        progress = restore_state(run, run_folder, screen)
+    if show_overview:
+        print_overview(run, screen, run_folder.resumed)
     if run_folder.resumed and not restarts:
-        _note_interruption(run, run_folder, screen, progress.step, interruption)
+        record_interruption(run, run_folder, screen, progress.step, interruption)
 
     # The settings are stored as they were requested, so that a resumed run chooses its plan anew.
-    run_folder.keep(requested, steps=run.steps, plan=config.plan)
+    run_folder.record_settings(requested, steps=run.steps, plan=config.plan)
     if run_folder.local_rank == 0:
-        run.task.keep(config, data, run_folder.folder)
+        run.task.save_base_files(config, data, run_folder.folder)
     journal = Journal(run, run_folder, screen, progress.step)
-    progress.restore(journal)
+    progress.restore_journal(journal)
     if automatic is not None:
-        journal.note_plan(progress.step, config.plan)
+        journal.record_plan(progress.step, config.plan)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     examples = Examples(run, run_folder, screen)
-    bad_steps = _BadSteps(run, journal, run_folder, screen)
+    bad_steps = BadSteps(run, journal, run_folder, screen)
 
-    with run.surviving(), run.accounted(), bad_steps.explaining():
-        examples.begin(progress.step)
-        with journal, stop.training(run.pipeline, run_folder.folder):
+    with run.tolerate_lost_ranks(), run.annotate_oom(), bad_steps.explain_errors():
+        examples.record_baseline(progress.step)
+        with journal, stop.track_training(run.pipeline, run_folder.folder):
             if journal.is_unvalidated:  # The checkpoint was taken before its step's validation.
                 epoch = math.ceil(progress.step / run.steps_per_epoch)
-                _validate(run, journal, checkpoints, progress.step, epoch)
+                _run_validation(run, journal, checkpoints, progress.step, epoch)
             try:
                 fit(run, journal, checkpoints, bad_steps, progress.step, automatic)
             except Replan as replan:
                 checkpoints.save(replan.step, references=True)
                 run.close()
                 raise
-        summary = _conclude(run, journal, run_folder, screen, examples, bad_steps)
-    stop.complete(run_folder.folder)
+        summary = finish_run(run, journal, run_folder, screen, examples, bad_steps)
+    stop.mark_complete(run_folder.folder)
     return summary
 
 
@@ -149,70 +166,70 @@ def fit(
     run: Run,
     journal: Journal,
     checkpoints: Checkpoints,
-    bad_steps: _BadSteps,
-    done: int,
-    automatic: Automatic | None = None,
+    bad_steps: BadSteps,
+    steps_done: int,
+    automatic: AutoPlanner | None = None,
 ) -> None:
-    """Run the training steps after the first ``done``.
+    """Run the training steps after the first ``steps_done``.
 
     Raises:
         Stopped: A stop was requested, and the last step has been saved.
         Replan: The next steps need another pipeline.
     """
-    depth = Depth(run, journal)
-    drifting_shards = None if keeps_shards_equal(run.config) else run.slices
-    batches = run.upcoming(done)
+    depth = DepthTuner(run, journal)
+    drifting_shards = None if has_equal_shards(run.config) else run.slices
+    batches = run.iter_batches(steps_done)
     batch = next(batches)
-    step = done + 1
+    step = steps_done + 1
 
-    while step <= run.steps and not _stops_early(run, journal):
+    while step <= run.steps and not _should_stop_early(run, journal):
         # Look one batch ahead, which spares the next step a round trip. In rounds of local steps
         # that end by time, a slow replica leaves out the steps in between.
-        left_out = run.replicas.begin_step(step, run.steps)
-        next_batch = next(itertools.islice(batches, left_out, None))
+        skipped = run.replicas.begin_step(step, run.steps)
+        next_batch = next(itertools.islice(batches, skipped, None))
         is_last = step == run.steps
         epoch = batch.epoch + 1
         ends_epoch = is_last or next_batch.epoch != batch.epoch
 
         # Set the learning rate.
-        lr = learning_rate(step, run.steps, run.config.train)
+        lr = compute_lr(step, run.steps, run.config.train)
         _set_learning_rate(run.optimizer, lr)
 
         # Run the forward and backward pass and the optimizer. A step that is not finite is skipped.
-        is_measured = _is_measured(run, step, automatic)
+        measure = _should_measure_error(run, step, automatic)
         journal.begin_step(step)
         upcoming = None if is_last else next_batch
-        result = take_step(run, step, batch, upcoming, is_measured, journal.begin_optimizer)
+        result = train_step(run, step, batch, upcoming, measure, journal.start_optimizer_timer)
         bad_steps.end_step(step, batch, result)
 
         # Synchronize with the other replicas, and with the other tensor-parallel shards.
         result = run.replicas.end_step(step, result, batch.targets, is_last)
         if drifting_shards is not None:
-            drifting_shards.align(run.replicas.tensors)
+            drifting_shards.broadcast_unsharded(run.replicas.tensors)
 
         # Log the step, and choose from its times how many micro-batches the stages run ahead.
-        is_logged = ends_epoch or journal.is_due(step)
-        journal.end_step(step, epoch, lr, result, is_logged, is_measured, batch.targets)
+        should_log = ends_epoch or journal.should_read_counters(step)
+        journal.end_step(step, epoch, lr, result, should_log, measure, batch.targets)
         if not is_last:
             depth.end_step(step)
 
         # Validate, which may end the run early, and save a checkpoint.
-        if _is_validated(run, step, ends_epoch):
-            checkpoints.before_validation(step, result.stop)
-            _validate(run, journal, checkpoints, step, epoch)
-        is_last = is_last or _stops_early(run, journal)
+        if _should_validate(run, step, ends_epoch):
+            checkpoints.save_before_validation(step, result.stop)
+            _run_validation(run, journal, checkpoints, step, epoch)
+        is_last = is_last or _should_stop_early(run, journal)
         if is_last:
-            _finish_model(run, bad_steps)
+            _merge_replicas(run, bad_steps)
         checkpoints.end_step(step, is_last, result.stop)
 
         # Only between two steps may replicas join, the run stop, or the codecs change.
-        elastic.admit(run, step, result.stop or is_last)
+        elastic.admit_replicas(run, step, result.stop or is_last)
         if result.stop:
             raise Stopped(step, run.steps)
-        if automatic is not None and is_measured and not is_last:
+        if automatic is not None and measure and not is_last:
             _adapt_plan(automatic, run, journal, step)
 
-        step += 1 + left_out
+        step += 1 + skipped
         batch = next_batch
 
 
@@ -221,7 +238,7 @@ def _set_learning_rate(optimizer: torch.optim.Optimizer, lr: float) -> None:
         group["lr"] = lr
 
 
-def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:
+def _should_measure_error(run: Run, step: int, automatic: AutoPlanner | None) -> bool:
     """Return whether a step measures the errors of its codecs."""
     interval = run.config.train.measure_every
     if interval <= 0:
@@ -233,10 +250,10 @@ def _is_measured(run: Run, step: int, automatic: Automatic | None) -> bool:
     if run.config.parallel.sync_seconds:
         # ``auto`` needs all replicas, and only the last step of a round is sure to be taken by all.
         return run.is_due(step, interval)
-    return step % interval == 0 or is_early(step, run.steps_per_epoch)
+    return step % interval == 0 or is_early_in_epoch(step, run.steps_per_epoch)
 
 
-def _is_validated(run: Run, step: int, ends_epoch: bool) -> bool:
+def _should_validate(run: Run, step: int, ends_epoch: bool) -> bool:
     """Return whether a validation is due: after an epoch, or every ``train.eval_steps`` steps."""
     config = run.config.train
     interval = config.eval_steps
@@ -250,44 +267,46 @@ def _is_validated(run: Run, step: int, ends_epoch: bool) -> bool:
     return ends_epoch if interval is None else run.is_due(step, interval)
 
 
-def _validate(run: Run, journal: Journal, checkpoints: Checkpoints, step: int, epoch: int) -> None:
+def _run_validation(
+    run: Run, journal: Journal, checkpoints: Checkpoints, step: int, epoch: int
+) -> None:
     """Validate with the codecs on, and keep track of the best model (collective)."""
     evaluation = evaluate(run, run.samples.validation, codec=True)
-    journal.note_validation(step, epoch, evaluation)
+    journal.record_validation(step, epoch, evaluation)
     if run.config.train.keeps_best:
-        journal.best.judge(run, step, evaluation.loss)
-    checkpoints.after_validation(step)
+        journal.best.update(run, step, evaluation.loss)
+    checkpoints.record_if_best(step)
 
 
-def _stops_early(run: Run, journal: Journal) -> bool:
+def _should_stop_early(run: Run, journal: Journal) -> bool:
     """Return whether too many validations in a row have not improved the loss."""
     patience = run.config.train.early_stopping_patience or math.inf
     return journal.best.stale >= patience
 
 
-def _finish_model(run: Run, bad_steps: _BadSteps) -> None:
+def _merge_replicas(run: Run, bad_steps: BadSteps) -> None:
     """Make one model of the replicas, as the closing evaluation needs it (collective).
 
     Raises NonFiniteError if no step has changed the weights.
     """
     bad_steps.check_trained()
-    run.replicas.unite()
-    run.replicas.share_buffers()
+    run.replicas.average_models()
+    run.replicas.sync_buffers()
 
 
-def _adapt_plan(automatic: Automatic, run: Run, journal: Journal, step: int) -> None:
+def _adapt_plan(automatic: AutoPlanner, run: Run, journal: Journal, step: int) -> None:
     """Let ``auto`` change the codecs after a measured step (collective). May raise Replan."""
-    plan = follow(automatic, run, journal, step)
+    plan = update_plan(automatic, run, journal, step)
     if plan is not None:
-        journal.note_plan(step, plan, described(plan))
+        journal.record_plan(step, plan, describe_plan(plan))
 
 
-def learning_rate(step: int, steps: int, config: TrainConfig) -> float:
+def compute_lr(step: int, steps: int, config: TrainConfig) -> float:
     """Return the learning rate of a step, which counts from 1.
 
     It rises linearly during the warm-up, and then decays as ``config.schedule`` says.
     """
-    warmup = _warmup_steps(steps, config)
+    warmup = _count_warmup_steps(steps, config)
     if config.warmup_rule != "thinwire":  # transformers counts from 0.
         step -= 1
         steps -= 1
@@ -301,7 +320,7 @@ def learning_rate(step: int, steps: int, config: TrainConfig) -> float:
     return config.lr * (decay * (1 - config.min_lr_ratio) + config.min_lr_ratio)
 
 
-def _warmup_steps(steps: int, config: TrainConfig) -> int:
+def _count_warmup_steps(steps: int, config: TrainConfig) -> int:
     """Return the length of the warm-up, rounded as ``config.warmup_rule`` does it."""
     share = min(config.warmup * steps, config.warmup_limit or math.inf)
     if config.warmup_rule == "transformers":

@@ -26,7 +26,7 @@ _AMOUNT = re.compile(r"allocate ([\d.]+) (bytes|[KMG]i?B)")
 _SHIFTS = {"b": 0, "K": 10, "M": 20, "G": 30}
 _ACCOUNT = "thinwire_account"  # the attribute of a failed allocation that holds its _Account
 _MANY_TOKENS = 512
-#: The results of ``lacking``.
+#: The results of ``classify_oom``.
 WEIGHTS = "weights"
 PASS = "pass"
 
@@ -39,12 +39,12 @@ class _Account:
     is_loading: bool
 
 
-def failed_allocation(error: BaseException | None) -> BaseException | None:
+def find_oom_error(error: BaseException | None) -> BaseException | None:
     """Return the failed allocation among an error and its causes; None if there is none."""
     seen = set()  # A pipeline raises the cause of an error from that error, which makes a cycle.
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        if _is_in_ram(error) or isinstance(error, torch.OutOfMemoryError):
+        if _is_cpu_oom(error) or isinstance(error, torch.OutOfMemoryError):
             return error
         if type(error).__module__ in ("builtins", "torch") and _ON_DEVICE.search(str(error)):
             return error
@@ -52,12 +52,12 @@ def failed_allocation(error: BaseException | None) -> BaseException | None:
     return None
 
 
-def _is_in_ram(error: BaseException) -> bool:
+def _is_cpu_oom(error: BaseException) -> bool:
     return isinstance(error, MemoryError) or bool(_IN_RAM.search(str(error)))
 
 
 @contextlib.contextmanager
-def accounted(
+def annotate_oom(
     device: torch.device,
     stages: Sequence[nn.Module] = (),
     optimizer: torch.optim.Optimizer | None = None,
@@ -69,15 +69,17 @@ def accounted(
     try:
         yield
     except Exception as error:
-        failed = failed_allocation(error)
-        if failed is not None and _is_in_ram(failed) == (device.type == "cpu"):
-            account = _Account(_holders(device, stages, optimizer), is_loading=not stages)
+        failed = find_oom_error(error)
+        if failed is not None and _is_cpu_oom(failed) == (device.type == "cpu"):
+            account = _Account(
+                _describe_memory_use(device, stages, optimizer), is_loading=not stages
+            )
             failed.add_note(f"memory: {account.holders}")
             vars(failed).setdefault(_ACCOUNT, account)  # The innermost block knows best.
         raise
 
 
-def _holders(
+def _describe_memory_use(
     device: torch.device, stages: Sequence[nn.Module], optimizer: torch.optim.Optimizer | None
 ) -> str:
     memory = devices.memory(device)
@@ -90,9 +92,9 @@ def _holders(
     together = nn.ModuleList(stages)
     states = [] if optimizer is None else [*optimizer.state.values()]
     sizes = {
-        "weights": _nbytes([*together.parameters(), *together.buffers()]),
-        "gradients": _nbytes(p.grad for p in together.parameters()),
-        "optimizer state": _nbytes(x for state in states for x in state.values()),
+        "weights": _total_tensor_bytes([*together.parameters(), *together.buffers()]),
+        "gradients": _total_tensor_bytes(p.grad for p in together.parameters()),
+        "optimizer state": _total_tensor_bytes(x for state in states for x in state.values()),
     }
     if memory is not None:
         sizes["activations and buffers"] = max(memory.used - sum(sizes.values()), 0)
@@ -102,45 +104,45 @@ def _holders(
     return f"{where}, which holds {listed(parts)}"
 
 
-def _nbytes(values: Iterable[object]) -> int:
+def _total_tensor_bytes(values: Iterable[object]) -> int:
     return sum(x.numel() * x.itemsize for x in values if isinstance(x, Tensor))
 
 
-def explanation(
-    error: BaseException, to_lower: str, config: Config | None = None, is_saved: bool = False
+def explain_oom(
+    error: BaseException, size_settings: str, config: Config | None = None, is_saved: bool = False
 ) -> str | None:
     """Return the line for a failed allocation in a run; None for other errors.
 
     Args:
         error: The error.
-        to_lower: The settings that make this kind of model smaller.
+        size_settings: The settings that make this kind of model smaller.
         config: The settings of a run that trains.
         is_saved: Whether the run has a checkpoint. The line then names only the options that a
             resumed run accepts.
     """
-    failure = _described(error)
+    failure = _describe_oom(error)
     if failure is None:
         return None
     options = ["close other programs that use the memory"]
     if config is not None:
-        options += _while_resuming(config, is_loading=lacking(error) == WEIGHTS)
+        options += _suggest_resume_options(config, is_loading=classify_oom(error) == WEIGHTS)
     if is_saved:
         options.append("begin a new run with a smaller model or shorter samples")
     else:
-        options += [] if config is None else _for_a_new_run(config)
-        options.append(f"lower {to_lower}")
+        options += [] if config is None else _suggest_new_run_options(config)
+        options.append(f"lower {size_settings}")
     return f"{failure}. You can {', '.join(options[:-1])}, or {options[-1]}"
 
 
-def _while_resuming(config: Config, is_loading: bool) -> list[str]:
+def _suggest_resume_options(config: Config, is_loading: bool) -> list[str]:
     """Return the advice that a resumed run would accept."""
     options = []
     if config.ranks > 1:
         options.append("move layers to other stages with --pipeline.cuts")
     if is_loading:
         return options
-    if changes := relief(config):
-        options.append(f"set {_options(changes)}")
+    if changes := next_memory_saving(config):
+        options.append(f"set {_format_options(changes)}")
     elif KINDS[config.model.kind] in PRETRAINED and not config.train.offload:
         # These are left to the user, since not every model and release of transformers has them.
         if not config.train.recompute:
@@ -155,7 +157,7 @@ def _while_resuming(config: Config, is_loading: bool) -> list[str]:
     return options
 
 
-def _for_a_new_run(config: Config) -> list[str]:
+def _suggest_new_run_options(config: Config) -> list[str]:
     """Return the advice that makes the weights of a pretrained model smaller."""
     if KINDS[config.model.kind] not in PRETRAINED:
         return []
@@ -164,7 +166,7 @@ def _for_a_new_run(config: Config) -> list[str]:
     return [] if config.model.dtype == "nf4" else ["set --model.dtype nf4"]
 
 
-def relief(config: Config) -> dict[str, Any]:
+def next_memory_saving(config: Config) -> dict[str, Any]:
     """Return the next settings that need less memory for the same gradient; none if none is left.
 
     Those come first that keep every bit. Smaller micro-batches change the order of sums.
@@ -181,37 +183,37 @@ def relief(config: Config) -> dict[str, Any]:
     if tokens is not None and tokens > 1:
         # With one token, each sample has a micro-batch of its own.
         return {"pipeline.microbatch_tokens": tokens // 4 if tokens >= _MANY_TOKENS else 1}
-    can_split = config._has_own_widths and 2 * pipeline.microbatches <= min(config.shares)
+    can_split = config.has_own_widths and 2 * pipeline.microbatches <= min(config.shares)
     if tokens is None and can_split:
         return {"pipeline.microbatches": 2 * pipeline.microbatches}
     return {}
 
 
-def relieved_line(cause: str, changes: Mapping[str, Any]) -> str:
-    """Say that a run goes on with the ``changes`` of ``relief``, after a failure's ``cause``."""
-    return f"{cause}; the run goes back to its last checkpoint, with {_options(changes)}"
+def format_relief(cause: str, changes: Mapping[str, Any]) -> str:
+    """Say that a run goes on with the ``changes`` of ``next_memory_saving``, after a failure's ``cause``."""
+    return f"{cause}; the run goes back to its last checkpoint, with {_format_options(changes)}"
 
 
-def _interruption(host: str, changes: Mapping[str, Any]) -> str:
+def format_interruption(host: str, changes: Mapping[str, Any]) -> str:
     """Return the cause of an interruption, after which a run goes on with these ``changes``."""
-    return f"{host} ran out of memory, so {_options(changes)} is set"
+    return f"{host} ran out of memory, so {_format_options(changes)} is set"
 
 
-def _options(changes: Mapping[str, Any]) -> str:
-    given = {name.replace("_", "-"): x for name, x in changes.items() if x is not None}
-    return " ".join(f"--{name}" if x is True else f"--{name} {x}" for name, x in given.items())
+def _format_options(changes: Mapping[str, Any]) -> str:
+    options = {name.replace("_", "-"): x for name, x in changes.items() if x is not None}
+    return " ".join(f"--{name}" if x is True else f"--{name} {x}" for name, x in options.items())
 
 
-def cause(error: BaseException) -> str:
+def describe_cause(error: BaseException) -> str:
     """Return the line of a failure for lack of memory without its advice, or else ""."""
     if isinstance(error, DoesNotFitError):
         return error.cause
-    return _described(error) or ""
+    return _describe_oom(error) or ""
 
 
-def lacking(error: BaseException) -> str:
+def classify_oom(error: BaseException) -> str:
     """Return whether memory was lacking for the ``WEIGHTS`` or in a ``PASS``, or else ""."""
-    failed = failed_allocation(error)
+    failed = find_oom_error(error)
     if failed is None:
         return WEIGHTS if isinstance(error, DoesNotFitError) else ""
     account = getattr(failed, _ACCOUNT, None)
@@ -219,19 +221,19 @@ def lacking(error: BaseException) -> str:
 
 
 @contextlib.contextmanager
-def refused(advice: str) -> Iterator[None]:
+def oom_as_config_error(advice: str) -> Iterator[None]:
     """Turn a failed allocation into a ConfigError, for a command that has no workers."""
     try:
         yield
     except Exception as error:
-        failure = _described(error)
+        failure = _describe_oom(error)
         if failure is None:
             raise
         raise ConfigError(f"{failure}; {advice}") from None
 
 
-def _described(error: BaseException) -> str | None:
-    failed = failed_allocation(error)
+def _describe_oom(error: BaseException) -> str | None:
+    failed = find_oom_error(error)
     if failed is None:
         return None
     amount = "more"
@@ -241,7 +243,7 @@ def _described(error: BaseException) -> str | None:
     account = getattr(failed, _ACCOUNT, None)
     if account:
         where = account.holders
-    elif _is_in_ram(failed):
+    elif _is_cpu_oom(failed):
         where = "in RAM"
     else:
         where = "on the device"

@@ -18,52 +18,52 @@ from thinwire.utils.console.screen import console, say
 from thinwire.utils.console.words import printable
 
 
-def pooled(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, Any]:
+def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, Any]:
     """Return the settings and data with which the replicas train as on one data set (collective).
 
     The settings gain the number of targets in each sample, by which losses are weighted, and shares
     of a batch in proportion to the replicas' samples. The digest becomes that of all their data.
     """
-    split = task_of(config).split(config, data)
-    numbers = torch.arange(len(split.training))[:, None]
-    own = {
+    split = task_of(config).build_splits(config, data)
+    indices = torch.arange(len(split.training))[:, None]
+    local = {
         "host": socket.gethostname(),
         "digest": data.sha256,
-        "targets": [*map(split.training.targets, numbers)],
-        "splits": [name for name, samples in split.parts.items() if len(samples)],
+        "targets": [*map(split.training.count_targets, indices)],
+        "splits": [name for name, samples in split.eval_splits.items() if len(samples)],
     }
-    of_ranks = ranks.gather_json(own)
-    replicas = of_ranks[:: len(of_ranks) // config.parallel.data]  # the first rank of each
+    gathered = ranks.gather_json(local)
+    replicas = gathered[:: len(gathered) // config.parallel.data]  # the first rank of each
     for other in replicas:
         if other["splits"] != replicas[0]["splits"]:
             raise ConfigError(
                 f"{other['host']} and {replicas[0]['host']} differ in whether they hold out "
                 "samples to validate or test; give both enough data, with the same splits"
             )
-    counts = [len(one["targets"]) for one in replicas]
-    shares = config.parallel.shares or ",".join(map(str, _shares(counts, config.train.batch)))
+    counts = [len(peer["targets"]) for peer in replicas]
+    shares = config.parallel.shares or ",".join(map(str, _divide_batch(counts, config.train.batch)))
     config = ResolvedConfig.of(
         config,
-        data=dataclasses.replace(config.data, own_targets=[one["targets"] for one in replicas]),
+        data=dataclasses.replace(config.data, own_targets=[peer["targets"] for peer in replicas]),
         parallel=dataclasses.replace(config.parallel, shares=shares),
     )
-    for one, count, share in zip(replicas, counts, config.shares, strict=True):
+    for peer, count, share in zip(replicas, counts, config.shares, strict=True):
         if count < share:
             raise ConfigError(
-                f"{one['host']} has {count} samples, but {share} in a step; lower --train.batch"
+                f"{peer['host']} has {count} samples, but {share} in a step; lower --train.batch"
             )
     if dist.get_rank() == 0:
-        parts = zip(replicas, counts, config.shares, strict=True)
-        each = (f"{one['host']} has {n:,} samples, {k} in a step" for one, n, k in parts)
-        say(console(config.json), printable(f"own data: {'; '.join(each)}"))
-    digest = hashlib.sha256("".join(one["digest"] for one in replicas).encode()).hexdigest()
+        rows = zip(replicas, counts, config.shares, strict=True)
+        lines = (f"{peer['host']} has {n:,} samples, {k} in a step" for peer, n, k in rows)
+        say(console(config.json), printable(f"own data: {'; '.join(lines)}"))
+    digest = hashlib.sha256("".join(peer["digest"] for peer in replicas).encode()).hexdigest()
     return config, dataclasses.replace(data, sha256=digest)
 
 
-def _shares(counts: Sequence[int], batch: int) -> list[int]:
+def _divide_batch(counts: Sequence[int], batch_size: int) -> list[int]:
     """Divide a batch so that the replicas need about as many steps for their samples."""
     shares = [1] * len(counts)
-    for _ in range(batch - len(counts)):
+    for _ in range(batch_size - len(counts)):
         slowest = max(range(len(counts)), key=lambda k: counts[k] / shares[k])
         shares[slowest] += 1
     return shares

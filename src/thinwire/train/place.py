@@ -58,7 +58,7 @@ class RankPlace:
         local_world_size: The number of processes on this machine.
         replicas: The number of replicas in the process group.
         slices: The number of tensor-parallel shards of each stage.
-        hub: The coordinator in elastic training, and None otherwise.
+        coordinator: The coordinator in elastic training, and None otherwise.
     """
 
     rank: int
@@ -67,17 +67,17 @@ class RankPlace:
     local_world_size: int = 1
     replicas: int = 1
     slices: int = 1
-    hub: Coordinator | None = None
+    coordinator: Coordinator | None = None
 
     @property
-    def shard(self) -> int:
+    def data_shard(self) -> int:
         """The number of the data shard that this process trains on."""
-        return self.hub.slot if self.hub else self.replica
+        return self.coordinator.slot if self.coordinator else self.replica
 
     @property
-    def follows(self) -> bool:
+    def is_follower(self) -> bool:
         """Whether its replica continues from the step of other replicas."""
-        return bool(self.hub and self.hub.follows)
+        return bool(self.coordinator and self.coordinator.follows)
 
     @property
     def replica(self) -> int:
@@ -85,7 +85,7 @@ class RankPlace:
         return self.rank * self.replicas // self.world_size
 
     @property
-    def position(self) -> int:
+    def pipeline_rank(self) -> int:
         """Its rank among the processes of its pipeline."""
         return self.pipeline_ranks.index(self.rank)
 

@@ -30,7 +30,7 @@ from thinwire.train.rounds import Effort, TimedRounds
 _STATE = "exchange.safetensors"
 _OWN = "own."  # before the names of a replica's own tensors, where the saved model is the mean
 _MEMBERS = "members"  # in elastic training: this replica's slot, then those of its group
-_SLOWER = 4  # times as long as this replica, another one may take for a round
+_MAX_SLOWDOWN = 4  # times as long as this replica, another one may take for a round
 
 
 @dataclasses.dataclass(frozen=True)
@@ -43,13 +43,13 @@ class Groups:
     pipeline: dist.ProcessGroup | None = None
     tensor: dist.ProcessGroup | None = None
 
-    def first(self, value: Any) -> Any:
+    def broadcast_json(self, value: Any) -> Any:
         """Return the JSON ``value`` of the first rank of this replica (collective in it)."""
         value = ranks.gather_json(value, self.pipeline)[0]
         return value if self.tensor is None else ranks.gather_json(value, self.tensor)[0]
 
 
-def groups_of(config: Config) -> Groups:
+def create_groups(config: Config) -> Groups:
     """Create this rank's groups (collective); consecutive ranks belong to one replica."""
     if dist.get_world_size() in (1, config.ranks):
         return Groups()
@@ -61,7 +61,7 @@ def groups_of(config: Config) -> Groups:
     return Groups(pipeline, tensor)
 
 
-def exchange_of(config: Config) -> Exchange:
+def build_exchange(config: Config) -> Exchange:
     """Return the exchange between replicas, wrapped in ``Local`` if they take local steps."""
     chosen = exchange(config.plan.gradients)
     parallel = config.parallel
@@ -85,7 +85,7 @@ class Replicas:
         config: The run's settings.
         tensors: This rank's parameters and buffers by name.
         transport: The transport among these ranks, or None if there is one replica. In elastic
-            training it has only this rank, until ``elastic.enter`` has found the others.
+            training it has only this rank, until ``elastic.join_replicas`` has found the others.
         optimizer: The run's optimizer, which may exchange by itself.
         groups: The process groups of this replica.
         slot: The number of this replica.
@@ -102,38 +102,38 @@ class Replicas:
     ) -> None:
         parallel = config.parallel
         self._parallel = parallel
-        self._deadline = config.pipeline.first_deadline
-        self._exchanged = time.monotonic()
+        self._timeout = config.pipeline.first_deadline
+        self._exchanged_at = time.monotonic()
         self.tensors = dict(tensors)
         self._slot = slot
         parameters = [(name, x) for name, x in tensors.items() if isinstance(x, nn.Parameter)]
         self._parameters = [x for _, x in parameters]
         self.buffers = {n: x for n, x in tensors.items() if not isinstance(x, nn.Parameter)}
-        #: The relative distance of the replicas' models from their mean at the last ``unite``.
-        self.apart: float | None = None
+        #: The relative distance of the replicas' models from their mean at the last ``average_models``.
+        self.divergence: float | None = None
         #: The steps of each replica in a round that ended by time, in the last step.
         self.round_steps: list[int] = []
         #: Whether all replicas have taken the last step, which they may skip within a round.
         self.are_in_step = True
         #: The slots and the state of the exchange in the checkpoint of an elastic replica.
         self.saved: tuple[list[int], dict[str, Tensor]] = [], {}
-        self._own: dict[str, Tensor] = {}
-        self._left_out = 0
-        self._rounds = TimedRounds(parallel, groups.first) if parallel.sync_seconds else None
+        self._local_tensors: dict[str, Tensor] = {}
+        self._skipped_steps = 0
+        self._rounds = (
+            TimedRounds(parallel, groups.broadcast_json) if parallel.sync_seconds else None
+        )
         self.group: ReplicaGroup | None = None
         self.averages: Replicating | None = None
         if transport is not None and exchanges(optimizer):
             self.averages = OptimizerExchange(optimizer, self._parameters)
         elif transport is not None:
             # A whole step of another replica may lie between two messages.
-            self.group = ReplicaGroup(
-                transport, self._deadline, parallel.is_tolerant, parallel.data
-            )
+            self.group = ReplicaGroup(transport, self._timeout, parallel.is_tolerant, parallel.data)
             # Replicas that train on unequal numbers of samples in a round count unequally.
             is_weighted = self._rounds or (parallel.sync_every and len(set(config.shares)) > 1)
             self.averages = averages_of(
                 parameters,
-                exchange_of(config),
+                build_exchange(config),
                 group=self.group,
                 optimizer=optimizer,
                 seed=config.train.seed,
@@ -143,12 +143,12 @@ class Replicas:
         self.reducer = None if self.averages is None else self.averages.reducer
 
     @property
-    def several(self) -> bool:
+    def has_peers(self) -> bool:
         """Whether there can be more than one replica."""
         return self.averages is not None
 
     @property
-    def _are_equal(self) -> bool:
+    def are_equal(self) -> bool:
         """Whether all replicas have the same model after each step, and none can be lost."""
         if self.averages is None:
             return True
@@ -156,9 +156,9 @@ class Replicas:
         return is_synchronous and not self.buffers and not self._parallel.is_tolerant
 
     @property
-    def exchanges_later(self) -> bool:
+    def exchanges_after_step(self) -> bool:
         """Whether the replicas exchange after the pipeline's part of a step."""
-        return self.several and self.reducer is not self.averages
+        return self.has_peers and self.reducer is not self.averages
 
     @property
     def members(self) -> list[int]:
@@ -181,22 +181,24 @@ class Replicas:
         peers = self.averages.peers
         return peers.attempt(lambda: peers.gather(value))
 
-    def begin_step(self, step: int, last: int) -> int:
-        """Return how many steps this replica skips after ``step``, of those up to ``last``."""
+    def begin_step(self, step: int, last_step: int) -> int:
+        """Return how many steps this replica skips after ``step``, of those up to ``last_step``."""
         if self._rounds is not None and self.averages is not None:
             # This has waited until now, since the previous step may have been saved meanwhile.
-            self.averages.leave_out(self._left_out)
-            self._left_out = self._rounds.begin_step(step, last) - step - 1
-        return self._left_out
+            self.averages.leave_out(self._skipped_steps)
+            self._skipped_steps = self._rounds.begin_step(step, last_step) - step - 1
+        return self._skipped_steps
 
-    def end_step(self, step: int, result: tw.StepResult, targets: int, last: bool) -> tw.StepResult:
-        """Run the exchange that is due after the optimizer's step; one is due after the ``last``.
+    def end_step(
+        self, step: int, result: tw.StepResult, targets: int, is_last: bool
+    ) -> tw.StepResult:
+        """Run the exchange that is due after the optimizer's step; one is due after the ``is_last``.
 
         Args:
             step: The number of the step.
             result: The pipeline's result.
             targets: The number of targets in the batches of all replicas.
-            last: Whether the run ends with this step.
+            is_last: Whether the run ends with this step.
 
         Returns:
             The result as all replicas have it. With local steps, each has its own loss.
@@ -206,28 +208,28 @@ class Replicas:
         self.round_steps = []
         if averages is None:
             return result
-        self.are_in_step = last or step % (self._parallel.sync_every or 1) == 0
+        self.are_in_step = is_last or step % (self._parallel.sync_every or 1) == 0
         if rounds is not None:
             rounds.end_step(result.tokens)
         if self.reducer is None:
-            elapsed = time.monotonic() - self._exchanged
-            averages.peers.deadline = self._deadline + _SLOWER * elapsed
+            elapsed = time.monotonic() - self._exchanged_at
+            averages.peers.deadline = self._timeout + _MAX_SLOWDOWN * elapsed
             effort = () if rounds is None else rounds.effort
             averages.message = [result.stop, *effort]
-        exchanged = averages.end_step(last, result.tokens)
+        exchanged = averages.end_step(is_last, result.tokens)
         if exchanged and averages.skipped:
             raise tw.NonFiniteError("the parameters of a replica are not finite")
         if self.reducer is None:
-            result = self._of_all_replicas(averages, result, targets, exchanged)
+            result = self._merge_peer_results(averages, result, targets, exchanged)
         if averages.is_periodic and exchanged:
-            self.apart = None
+            self.divergence = None
             if self.reducer is not None or (self._parallel.elastic and not averages.overlaps):
-                self.share_buffers()
+                self.sync_buffers()
         # Replicas that exchange only periodically can stop together only at an exchange.
         may_stop = exchanged or not averages.is_periodic
         return dataclasses.replace(result, stop=result.stop and may_stop)
 
-    def _of_all_replicas(
+    def _merge_peer_results(
         self, averages: Replicating, result: tw.StepResult, targets: int, exchanged: bool
     ) -> tw.StepResult:
         """Complete the result of a local step with the tokens and stop requests of the others."""
@@ -236,19 +238,19 @@ class Replicas:
         if self._rounds is not None:
             tokens = result.tokens  # those of the others are counted at the exchange
         if exchanged:
-            self._exchanged = time.monotonic()
+            self._exchanged_at = time.monotonic()
             messages = averages.messages or self.gather(averages.message)
             stop = any(asks for asks, *_ in messages)
             if self._rounds is not None:
                 efforts = [Effort(*effort) for _, *effort in messages]
-                own = efforts[averages.peers.rank]
-                self._rounds.exchanged(own, efforts)
+                local = efforts[averages.peers.rank]
+                self._rounds.record_exchange(local, efforts)
                 self.round_steps = [effort.steps for effort in efforts]
-                tokens += sum(effort.targets for effort in efforts) - own.targets
+                tokens += sum(effort.targets for effort in efforts) - local.targets
         return dataclasses.replace(result, tokens=tokens, stop=stop)
 
     @contextlib.contextmanager
-    def united(self) -> Iterator[None]:
+    def use_mean_model(self) -> Iterator[None]:
         """Hold the mean of the replicas' models inside this context, for a checkpoint.
 
         Afterwards each replica has its own model again, since saving must not change the training.
@@ -256,21 +258,23 @@ class Replicas:
         if self.averages is None or self.averages.agrees:
             yield
             return
-        own = {name: x.detach().clone() for name, x in self.tensors.items()}
-        apart = self.apart
-        self.unite()
-        self._own = {n: x for n, x in own.items() if not torch.equal(x, self.tensors[n])}
+        local = {name: x.detach().clone() for name, x in self.tensors.items()}
+        divergence = self.divergence
+        self.average_models()
+        self._local_tensors = {
+            n: x for n, x in local.items() if not torch.equal(x, self.tensors[n])
+        }
         yield
-        self._take(self._own)
-        self._own = {}
-        self.apart = apart
+        self._load_tensors(self._local_tensors)
+        self._local_tensors = {}
+        self.divergence = divergence
 
     @torch.no_grad()
-    def _take(self, tensors: Mapping[str, Tensor]) -> None:
+    def _load_tensors(self, tensors: Mapping[str, Tensor]) -> None:
         for name, x in tensors.items():
             self.tensors[name].copy_(x)
 
-    def unite(self) -> None:
+    def average_models(self) -> None:
         """Replace the replicas' models by their mean, unless their exchange keeps them equal.
 
         An evaluation and a checkpoint need this. It is collective on all ranks.
@@ -278,7 +282,7 @@ class Replicas:
         if self.averages is None or self.averages.agrees:
             return
         before = [parameter.detach().clone() for parameter in self._parameters]
-        self._average(self.tensors)
+        self._average_tensors(self.tensors)
         pairs = list(zip(before, self._parameters, strict=True))
         own_distance = sum(square_of(x - mean) for x, mean in pairs)
         own_norm = sum(map(square_of, self._parameters))
@@ -286,14 +290,14 @@ class Replicas:
         squared_distance = sum(distance for distance, _ in squares_of_ranks)
         squared_norm = sum(norm for _, norm in squares_of_ranks)
         if squared_distance:  # It is 0 if no step was taken since the last call.
-            self.apart = math.sqrt(squared_distance / squared_norm)
+            self.divergence = math.sqrt(squared_distance / squared_norm)
 
-    def share_buffers(self) -> None:
+    def sync_buffers(self) -> None:
         """Average the buffers of all replicas, such as running statistics (collective)."""
-        if self.buffers and self.several:
-            self._average(self.buffers)
+        if self.buffers and self.has_peers:
+            self._average_tensors(self.buffers)
 
-    def _average(self, tensors: Mapping[str, Tensor]) -> None:
+    def _average_tensors(self, tensors: Mapping[str, Tensor]) -> None:
         assert self.averages is not None
         self.averages.wait()
         with self.averages.peers.shared():
@@ -303,15 +307,15 @@ class Replicas:
 
     def take_timers(self) -> dict[str, float]:
         """Return the wall-clock and CPU seconds of exchanges since the last call."""
-        nothing = {"wall_s": 0.0, "cpu_s": 0.0}
-        return nothing if self.averages is None else self.averages.take_timers()
+        zeros = {"wall_s": 0.0, "cpu_s": 0.0}
+        return zeros if self.averages is None else self.averages.take_timers()
 
     @property
-    def shares(self) -> dict[str, float]:
+    def exchange_shares(self) -> dict[str, float]:
         """The share of all values by exchange, if layers use different ones."""
         return {} if self.averages is None else self.averages.shares
 
-    def report(self) -> dict[str, Any] | None:
+    def traffic_report(self) -> dict[str, Any] | None:
         """Return the counters of traffic to other replicas; None with a single replica."""
         return None if self.averages is None else self.averages.report()
 
@@ -321,8 +325,8 @@ class Replicas:
         """Write the state of the exchange to ``folder``; returns its section of the manifest."""
         if self.averages is None:
             return {}
-        own = {_OWN + name: x.contiguous() for name, x in self._own.items()}
-        state = self.averages.state_dict() | own
+        local = {_OWN + name: x.contiguous() for name, x in self._local_tensors.items()}
+        state = self.averages.state_dict() | local
         if self._parallel.elastic:
             state[_MEMBERS] = torch.tensor([self._slot, *self.members])
         save_file(state, folder / _STATE)
@@ -336,7 +340,7 @@ class Replicas:
         """
         if self.averages is not None:
             state = load_file(folder / _STATE)
-            self._take({n: state.pop(_OWN + n) for n in self.tensors if _OWN + n in state})
+            self._load_tensors({n: state.pop(_OWN + n) for n in self.tensors if _OWN + n in state})
             members = state.pop(_MEMBERS, torch.empty(0)).tolist()
             if self._parallel.elastic:  # the rest fits only if the same replicas meet again
                 self.saved = members, state
@@ -346,12 +350,12 @@ class Replicas:
                 self.averages.load_state_dict(state)
             self.averages.peers.counters.add(manifest["exchange"])
 
-    def restart(self, done: int) -> None:
+    def reset_exchange(self, done: int) -> None:
         """Reset the state of the exchange after ``done`` steps, since the parameters changed."""
         if self.averages is not None:
             self.averages.restart(done)
 
-    def compare(self) -> bool:
+    def are_weights_in_sync(self) -> bool:
         """Whether the replicas have the same parameters, or need not have them (collective)."""
         if self.averages is None or not self.averages.agrees or self.averages.overlaps:
             return True

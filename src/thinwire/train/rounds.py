@@ -22,15 +22,15 @@ class Effort(NamedTuple):
 
 
 class TimedRounds:
-    """Chooses the steps that this replica takes. ``first`` returns its first rank's value."""
+    """Chooses the steps that this replica takes. ``broadcast`` returns its first rank's value."""
 
-    def __init__(self, config: ParallelConfig, first: Callable[[bool], bool]) -> None:
+    def __init__(self, config: ParallelConfig, broadcast: Callable[[bool], bool]) -> None:
         assert config.sync_every is not None
         assert config.sync_seconds is not None
         self._interval = config.sync_every // config.fragments
         self._overlap = config.overlap
         self._follows_fastest = config.sync_seconds == AUTO
-        self._first = first
+        self._broadcast = broadcast
         seconds = "inf" if self._follows_fastest else config.sync_seconds
         self._seconds = float(seconds) / config.fragments
         self._step = 0
@@ -39,18 +39,18 @@ class TimedRounds:
         self._spent_s = 0.0  # in those steps
         self.effort = Effort()
 
-    def begin_step(self, step: int, last: int) -> int:
+    def begin_step(self, step: int, last_step: int) -> int:
         """Return the step that follows this one (collective in the replica)."""
         self._step = step
         self._began = time.monotonic()
         offset = step % self._interval
         # This step and the round's last are taken anyway. One more is taken if half of it fits.
         is_late = offset > 0 and self._spent_s + 2.5 * self.effort.step_s > self._seconds
-        if not self._first(is_late) or step == last:
+        if not self._broadcast(is_late) or step == last_step:
             return step + 1
         # A run stops in the step in which an exchange ends, so all replicas take that one too.
         common = self._overlap if offset < self._overlap else self._interval
-        return min(step - offset + common, last)
+        return min(step - offset + common, last_step)
 
     def end_step(self, targets: int) -> None:
         """Count the step, before it waits for other replicas."""
@@ -62,9 +62,9 @@ class TimedRounds:
             self._spent_s = 0.0
             self._taken = 0
 
-    def exchanged(self, own: Effort, efforts: Sequence[Effort]) -> None:
+    def record_exchange(self, sent: Effort, efforts: Sequence[Effort]) -> None:
         """Take in the ``efforts`` that an exchange has carried, of which one is this replica's."""
         steps, targets, step_s = self.effort
-        self.effort = Effort(steps - own.steps, targets - own.targets, step_s)
+        self.effort = Effort(steps - sent.steps, targets - sent.targets, step_s)
         if self._follows_fastest:
             self._seconds = self._interval * min(effort.step_s for effort in efforts)

@@ -22,7 +22,7 @@ from thinwire.data_parallel.synchronize import broadcast
 from thinwire.model_parallel.collective import RAW, Collective
 from thinwire.model_parallel.tensor import FORWARD, TensorGroup
 from thinwire.planning.resolve.traffic import tensor_codecs
-from thinwire.tasks.base import SlicedLayer
+from thinwire.tasks.base import ShardedLayer
 from thinwire.train.checkpoint.weights import Entry
 
 Entries = Mapping[str, Entry]
@@ -32,7 +32,7 @@ class Slices:
     """Cuts ``layers`` down to this rank's slices, among the ranks of ``transport`` (collective)."""
 
     def __init__(
-        self, config: Config, layers: Sequence[SlicedLayer], transport: tw.Transport
+        self, config: Config, layers: Sequence[ShardedLayer], transport: tw.Transport
     ) -> None:
         self.collective = Collective(
             min_bytes=min_bytes(config),
@@ -42,16 +42,16 @@ class Slices:
         self._codecs = tensor_codecs(config)
         self._seed = config.train.seed
         self._group = TensorGroup(self.collective, RAW, RAW)
-        self._sliced: dict[Tensor, SlicedLayer] = {}
+        self._sliced: dict[Tensor, ShardedLayer] = {}
         for sliced in layers:
             layer = sliced.layer
             for parameter in [layer.weight] if sliced.dim else layer.parameters():
-                parameter.data = self._own(parameter.data, sliced)
+                parameter.data = self._local_shard(parameter.data, sliced)
                 self._sliced[parameter] = sliced
             multiply = self._group.by_rows if sliced.dim else self._group.by_columns
             layer.forward = functools.partial(multiply, weight=layer.weight, bias=layer.bias)  # type: ignore[method-assign]
 
-    def begin(self, step: int | None, codec: bool) -> None:
+    def begin_pass(self, step: int | None, codec: bool) -> None:
         """Prepare a step, or with None an evaluation, with the codecs or without."""
         self._group.forward, self._group.backward = self._codecs if codec else (RAW, RAW)
         self._group.kind = "validation" if step is None else FORWARD
@@ -65,12 +65,12 @@ class Slices:
     def agree(self, stop: bool) -> tuple[float, bool]:
         """Return the squared norm of the sharded gradients, and whether any shard asks to stop."""
         grads = [p.grad for p in self._sliced if p.grad is not None]
-        own = sum(square_of(g) for g in grads)
+        square = sum(square_of(g) for g in grads)
         self.collective.peers.counters = self.collective.counter("control", RAW)
-        squares, stops = zip(*self.collective.peers.tell([own, stop])(), strict=True)
+        squares, stops = zip(*self.collective.peers.tell([square, stop])(), strict=True)
         return math.fsum(squares), any(stops)
 
-    def align(self, tensors: Mapping[str, Tensor]) -> None:
+    def broadcast_unsharded(self, tensors: Mapping[str, Tensor]) -> None:
         """Give all shards the first one's values of the tensors that are not sharded (collective).
 
         They drift apart if an exchange codes them together with sharded ones, or if only some
@@ -83,26 +83,26 @@ class Slices:
     def abort(self, kind: str, why: str) -> None:
         self.collective.peers.abort(kind, why)
 
-    def whole(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
+    def gather_entries(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
         """Return the entries of ``tensors`` with the slices of all ranks joined (collective)."""
-        return self._mapped(self._joined, entries, tensors)
+        return self._map_sharded(self._gather_shards, entries, tensors)
 
-    def own(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
-        """Return this rank's slices of what ``whole`` has given, on any number of ranks."""
-        return self._mapped(self._own, entries, tensors)
+    def shard_entries(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
+        """Return this rank's slices of what ``gather_entries`` has given, on any number of ranks."""
+        return self._map_sharded(self._local_shard, entries, tensors)
 
-    def state(self) -> list[dict[str, Any]]:
+    def save_counters(self) -> list[dict[str, Any]]:
         """Return the counters as JSON values."""
         return [counters.state() for counters in self.collective.counters.values()]
 
-    def load(self, state: Sequence[Mapping[str, Any]]) -> None:
+    def load_counters(self, state: Sequence[Mapping[str, Any]]) -> None:
         """Go on counting from ``state``."""
         for saved in state:
             self.collective.counter(saved["direction"], saved["codec"]).add(saved)
 
-    def _mapped(
+    def _map_sharded(
         self,
-        change: Callable[[Tensor, SlicedLayer], Tensor],
+        transform: Callable[[Tensor, ShardedLayer], Tensor],
         entries: Entries,
         tensors: Mapping[str, Tensor],
     ) -> dict[str, Entry]:
@@ -111,19 +111,19 @@ class Slices:
             sliced = self._sliced.get(tensor)
             if sliced is not None:
                 value = entries[name].value
-                kept = dict(entries[name].kept)
-                for key, x in sorted(kept.items()):
+                state = dict(entries[name].state)
+                for key, x in sorted(state.items()):
                     if isinstance(x, Tensor) and x.shape == value.shape:
-                        kept[key] = change(x, sliced)
-                changed[name] = Entry(change(value, sliced), kept)
+                        state[key] = transform(x, sliced)
+                changed[name] = Entry(transform(value, sliced), state)
         return changed
 
-    def _own(self, x: Tensor, sliced: SlicedLayer) -> Tensor:
+    def _local_shard(self, x: Tensor, sliced: ShardedLayer) -> Tensor:
         rank = self.collective.rank
         ranks = self.collective.size
         return torch.cat(x.chunk(sliced.fused * ranks, sliced.dim)[rank::ranks], sliced.dim)
 
-    def _joined(self, x: Tensor, sliced: SlicedLayer) -> Tensor:
-        slices = self.collective.all_gather(x.cpu(), RAW, "checkpoints")
-        by_part = zip(*(of_rank.chunk(sliced.fused, sliced.dim) for of_rank in slices), strict=True)
+    def _gather_shards(self, x: Tensor, sliced: ShardedLayer) -> Tensor:
+        shards = self.collective.all_gather(x.cpu(), RAW, "checkpoints")
+        by_part = zip(*(shard.chunk(sliced.fused, sliced.dim) for shard in shards), strict=True)
         return torch.cat([piece for pieces in by_part for piece in pieces], sliced.dim)

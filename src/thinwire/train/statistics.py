@@ -24,7 +24,7 @@ from thinwire.utils._torch_internals import BatchNorm
 NAMES = ("running_mean", "running_var")
 
 
-class _Sums:
+class _ChannelSums:
     """Per-channel sums of a layer's inputs."""
 
     def __init__(self) -> None:
@@ -41,25 +41,25 @@ class _Sums:
         self.squares = self.squares + wide.square().sum(over)
 
 
-def layers(modules: Iterable[nn.Module]) -> list[BatchNorm]:
+def find_batch_norms(modules: Iterable[nn.Module]) -> list[BatchNorm]:
     """Return the batch normalization layers that have running statistics."""
     norms = (m for module in modules for m in module.modules() if isinstance(m, BatchNorm))
     return [layer for layer in norms if layer.running_mean is not None]
 
 
-def estimate(run: Run, codec: bool, samples: int) -> None:
-    """Replace the running statistics of all stages by those of ``samples`` training samples, with
+def recompute_running_stats(run: Run, codec: bool, num_samples: int) -> None:
+    """Replace the running statistics of all stages by those of ``num_samples`` training samples, with
     or without the plan's codecs on the links (collective)."""
     training = run.samples.training
-    norms = layers(run.stages)
-    sums = [_Sums() for _ in norms]
-    upcoming = run.upcoming()
-    with _collecting(norms, sums):
+    norms = find_batch_norms(run.stages)
+    sums = [_ChannelSums() for _ in norms]
+    upcoming = run.iter_batches()
+    with _collect_input_sums(norms, sums):
         count = 0
-        while count < min(samples, len(training)):
-            epoch, numbers, _ = next(upcoming)
-            run.evaluate_batch(training.batch(numbers, epoch), training, codec)
-            count += len(numbers)
+        while count < min(num_samples, len(training)):
+            epoch, indices, _ = next(upcoming)
+            run.evaluate_batch(training.get_batch(indices, epoch), training, codec)
+            count += len(indices)
     for layer, layer_sums in zip(norms, sums, strict=True):
         mean = layer_sums.total / layer_sums.count
         biased = layer_sums.squares / layer_sums.count - mean * mean
@@ -72,11 +72,11 @@ def estimate(run: Run, codec: bool, samples: int) -> None:
 
 
 @contextlib.contextmanager
-def _collecting(norms: Iterable[BatchNorm], sums: Iterable[_Sums]) -> Iterator[None]:
+def _collect_input_sums(norms: Iterable[BatchNorm], sums: Iterable[_ChannelSums]) -> Iterator[None]:
     """Inside, each layer normalizes by its current inputs, and adds them to its sums."""
     changed = []
     for layer, layer_sums in zip(norms, sums, strict=True):
-        layer.forward = partial(_normalize, layer, layer_sums)  # type: ignore[method-assign]
+        layer.forward = partial(_record_and_normalize, layer, layer_sums)  # type: ignore[method-assign]
         changed.append(layer)
     try:
         yield
@@ -85,14 +85,14 @@ def _collecting(norms: Iterable[BatchNorm], sums: Iterable[_Sums]) -> Iterator[N
             del layer.forward
 
 
-def _normalize(layer: BatchNorm, sums: _Sums, x: Tensor) -> Tensor:
+def _record_and_normalize(layer: BatchNorm, sums: _ChannelSums, x: Tensor) -> Tensor:
     sums.add(x)
     return functional.batch_norm(
         x, None, None, layer.weight, layer.bias, training=True, eps=layer.eps
     )
 
 
-def gathered(run: Run) -> dict[str, Tensor]:
+def gather_running_stats(run: Run) -> dict[str, Tensor]:
     """Gather the running statistics of all stages, by global name (collective)."""
     local_statistics = {
         name: tensor.tolist()
@@ -106,7 +106,7 @@ def gathered(run: Run) -> dict[str, Tensor]:
     }
 
 
-def put(run: Run, statistics: Mapping[str, Tensor]) -> None:
+def load_running_stats(run: Run, statistics: Mapping[str, Tensor]) -> None:
     """Load ``statistics`` into this rank's stages; raises ConfigError if they don't fit."""
     for name, tensor in run.model.named_tensors(run.stages).items():
         if name.rpartition(".")[2] not in NAMES:

@@ -17,17 +17,17 @@ from thinwire.train.build import build_stages
 from thinwire.train.place import RankPlace
 
 
-def links_in_turn(
+def measure_links_in_turn(
     transports: Sequence[tw.Transport],
     pairs: Iterable[tuple[int, int]],
-    say: Callable[[int, int, int], None] = lambda number, first, second: None,
+    announce: Callable[[int, int, int], None] = lambda number, first, second: None,
 ) -> dict[tuple[int, int], measure.MeasuredLink]:
     """Measure the links between pairs of ranks one after the other (collective); returns those
     whose first rank is this one."""
     rank = transports[0].address
     measured = {}
     for number, (first, second) in enumerate(pairs, 1):
-        say(number, first, second)
+        announce(number, first, second)
         ranks.barrier()
         if rank in (first, second):
             link = measure.measure_link(transports, first + second - rank)
@@ -37,29 +37,31 @@ def links_in_turn(
     return measured
 
 
-def stage_times(
-    config: Config, model: Model, place: RankPlace, trained: float = 1.0
+def time_stages(
+    config: Config, model: Model, place: RankPlace, target_share: float = 1.0
 ) -> Iterator[tuple[BuiltInStage, tuple[float, float]]]:
     """Yield this rank's stages, each with its forward and backward seconds per micro-batch.
 
-    ``trained`` is the share of the positions that have a target.
+    ``target_share`` is the share of the positions that have a target.
     """
     for stage in build_stages(config, model, place):
-        inputs, _ = model.tensors(stage.stage_index, config.num_stages, config.microbatch_rows)
-        given = [
+        inputs, _ = model.meta_stage_io(
+            stage.stage_index, config.num_stages, config.microbatch_rows
+        )
+        zeros = [
             torch.zeros_like(x, device=place.device, requires_grad=x.requires_grad) for x in inputs
         ]
         modes = [(module, module.training) for module in stage.modules()]
         stage.train()
         # There is no window, so that the number of passes does not depend on the machine's speed.
-        seconds = measure.stage_seconds(stage, given, trained)
+        seconds = measure.time_stage(stage, zeros, target_share)
         stage.zero_grad(set_to_none=True)
         for module, mode in modes:
             module.training = mode
         yield stage, seconds
 
 
-def _edge_costs(
+def measure_edge_costs(
     config: Config, model: Model, plan: tuple[str, str], group: dist.ProcessGroup | None
 ) -> list[measure.CodingCost]:
     """Return the cost of a forward and a backward scheme on each edge.
@@ -69,8 +71,10 @@ def _edge_costs(
     by_shape: dict[tuple[int, ...], measure.CodingCost] = {}
     costs = []
     for edge in range(config.num_stages - 1):
-        shape = tuple(model.boundary(edge, config.microbatch_rows).shape)
+        shape = tuple(model.meta_boundary(edge, config.microbatch_rows).shape)
         if shape not in by_shape:
-            by_shape[shape] = measure.coding(*plan, shape, config.pipeline.microbatches, group)
+            by_shape[shape] = measure.measure_coding(
+                *plan, shape, config.pipeline.microbatches, group
+            )
         costs.append(by_shape[shape])
     return costs

@@ -9,18 +9,18 @@ import torch
 
 from thinwire.config.config import Config
 from thinwire.planning.estimate.work import example_inputs
-from thinwire.planning.measure.compute import stage_seconds
+from thinwire.planning.measure.compute import time_stage
 from thinwire.tasks.base import Model
-from thinwire.tasks.batches import Samples, Split
-from thinwire.tasks.microbatches import Microbatching, extent_of
+from thinwire.tasks.batches import Samples, Splits
+from thinwire.tasks.microbatches import Microbatching, measure_run_extent
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import out_of_memory
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.status_line import doing
 
 
-def try_widest(
-    config: Config, model: Model, stages: Sequence[BuiltInStage], samples: Split, place: RankPlace
+def try_widest_batches(
+    config: Config, model: Model, stages: Sequence[BuiltInStage], samples: Splits, place: RankPlace
 ) -> None:
     """Pass the widest micro-batch of training, and that of validation, through each stage.
 
@@ -29,27 +29,27 @@ def try_widest(
     # A CPU's memory does not fail in an allocation. Shards of a stage can't compute alone, and a
     # compiler would take long over shapes that may never come.
     is_useful = place.device.type != "cpu" and place.slices == 1 and config.train.compile is None
-    if not (is_useful and config._has_own_widths):
+    if not (is_useful and config.has_own_widths):
         return
-    with doing("trying the widest micro-batch"), out_of_memory.accounted(place.device, stages):
+    with doing("trying the widest micro-batch"), out_of_memory.annotate_oom(place.device, stages):
         for stage in stages:
-            _pass(config, model, stage, samples.training, place)
+            _run_widest_batch(config, model, stage, samples.training, place)
             stage.zero_grad(set_to_none=True)
             if len(samples.validation):
                 with torch.no_grad():
-                    _pass(config, model, stage.eval(), samples.validation, place)
+                    _run_widest_batch(config, model, stage.eval(), samples.validation, place)
                 stage.train()
 
 
-def _pass(
+def _run_widest_batch(
     config: Config, model: Model, stage: BuiltInStage, samples: Samples, place: RankPlace
 ) -> None:
-    extent = extent_of(config, samples, model)
-    microbatching = Microbatching.from_config(config, model, place.shard)
+    extent = measure_run_extent(config, samples, model)
+    microbatching = Microbatching.from_config(config, model, place.data_shard)
     (size,) = microbatching.bound_rows(extent, held=1, available=len(samples))
     # The size counts rows of the longest sample, and is spread over whole rows.
     rows = math.ceil(size)
     width = max(1, round(size * extent.longest) // rows)
-    shortened = model.shortened(width)
+    shortened = model.copy_for_length(width)
     inputs = example_inputs(shortened, stage.stage_index, config.num_stages, rows, place.device)
-    stage_seconds(stage, inputs, extent.most_trained, warm_ups=0, runs=1)
+    time_stage(stage, inputs, extent.most_trained, warm_ups=0, runs=1)

@@ -21,13 +21,13 @@ _EVERY_S = 1.0
 
 
 @contextlib.contextmanager
-def for_each_other(deadline: float) -> Iterator[None]:
+def wait_for_all_ranks(timeout: float) -> Iterator[None]:
     """Leave this context only when all ranks have done its work (collective).
 
     The work itself must not be collective, since a thread exchanges the ranks' progress meanwhile.
 
     Raises:
-        LinkError: Another rank has failed, or has made no progress for ``deadline`` seconds.
+        LinkError: Another rank has failed, or has made no progress for ``timeout`` seconds.
     """
     if dist.get_world_size() == 1:
         yield
@@ -35,7 +35,7 @@ def for_each_other(deadline: float) -> Iterator[None]:
     ended = threading.Event()
     failed = threading.Event()
     status_line.report(status_line.STATE.text)
-    exchange = Background(lambda: _exchange(ended, failed, deadline))
+    exchange = Background(lambda: _exchange_progress(ended, failed, timeout))
     try:
         yield
     except Exception:
@@ -49,32 +49,42 @@ def for_each_other(deadline: float) -> Iterator[None]:
         exchange.result()
 
 
-def _exchange(ended: threading.Event, failed: threading.Event, deadline: float) -> None:
+def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout: float) -> None:
     """Tell the other ranks how far this one is, until all have ended."""
     try:
         while True:
             # A rank that has ended goes straight on, and waits in the exchange for the others.
             has_ended = ended.wait(_EVERY_S)
-            own: dict[str, Any] = {"failed": True} if failed.is_set() else {}
+            status: dict[str, Any] = {"failed": True} if failed.is_set() else {}
             if not has_ended:
                 idle = round(time.monotonic() - status_line.STATE.moved)
-                own |= {"host": socket.gethostname(), "text": status_line.STATE.text, "idle": idle}
-            busy = {rank: news for rank, news in enumerate(ranks.gather_json(own)) if news}
+                status |= {
+                    "host": socket.gethostname(),
+                    "text": status_line.STATE.text,
+                    "idle": idle,
+                }
+            busy = {
+                rank: progress
+                for rank, progress in enumerate(ranks.gather_json(status))
+                if progress
+            }
             if not busy:
                 return
-            lines = {rank: _line(rank, news, deadline) for rank, news in busy.items()}
+            lines = {
+                rank: _check_progress(rank, progress, timeout) for rank, progress in busy.items()
+            }
             lines.pop(dist.get_rank(), None)
             status_line.STATE.others = "; ".join(lines.values())
     finally:
         status_line.STATE.others = ""
 
 
-def _line(rank: int, news: dict[str, Any], deadline: float) -> str:
+def _check_progress(rank: int, progress: dict[str, Any], timeout: float) -> str:
     """Describe the progress of a rank; raises LinkError if it will not end."""
-    if "failed" in news:
+    if "failed" in progress:
         raise LinkError(f"rank {rank} has failed before the first step")
-    who = f"rank {rank} on {printable(str(news['host']))[:64]}"
-    text = printable(str(news["text"]))[:200]
-    if float(news["idle"]) > deadline:
-        raise LinkError(f"{who} has made no progress for {deadline:g} s ({text})")
+    who = f"rank {rank} on {printable(str(progress['host']))[:64]}"
+    text = printable(str(progress["text"]))[:200]
+    if float(progress["idle"]) > timeout:
+        raise LinkError(f"{who} has made no progress for {timeout:g} s ({text})")
     return f"{who}: {text}"

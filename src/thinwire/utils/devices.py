@@ -393,7 +393,7 @@ def _expand_segments(device: torch.device) -> None:
         _LOG.warning("note: %s has no expandable segments (%s)", device, reason)
 
 
-def _release(device: torch.device) -> None:
+def release_memory(device: torch.device) -> None:
     """Give the memory of dead tensors back, and let the peak of a new job in this process begin."""
     gc.collect()
     backend = torch.get_device_module(device)

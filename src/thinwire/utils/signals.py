@@ -17,20 +17,20 @@ SIGNALS = tuple(  # Windows has no SIGHUP
 _CLEANUPS: list[Callable[[], None]] = []
 
 
-def heeded() -> list[signal.Signals]:
+def active_signals() -> list[signal.Signals]:
     """Return the signals that stop a run; SIGHUP is left out if ``nohup`` ignores it."""
     return [n for n in SIGNALS if n.name != "SIGHUP" or signal.getsignal(n) != signal.SIG_IGN]
 
 
 @contextlib.contextmanager
-def handled(
+def handle_signals(
     handler: Callable[[int, FrameType | None], object], numbers: Iterable[int] | None = None
 ) -> Iterator[None]:
     """Pass the signals ``numbers``, by default those that stop a run, to ``handler`` in a block."""
     with contextlib.ExitStack() as restoring:
         # Only the main thread sees signals, and only it may install handlers.
         if threading.current_thread() is threading.main_thread():
-            for number in heeded() if numbers is None else numbers:
+            for number in active_signals() if numbers is None else numbers:
                 restoring.callback(signal.signal, number, signal.signal(number, handler))
         yield
 
@@ -56,7 +56,7 @@ def clean_up_on_signal(cleanup: Callable[[], object]) -> Iterator[None]:
 
     _CLEANUPS.append(run_cleanup)
     try:
-        with handled(pass_on, [n for n in SIGNALS if previous[n] != signal.SIG_IGN]):
+        with handle_signals(pass_on, [n for n in SIGNALS if previous[n] != signal.SIG_IGN]):
             yield
     finally:
         _CLEANUPS.remove(run_cleanup)

@@ -367,7 +367,7 @@ def _parsed(text: str, kind: Literal["optimizer"] | None) -> Any:
     return value
 
 
-def _respelled(text: str, read: Callable[[str], object] = parse) -> str:
+def respell_spec(text: str, read: Callable[[str], object] = parse) -> str:
     """Return a stored spec string in today's canonical spelling, for comparing it with another.
 
     A user may have typed it otherwise, and another release may have printed it otherwise. A string

@@ -125,16 +125,18 @@ class Run:
         usual = [f"--model.path={home / 'base'}", "--model.kind=causal-lm", "--pipeline.stages=1"]
         self.config = read_arguments([*usual, *words])
         model = Pretrained(self.config, 8, ())
-        self.weights = {n: x.detach() for n, x in model.named_tensors(model.stages([0])).items()}
+        self.weights = {
+            n: x.detach() for n, x in model.named_tensors(model.build_stages([0])).items()
+        }
         for tensor in self.weights.values():
             tensor.add_(torch.randn_like(tensor), alpha=0.03)
-        exporting.keep(self.config, (), self.folder)
+        exporting.save_base_files(self.config, (), self.folder)
 
     def export(self, form: str = "gguf", dtype: str = "f32") -> Path:
         """Return the GGUF file of an export, or else its folder."""
         (out := self.home / f"{form}-{dtype}").mkdir()
         if not form.startswith("gguf"):
-            exporting.export(self.config, self.weights, form, self.folder, out)
+            exporting.export_run(self.config, self.weights, form, self.folder, out)
             return out
         exporting.check_gguf(self.config, form, self.folder, dtype)
         exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype)

@@ -17,7 +17,7 @@ from tests.models.families import tokens
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained import exporting
-from thinwire.tasks.pretrained.adapters import adapted
+from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.model import Pretrained
 
 # PEFT warns when it loads a base whose folder has the adapter too.
@@ -61,7 +61,7 @@ class Run:
         self.home, self.config, self.x = home, configured(home, *words), x
         self.x = tokens(2).clamp(min=1) if x is None else x
         model = Pretrained(self.config, 8, classes)
-        stages = model.stages([0, 1])
+        stages = model.build_stages([0, 1])
         self.weights = model.named_tensors(stages)
         with torch.no_grad():
             for tensor in self.weights.values():
@@ -69,11 +69,11 @@ class Run:
             between = stages[0].float().eval()(self.x)
             between = between if isinstance(between, tuple) else (between,)
             self.logits = stages[1].float().eval()(*between)
-        exporting.keep(self.config, classes, home / "run")
+        exporting.save_base_files(self.config, classes, home / "run")
 
     def export(self, form: str) -> str:
         (out := self.home / form).mkdir()
-        exporting.export(self.config, self.weights, form, self.home / "run", out)
+        exporting.export_run(self.config, self.weights, form, self.home / "run", out)
         return str(out)
 
     def check(self, model: Any) -> None:
@@ -171,7 +171,7 @@ def test_targets_are_a_regular_expression_or_a_union(tmp_path, targets, same):
 
 def test_a_stored_run_ignores_all_linear_in_a_list_as_it_did(tmp_path):
     config = configured(tmp_path, "--lora.targets=all-linear,lm_head", "--data.rules=2")
-    assert all("lm_head" in name for name in trained(adapted(base(tmp_path), config)))
+    assert all("lm_head" in name for name in trained(add_adapters(base(tmp_path), config)))
 
 
 @pytest.mark.parametrize(
@@ -209,7 +209,7 @@ def test_a_frozen_vision_tower_gets_no_adapters(tmp_path):
     config = transformers.Gemma3Config(text_config=TEXT, vision_config=vision)
     model = transformers.Gemma3ForConditionalGeneration(config).requires_grad_(False)
     model.model.language_model.requires_grad_(True)
-    whole = adapted(model, configured(tmp_path, "--lora.targets=all-linear"))
+    whole = add_adapters(model, configured(tmp_path, "--lora.targets=all-linear"))
     assert len(trained(whole)) == 2 * len(LINEAR) * TEXT["num_hidden_layers"]
     whole.active_peft_config.save_pretrained(tmp_path)
     assert (tmp_path / "adapter_config.json").stat().st_size < 3000
@@ -230,7 +230,7 @@ def test_a_frozen_vision_tower_gets_no_adapters(tmp_path):
 def test_layers_that_cannot_be_trained_are_refused(tmp_path, name, word, message):
     model = base(tmp_path, name, **EXPERTS.get(name, {}))
     with pytest.raises(ConfigError, match=message):
-        adapted(model, configured(tmp_path, f"--lora.{word}"))
+        add_adapters(model, configured(tmp_path, f"--lora.{word}"))
 
 
 def test_a_merged_bfloat16_run_loses_nothing_of_its_adapter(tmp_path):

@@ -114,20 +114,20 @@ def hub(tmp_path, monkeypatch):
 def test_a_token_that_may_only_read_is_refused_before_training(hub):
     hub.is_writable = False
     with pytest.raises(ConfigError, match="a token that may write"):
-        publish.check_push("me/tuned")
+        publish.check_push_access("me/tuned")
 
 
 @pytest.mark.parametrize("form", ["hf", "adapter"])
 def test_a_push_replaces_the_model_in_one_commit_and_has_no_local_path(tmp_path, hub, form):
     older_base(tmp_path)
     run = Run(tmp_path)
-    publish.write_card(run.config, form, 1, out := Path(run.export(form)))
+    publish.write_model_card(run.config, form, 1, out := Path(run.export(form)))
     others = [".gitattributes", "notes.txt", "older/config.json"]
     stale = ["adapter_config.json", "adapter_model.safetensors", "config.json", "model.safetensors"]
     stale += ["model-00001-of-00002.safetensors", "model.safetensors.index.json"]
     hub.files = dict.fromkeys([*others, *stale, "chat_template.jinja"], b"")
-    publish.check_push("me/tuned")
-    publish.push(out, "me/tuned")
+    publish.check_push_access("me/tuned")
+    publish.push_to_hub(out, "me/tuned")
     assert (hub.commits, {*hub.files}) == (1, {*others, *(path.name for path in out.iterdir())})
     assert not [name for name, content in hub.files.items() if tmp_path.name.encode() in content]
 
@@ -135,5 +135,5 @@ def test_a_push_replaces_the_model_in_one_commit_and_has_no_local_path(tmp_path,
 def test_a_pushed_classifiers_adapter_has_its_repository_as_its_base(tmp_path, hub):
     base(tmp_path, "BertForMaskedLM")
     out = Run(tmp_path, "--model.kind=classifier", classes=CLASSES).export("adapter")
-    publish.push(Path(out), "me/tuned")
+    publish.push_to_hub(Path(out), "me/tuned")
     assert json.loads(hub.files["adapter_config.json"])["base_model_name_or_path"] == "me/tuned"

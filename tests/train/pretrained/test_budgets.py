@@ -6,15 +6,15 @@ import thinwire as tw
 from tests.forks import done
 from tests.train import one_process
 from tests.train.pretrained.test_prefixes import losses, options, write_chats
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.config.requests import AS_TRAINED
 from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Fixed
+from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.work import Timing
-from thinwire.planning.resolve.choosing import planned
+from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.registry import task_of
 
@@ -27,8 +27,8 @@ def words(tmp_path_factory):
 
 
 def loaded(words):
-    config = resolve(read_train(words)[0])
-    return config, task_of(config).load(config)
+    config = resolve(parse_train_args(words)[0])
+    return config, task_of(config).load_data(config)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def loaded(words):
     ],
 )
 def test_several_epochs_take_aq_sgd_if_the_references_fit(more, caches, words):
-    plan = planned(*loaded([*words, *more.split()])).plan
+    plan = choose_defaults(*loaded([*words, *more.split()])).plan
     assert tw.scheme(plan.forward).recalls == caches
 
 
@@ -54,13 +54,13 @@ def test_several_epochs_take_aq_sgd_if_the_references_fit(more, caches, words):
 )
 def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, caches, words):
     config, data = loaded(words)
-    found = fitting.with_dtype(config, data, "float32")
+    found = fitting.estimate_at_dtype(config, data, "float32")
     times = [Timing((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
     sites = Sites([Site(name, rate, rate, times=times) for name in "ab"], [[0.0] * 2] * 2)
-    plans = fitting.plans_of(config, data, found.work, 1e10)
-    plans = fitting._with_caching(plans, found, data, sites, storage._Room(1e10, disk))
-    search = Search(found.work, sites, plans, fixed=Fixed(replicas=1))
-    best = search.chosen([way for way in search.ways() if way.cuts])
+    plans = fitting.list_plans(config, data, found.work, 1e10)
+    plans = fitting.add_caching_plans(plans, found, data, sites, storage.FreeSpace(1e10, disk))
+    search = Search(found.work, sites, plans, fixed=Constraints(replicas=1))
+    best = search.choose_simplest([way for way in search.find_candidates() if way.cuts])
     assert tw.scheme(best.plan[0]).recalls == caches
     assert best.saving > 0.2
 
@@ -68,7 +68,7 @@ def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, 
 def test_references_that_exceed_the_ram_go_to_disk_unasked(words, tmp_path, monkeypatch):
     monkeypatch.setattr(storage, "available_memory", lambda: 10**7)
     need = storage.StorageNeed(1000, 1, 20_000, 20_000, 320_000)
-    kept = storage.storage_of(planned(*loaded(words)), need, tmp_path, 1)
+    kept = storage.choose_storage(choose_defaults(*loaded(words)), need, tmp_path, 1)
     assert (kept.ram, kept.folder) == (4 * 10**6, tmp_path)
 
 

@@ -50,7 +50,7 @@ def test_reasoning_does_not_count_if_the_prompt_turns_thinking_off(tmp_path: Pat
 def test_an_empty_thought_of_the_prompt_precedes_only_the_last_answer(tmp_path: Path) -> None:
     ours = tokenizer(tmp_path, f"A:{CONTENT}<end>", prompt="A:<think></think>")
     chat = said("q", "one", "r", "two")
-    text = ours.own.decode(tokens(ours, chat)[0])
+    text = ours.hf.decode(tokens(ours, chat)[0])
     assert text == "Q:q<end>A:one<end>Q:r<end>A:<think></think>two<end>"
     assert learned(ours, chat) == "one<end>two<end>"
 

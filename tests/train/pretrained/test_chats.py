@@ -59,13 +59,13 @@ def saved(folder: Path, template: str | None = PLAIN) -> str:
 def tokens(
     tokenizer: Tokenizer, content: Any, loss: str = "assistant", exchange: bool = False
 ) -> tuple[list[int], list[bool]]:
-    found = tokenizer.continued([Record(content, None, "a.jsonl", "line 1", exchange)], loss)
-    assert found.counts is not None
-    return found.ids.tolist(), found.counts.tolist()
+    found = tokenizer.encode_for_lm([Record(content, None, "a.jsonl", "line 1", exchange)], loss)
+    assert found.loss_mask is not None
+    return found.ids.tolist(), found.loss_mask.tolist()
 
 
 def learned(tokenizer: Tokenizer, *given: Any) -> str:
-    return str(tokenizer.own.decode([*itertools.compress(*tokens(tokenizer, *given))]))
+    return str(tokenizer.hf.decode([*itertools.compress(*tokens(tokenizer, *given))]))
 
 
 CALL = {"id": "abcdefgh1", "type": "function", "function": {"name": "add", "arguments": {"x": 2}}}
@@ -99,14 +99,14 @@ def test_the_templates_of_trl_count_the_tokens_that_trl_counts(tmp_path: Path) -
     for file in (file for file in files if not file.stem.endswith("_training")):
         ours = Tokenizer(source, str(file))
         try:
-            template = trl.get_training_chat_template(ours.own, require_prefix_preservation=False)
+            template = trl.get_training_chat_template(ours.hf, require_prefix_preservation=False)
         except ValueError:  # TRL can't mask it
             assert "A2" in learned(ours, CHATS["two turns"])
             continue
         for name, chat in CHATS.items():
             parts = [m | {"content": [{"type": "text", "text": m["content"]}]} for m in chat]
             try:
-                made = ours.own.apply_chat_template(
+                made = ours.hf.apply_chat_template(
                     parts if file.stem in IN_PARTS else chat,
                     tools=chat[0].get("tools"),
                     chat_template=template,
@@ -127,7 +127,7 @@ def test_the_templates_of_trl_count_the_tokens_that_trl_counts(tmp_path: Path) -
 
 def test_marks_give_the_mask_of_transformers(tmp_path: Path) -> None:
     ours, chat = Tokenizer(saved(tmp_path, MARKED)), CHATS["two turns"]
-    made = ours.own.apply_chat_template(chat, return_assistant_tokens_mask=True)
+    made = ours.hf.apply_chat_template(chat, return_assistant_tokens_mask=True)
     assert tokens(ours, chat) == (made["input_ids"], [*map(bool, made["assistant_masks"])])
 
 
@@ -163,9 +163,9 @@ def test_a_template_that_leaves_out_a_question_is_refused(tmp_path: Path) -> Non
 def test_more_turns_need_no_more_renderings(tmp_path: Path, monkeypatch: Any) -> None:
     ours, calls = Tokenizer(saved(tmp_path)), []
     tokens(ours, said(*"abcd"))
-    apply = ours.own.apply_chat_template
+    apply = ours.hf.apply_chat_template
     monkeypatch.setattr(
-        ours.own, "apply_chat_template", lambda *a, **k: calls.append(1) or apply(*a, **k)
+        ours.hf, "apply_chat_template", lambda *a, **k: calls.append(1) or apply(*a, **k)
     )
     tokens(ours, said(*"ab" * 50))
     assert len(calls) == 2
@@ -198,7 +198,7 @@ def test_only_a_completion_counts(
     tmp_path: Path, prompt: Any, answer: Any, whole: str, counted: str
 ) -> None:
     ours, content = Tokenizer(saved(tmp_path)), conversations.exchange(prompt, answer, marked=True)
-    assert ours.own.decode(tokens(ours, content, "completion", True)[0]) == whole
+    assert ours.hf.decode(tokens(ours, content, "completion", True)[0]) == whole
     assert learned(ours, content, "completion", True) == counted
 
 
@@ -220,7 +220,7 @@ LINES = "{% for m in messages %}\n{{ m.content }}\n{% endfor %}"
 )
 def test_a_template_is_read_from_a_file(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "given").write_bytes(content)
-    assert Tokenizer(saved(tmp_path), str(tmp_path / "given")).own.chat_template == LINES
+    assert Tokenizer(saved(tmp_path), str(tmp_path / "given")).hf.chat_template == LINES
 
 
 @pytest.mark.parametrize(
@@ -250,7 +250,10 @@ def test_a_run_keeps_its_template_without_the_file(tmp_path: Path) -> None:
     config = by_name.build(values | {"data.chat_template": str(file)})
     metrics.write_config(tmp_path, chat_template.included(config))
     file.unlink()
-    assert Tokenizer.of(resumed_settings.resumed(tmp_path, {}, None)).own.chat_template == LINES
+    assert (
+        Tokenizer.from_config(resumed_settings.resumed(tmp_path, {}, None)).hf.chat_template
+        == LINES
+    )
 
 
 def test_the_template_of_a_processor_is_used(tmp_path: Path) -> None:

@@ -60,7 +60,7 @@ def save_adapter(home, **settings):
 
 def first_weights(home, **given):
     values = adapter_config.completed({"lora.adapter": str(home / "given"), **given})
-    return continued_adapter.weights(by_name.build(values), ())
+    return continued_adapter.load_adapter_weights(by_name.build(values), ())
 
 
 @pytest.mark.long_except("plain")

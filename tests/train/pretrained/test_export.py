@@ -25,7 +25,7 @@ def test_an_exported_model_has_the_logits_of_its_stages(name: str, tmp_path: Pat
         [f"--model.path={tmp_path / 'model'}", f"--model.kind={kind}", "--pipeline.stages=3"]
     )
     model = Pretrained(config, 8, [str(label) for label in range(3)] * (kind == "classifier"))
-    stages = model.stages([0, 1, 2])
+    stages = model.build_stages([0, 1, 2])
     tensors = model.named_tensors(stages)
     with torch.no_grad():
         for tensor in tensors.values():
@@ -36,7 +36,7 @@ def test_an_exported_model_has_the_logits_of_its_stages(name: str, tmp_path: Pat
             x = stage.eval()(x)
     (tmp_path / "out").mkdir()
     weights = {key: tensor.detach() for key, tensor in tensors.items()}
-    exporting.export(config, weights, "hf", tmp_path, tmp_path / "out")
+    exporting.export_run(config, weights, "hf", tmp_path, tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         assert torch.equal(found(tokens(2)).logits, x)

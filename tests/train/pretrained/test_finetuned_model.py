@@ -22,7 +22,7 @@ from tests.train.pretrained.finetuning import (
 from thinwire.cli.train import read_arguments
 from thinwire.config import by_name
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.preset import preset
+from thinwire.planning.resolve.preset import choose_preset
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
@@ -35,12 +35,12 @@ def chosen(home, data="chats.jsonl", **given):
     """Return the settings of ``finetune``, and its lines on them."""
     given = {name.replace("_", ".", 1): value for name, value in given.items()}
     given |= {"model.path": str(home / "base"), "data.path": str(home / data), "out": "run"}
-    values, lines = preset(given, is_arranged=True)
+    values, lines = choose_preset(given, is_arranged=True)
     return resolve(by_name.build(values | given | {"nproc": 1})), "\n".join(lines)
 
 
 def loaded(config):
-    return task_of(config).load(config)
+    return task_of(config).load_data(config)
 
 
 def write_columns(home):
@@ -89,7 +89,7 @@ def test_earlier_answers_in_a_prompt_of_messages_are_not_learned(tmp_path):
     write_rows(tmp_path / "turns.jsonl", rows)
     tokens = loaded(chosen(tmp_path, "turns.jsonl")[0]).train.tokens
     assert (tokens.ids == END).sum() == 4 * len(tokens)
-    assert (tokens.ids[tokens.counts] == END).sum() == len(tokens)
+    assert (tokens.ids[tokens.loss_mask] == END).sum() == len(tokens)
 
 
 def test_a_pad_token_beyond_the_embedding_is_not_padded_with(tmp_path):
@@ -180,7 +180,7 @@ def test_the_estimate_of_memory_counts_master_weights(tmp_path):
     options = [f"--model.path={tmp_path / 'base'}", "--lora.rank=2", "--model.dtype=bfloat16"]
     options += ["--pipeline.stages=1"]
     plain, saving = (
-        Pretrained(read_arguments([*options, *more]), 8, ()).weight_bytes([0])
+        Pretrained(read_arguments([*options, *more]), 8, ()).estimate_weights([0])
         for more in ([], ["--lora.modules-to-save=lm_head"])
     )
     assert saving[0] - plain[0] == 4 * 640 * 64

@@ -15,7 +15,7 @@ from tests.models import saved
 from thinwire.config import by_name
 from thinwire.network import MemoryTransport
 from thinwire.tasks.pretrained.generation import PretrainedGeneration
-from thinwire.tasks.pretrained.seq2seq_model import Answering
+from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 
 PROMPT, MOST = torch.tensor([7, 8, 9, 10, 8]), 12
 LONG_ROPE = {
@@ -47,7 +47,9 @@ def expected(model: Any) -> list[int]:
 def generation_of(folder: Path, model: Any, kind: str = "causal-lm") -> Any:
     model.save_pretrained(folder)
     config = by_name.build({"model.path": str(folder), "model.kind": kind, "pipeline.stages": 1})
-    return (PretrainedGeneration if kind == "causal-lm" else Answering)(config, folder / "run", 64)
+    return (PretrainedGeneration if kind == "causal-lm" else Seq2SeqGeneration)(
+        config, folder / "run", 64
+    )
 
 
 def generated(model: Any, count: int, ends: Any = None, **options: Any) -> list[int]:
@@ -71,7 +73,9 @@ def generated(model: Any, count: int, ends: Any = None, **options: Any) -> list[
 def test_every_stop_token_ends_the_text(tmp_path: Path, stages: int) -> None:
     model = model_in(tmp_path)
     model.generation_config.eos_token_id = [2, expected(model)[3]]
-    assert generated(model, stages, generation_of(tmp_path, model).ends(False)) == expected(model)
+    assert generated(model, stages, generation_of(tmp_path, model).stop_tokens(False)) == expected(
+        model
+    )
 
 
 @pytest.mark.parametrize("stages", [1, 3])
@@ -82,7 +86,9 @@ def test_logits_processors_apply(tmp_path: Path, stages: int) -> None:
         repetition_penalty=3.0, begin_suppress_tokens=plain[:1], suppress_tokens=plain[2:3]
     )
     generation = generation_of(tmp_path, model)
-    found = generated(model, stages, generation.ends(False), processor_for=generation.processor_for)
+    found = generated(
+        model, stages, generation.stop_tokens(False), processor_for=generation.processor_for
+    )
     assert found == expected(model) != plain
 
 
@@ -105,8 +111,10 @@ def test_an_encoder_decoder_stops_at_every_stop_token(tmp_path: Path) -> None:
     model.generation_config.no_repeat_ngram_size = 1
     model.generation_config.eos_token_id = [2, expected(model)[3]]
     generation = generation_of(tmp_path, model, "seq2seq")
-    generation.model.stages([0])
-    found = generation.generator(0.0, 1.0, 0).tokens(PROMPT, MOST, generation.ends(False))
+    generation.model.build_stages([0])
+    found = generation.make_local_generator(0.0, 1.0, 0).tokens(
+        PROMPT, MOST, generation.stop_tokens(False)
+    )
     assert [token.id for token in found] == expected(model)
 
 
@@ -114,7 +122,7 @@ def test_a_chat_ends_with_the_tag_of_its_template(tmp_path: Path) -> None:
     model = model_in(tmp_path)
     (tmp_path / "chat_template.jinja").write_text(saved.TEMPLATE.replace("</s>", "<unk>"))
     generation = generation_of(tmp_path, model)
-    assert (generation.ends(True), generation.ends(False)) == ({2, 3}, {2})
+    assert (generation.stop_tokens(True), generation.stop_tokens(False)) == ({2, 3}, {2})
 
 
 def test_ignored_settings_are_named(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ def test_the_command_refuses_before_it_reads_a_checkpoint(
     run = Run(tmp_path, *words)
     monkeypatch.setitem(sys.modules, "gguf", None)
     with pytest.raises(ConfigError, match=message):
-        export.export(run.config, run.folder, form, tmp_path / "new" / "out", dtype)
+        export.export_run(run.config, run.folder, form, tmp_path / "new" / "out", dtype)
     assert not (tmp_path / "new").exists()
 
 

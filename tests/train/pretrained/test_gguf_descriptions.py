@@ -17,7 +17,7 @@ from thinwire.tasks.pretrained.chats import ChatTemplate
 gguf = pytest.importorskip("gguf")
 
 from thinwire.tasks.pretrained.gguf.architecture import Architecture  # noqa: E402
-from thinwire.tasks.pretrained.gguf.modelfile import _beyond_modelfile  # noqa: E402
+from thinwire.tasks.pretrained.gguf.modelfile import missing_feature_notes  # noqa: E402
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary  # noqa: E402
 
 SIZES = {
@@ -94,20 +94,22 @@ def test_gemma_2_keeps_its_caps_and_gets_a_harmless_one_for_none() -> None:
 
 def test_a_norm_of_gemma_is_written_as_the_factor_that_it_applies() -> None:
     name = "model.layers.1.pre_feedforward_layernorm.weight"
-    written = dict(described("gemma2").tensors(name, torch.tensor([0.5, -1.0])))
+    written = dict(described("gemma2").convert_tensor(name, torch.tensor([0.5, -1.0])))
     assert written["blk.1.ffn_norm.weight"].tolist() == [1.5, 0.0]
 
 
 def test_the_queries_of_gemma_give_the_scores_of_transformers() -> None:
     model = described("gemma2", query_pre_attn_scalar=32)
-    written = dict(model.tensors("model.layers.0.self_attn.q_proj.weight", torch.ones(1)))
+    written = dict(model.convert_tensor("model.layers.0.self_attn.q_proj.weight", torch.ones(1)))
     # llama.cpp divides the scores by the root of the head's width.
     assert written["blk.0.attn_q.weight"].item() / 8**0.5 == pytest.approx(32**-0.5)
 
 
 def test_fused_experts_are_written_as_gates_and_then_up_projections() -> None:
     fused = torch.arange(24.0).view(2, 4, 3)
-    written = dict(described("mixtral").tensors("model.layers.0.mlp.experts.gate_up_proj", fused))
+    written = dict(
+        described("mixtral").convert_tensor("model.layers.0.mlp.experts.gate_up_proj", fused)
+    )
     assert torch.equal(written["blk.0.ffn_gate_exps.weight"], fused[:, :2])
     assert torch.equal(written["blk.0.ffn_up_exps.weight"], fused[:, 2:])
 
@@ -152,7 +154,7 @@ def test_an_option_that_llama_cpp_would_ignore_is_refused(kind, option, value) -
 )
 def test_a_tensor_that_llama_cpp_would_ignore_is_refused(kind: str, name: str) -> None:
     with pytest.raises(ConfigError, match="can't run"):
-        dict(described(kind).tensors(name, torch.ones(2)))
+        dict(described(kind).convert_tensor(name, torch.ones(2)))
 
 
 PIECES = ["<unk>", "<s>", "</s>", "<0xFF>", "▁", "a", "b", "ab", "▁a"]
@@ -240,7 +242,7 @@ def test_an_adapter_names_the_option_that_its_base_needs() -> None:
     ],
 )
 def test_a_note_names_the_features_that_the_modelfile_lacks(templates, beginnings) -> None:
-    notes = _beyond_modelfile({f"tokenizer.chat_template{n}": t for n, t in templates.items()})
+    notes = missing_feature_notes({f"tokenizer.chat_template{n}": t for n, t in templates.items()})
     for note, beginning in zip(notes, beginnings, strict=True):
         assert note.startswith(beginning)
 

@@ -14,11 +14,11 @@ import pytest
 import torch
 
 from tests.train.pretrained.gguf_runs import Run, save_base
-from thinwire.cli.export import read_export
+from thinwire.cli.export import parse_export_args
 from thinwire.config.config import ConfigError
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
 from thinwire.train.jobs import export
-from thinwire.utils.signals import handled
+from thinwire.utils.signals import handle_signals
 
 MATRIX = torch.randn(8, 256, generator=torch.Generator().manual_seed(0))
 
@@ -66,7 +66,7 @@ def test_a_value_whose_scale_overflows_is_refused(dtype, value, tmp_path):
 
 def test_a_type_may_be_typed_in_upper_case(tmp_path):
     with mock.patch("thinwire.config.resumed_settings.evaluated"):
-        assert "q4_k_m" in read_export([str(tmp_path), "--to=gguf", "--dtype=Q4_K_M"])
+        assert "q4_k_m" in parse_export_args([str(tmp_path), "--to=gguf", "--dtype=Q4_K_M"])
 
 
 def test_a_missing_program_is_named_before_a_checkpoint_is_read(tmp_path, monkeypatch):
@@ -74,7 +74,7 @@ def test_a_missing_program_is_named_before_a_checkpoint_is_read(tmp_path, monkey
     run = Run(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match=r"needs llama-quantize .* brew.* --dtype q4_0"):
-        export.export(run.config, run.folder, "gguf", tmp_path / "out", "q4_k_m")
+        export.export_run(run.config, run.folder, "gguf", tmp_path / "out", "q4_k_m")
 
 
 def test_only_the_quantized_file_remains_and_the_modelfile_names_it(install, tmp_path):
@@ -127,6 +127,6 @@ def test_the_program_has_ended_before_a_signal_ends_the_command(number, install,
     with mock.patch("thinwire.tasks.pretrained.gguf.llama_quantize.Bar") as bar:
         advance = bar().__enter__().advance
         advance.side_effect = lambda _: signal.raise_signal(number)
-        with handled(leave), pytest.raises(SystemExit):
+        with handle_signals(leave), pytest.raises(SystemExit):
             write(tmp_path, "q4_k_m")
     advance.assert_called_once_with(0.5)

@@ -12,7 +12,7 @@ from PIL import Image
 
 import thinwire as tw
 from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.registry import task_of
 
 MEAN, STD = [0.4, 0.5, 0.6], [0.2, 0.3, 0.4]
@@ -47,18 +47,18 @@ def pictures(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def given(model: Path, pictures: Path, *words: str) -> tuple[Any, Any, Any]:
     options = [f"--model.path={model}", "--model.kind=image-classifier", f"--data.path={pictures}"]
-    config = resolved(read_arguments([*options, *words]))
+    config = complete_config(read_arguments([*options, *words]))
     task = task_of(config)
-    return config, task, task.load(config)
+    return config, task, task.load_data(config)
 
 
 def test_pictures_are_prepared_as_the_model_knows_them(model: Path, pictures: Path) -> None:
     config, task, data = given(model, pictures)
-    batch = task.split(config, data).training.batch(torch.tensor([0]))
+    batch = task.build_splits(config, data).training.get_batch(torch.tensor([0]))
     assert batch.inputs.shape == (1, 3, 32, 32)
     expected = [(v / 255 - m) / s for v, m, s in zip((250, 10, 10), MEAN, STD, strict=True)]
     torch.testing.assert_close(batch.inputs[0, :, 5, 5], torch.tensor(expected))
-    assert data.names == ("cat", "dog")
+    assert data.class_names == ("cat", "dog")
 
 
 @pytest.mark.long_except("False")
@@ -66,13 +66,13 @@ def test_pictures_are_prepared_as_the_model_knows_them(model: Path, pictures: Pa
 def test_it_learns_other_classes_in_stages(adapters: bool, model: Path, pictures: Path) -> None:
     words = ["--lora.rank=2"] if adapters else []
     config, task, data = given(model, pictures, "--pipeline.stages=4", *words)
-    whole = task.model(config, data)
-    stages = whole.stages(range(4))
-    assert [whole.boundary(edge, 2).shape for edge in range(3)] == [(2, 17, 16)] * 3
-    batch = task.split(config, data).training.batch(torch.arange(8))
+    whole = task.build_model(config, data)
+    stages = whole.build_stages(range(4))
+    assert [whole.meta_boundary(edge, 2).shape for edge in range(3)] == [(2, 17, 16)] * 3
+    batch = task.build_splits(config, data).training.get_batch(torch.arange(8))
     parameters = [p for stage in stages for p in stage.parameters() if p.requires_grad]
     if adapters:
-        assert sum(p.numel() for p in parameters) < whole.parameters / 2
+        assert sum(p.numel() for p in parameters) < whole.num_parameters / 2
     optimizer, loss = torch.optim.Adam(parameters, 0.01), tw.ClassLoss()
     for _ in range(30):
         x = batch.inputs
@@ -88,8 +88,8 @@ def test_it_learns_other_classes_in_stages(adapters: bool, model: Path, pictures
 
 def test_merged_tokens_do_not_cross_the_links(model: Path, pictures: Path) -> None:
     config, task, data = given(model, pictures, "--pipeline.stages=4", "--forward=merge:5+int4")
-    whole, x = task.model(config, data), torch.randn(2, 3, 32, 32)
-    *stages, last = whole.stages(range(4))
+    whole, x = task.build_model(config, data), torch.randn(2, 3, 32, 32)
+    *stages, last = whole.build_stages(range(4))
     for edge, stage in enumerate(stages):
-        assert (x := stage(x)).shape == whole.boundary(edge, 2).shape == (2, 12 - 5 * edge, 16)
+        assert (x := stage(x)).shape == whole.meta_boundary(edge, 2).shape == (2, 12 - 5 * edge, 16)
     assert (last(x).shape, config.plan.forward) == ((2, 2), "int4")

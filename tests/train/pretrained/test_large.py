@@ -13,7 +13,7 @@ import torch
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.data import large
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import Samples
 from thinwire.tasks.pretrained import outline
 from thinwire.tasks.pretrained.texts import Texts
@@ -31,11 +31,13 @@ def texts(path: Path, count: int, seed: int = 5) -> list[str]:
 
 
 def given(model: str, path: Path, *words: str) -> tuple[Texts, Samples, Any]:
-    config = resolved(read_arguments([f"--model.path={model}", f"--data.path={path}", *words]))
+    config = complete_config(
+        read_arguments([f"--model.path={model}", f"--data.path={path}", *words])
+    )
     task = task_of(config)
-    found = task.load(config)
+    found = task.load_data(config)
     assert isinstance(found, Texts)
-    return found, task.split(config, found).training, task
+    return found, task.build_splits(config, found).training, task
 
 
 def test_all_samples_are_full_and_hardly_a_token_is_left_out(
@@ -45,17 +47,17 @@ def test_all_samples_are_full_and_hardly_a_token_is_left_out(
     path = tmp_path / "a.jsonl"
     texts(path, 2000)
     found, samples, _ = given(saved.save(tmp_path / "model"), path, "--model.context=32")
-    every = samples.batch(torch.arange(len(samples)))
+    every = samples.get_batch(torch.arange(len(samples)))
     assert every.inputs.shape == every.target.shape == (len(samples), 32)
     ends = every.inputs == saved.tokenizer().eos_token_id  # no text predicts the next one
     assert torch.equal(every.inputs[:, 1:].masked_fill(ends[:, :-1], -100), every.target[:, :-1])
-    assert samples.targets(torch.tensor([3, 1])) == 64 - int(ends[[3, 1]].sum())
+    assert samples.count_targets(torch.tensor([3, 1])) == 64 - int(ends[[3, 1]].sum())
     assert torch.equal((every.lengths > 0).sum(1), 1 + ends[:, :-1].sum(1))
-    assert torch.equal(samples.batch(torch.tensor([3, 1])).inputs, every.inputs[[3, 1]])
+    assert torch.equal(samples.get_batch(torch.tensor([3, 1])).inputs, every.inputs[[3, 1]])
     monkeypatch.undo()
     whole = given(saved.save(tmp_path / "model"), path, "--model.context=32")[0].train.tokens
     assert 0.95 < len(samples) * 32 / len(whole.ids) < 1.15
-    assert "about" in found.described
+    assert "about" in found.description
     stream = " ".join(map(str, whole.ids.tolist()))
     inside = [" ".join(map(str, row.tolist())) in stream for row in every.inputs]
     assert sum(inside) > 0.7 * len(inside)  # others have a text between them that is held out
@@ -82,15 +84,15 @@ def test_texts_that_are_not_joined_are_the_samples_that_they_are_in_memory(
     assert type(stored) is not type(small)
     assert len(stored) == len(small)
     numbers = torch.tensor([7, 99, 0, 12])
-    one, other = small.batch(numbers), stored.batch(numbers)
+    one, other = small.get_batch(numbers), stored.get_batch(numbers)
     assert torch.equal(one.inputs, other.inputs)
     assert torch.equal(one.target, other.target)
     assert one.lengths is not None
     assert other.lengths is not None
     assert torch.equal(one.lengths, other.lengths)
     assert torch.equal(one.sample_ids, other.sample_ids)
-    assert small.targets(numbers) == stored.targets(numbers)
-    assert torch.equal(small.filled(one, 6).inputs, stored.filled(other, 6).inputs)
+    assert small.count_targets(numbers) == stored.count_targets(numbers)
+    assert torch.equal(small.pad_batch(one, 6).inputs, stored.pad_batch(other, 6).inputs)
 
 
 @pytest.mark.long
@@ -103,9 +105,11 @@ def test_ranks_that_read_nothing_arrive_at_as_many_samples(
         saved.save(tmp_path / "model"), tmp_path / "a.jsonl", "--model.context=32"
     )
     told = outline.from_bytes(outline.to_bytes(found))
-    config = resolved(read_arguments([f"--data.path={tmp_path}", "--model.path=x"]))
-    other = task.split(config, told).training
+    config = complete_config(read_arguments([f"--data.path={tmp_path}", "--model.path=x"]))
+    other = task.build_splits(config, told).training
     assert len(other) == len(samples)
     numbers = torch.arange(4)
-    assert other.batch(numbers).inputs.shape == samples.batch(numbers).inputs.shape
-    assert torch.equal(other.batch(numbers).lengths.sum(1), samples.batch(numbers).lengths.sum(1))
+    assert other.get_batch(numbers).inputs.shape == samples.get_batch(numbers).inputs.shape
+    assert torch.equal(
+        other.get_batch(numbers).lengths.sum(1), samples.get_batch(numbers).lengths.sum(1)
+    )

@@ -37,7 +37,7 @@ def texts(tmp_path: Path) -> tuple[str, list[list[int]]]:
 
 def learned(causal: str, data: str, *words: str) -> list[int]:
     samples = training(*given(causal, data, *ALL, "--data.pack=false", *words))
-    target = samples.batch(torch.arange(len(samples))).target
+    target = samples.get_batch(torch.arange(len(samples))).target
     return target[target != IGNORED].tolist()
 
 
@@ -66,7 +66,7 @@ def test_long_texts_are_counted_with_packing_too(causal, texts, how) -> None:
     sizes["drop"] = [len(row) for row in ids if len(row) <= most]
     assert found.train.tokens.starts.diff().tolist() == sizes[how]
     assert f"{long} texts {'cut' if how == 'truncate' else 'of more'}" in (
-        found.described + found.notes[0]
+        found.description + found.notes[0]
     )
 
 
@@ -87,7 +87,7 @@ def test_nothing_is_held_out_and_stopping_early_is_refused(causal, tmp_path, pac
     data = saved.chats(tmp_path / "chats.jsonl")
     words = ("--data.validation=0", f"--data.pack={pack}", "--train.early-stopping-patience=1")
     config, found = given(causal, data, "--model.context=32", *words)
-    samples = task_of(config).split(config, found)
+    samples = task_of(config).build_splits(config, found)
     assert len(found.train.tokens) == len(Path(data).read_text().splitlines())
     assert len(samples.validation) == 0
     with pytest.raises(ConfigError, match="needs a validation loss, but nothing is held out"):

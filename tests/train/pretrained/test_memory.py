@@ -24,7 +24,7 @@ NF4 = ["--lora.rank=8", "--model.dtype=nf4"]
 
 def settings(folder, *options):
     words = [f"--model.path={folder}", "--model.kind=causal-lm", "--data.path=none.jsonl"]
-    return consistency.resolved(read_arguments([*words, "--nproc=2", *options]))
+    return consistency.complete_config(read_arguments([*words, "--nproc=2", *options]))
 
 
 @pytest.fixture
@@ -40,8 +40,8 @@ def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
     save(tmp_path, "mixtral", hidden_size=320, intermediate_size=320, head_dim=32)
     config = settings(tmp_path, "--lora.rank=2", f"--model.dtype={dtype}")
     model = Pretrained(config, 8, ())
-    need = memory.need_of(config, model, 1, CPU, Extent())
-    (stage,) = model.stages([1])
+    need = memory.estimate_need(config, model, 1, CPU, Extent())
+    (stage,) = model.build_stages([1])
     held = sum(x.nbytes for x in (*stage.parameters(), *stage.buffers()))
     learned = sum(p.nbytes for p in stage.parameters() if p.requires_grad)
     assert need.weights == pytest.approx(held, rel=0.01)
@@ -50,17 +50,19 @@ def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
 
 def test_plain_sgd_needs_no_state(tmp_path):
     config = settings(saved.save(tmp_path), "--train.optimizer=sgd(momentum=0)")
-    assert memory.need_of(config, Pretrained(config, 8, ()), 0, CPU, Extent(8)).optimizer == 0
+    assert memory.estimate_need(config, Pretrained(config, 8, ()), 0, CPU, Extent(8)).optimizer == 0
 
 
 @pytest.mark.long
 def test_a_model_that_cannot_fit_is_refused_without_weights_or_data(eight_billion, monkeypatch):
     monkeypatch.setattr(memory, "physical_memory", lambda: 16 * 10**9)
     with pytest.raises(ConfigError, match=r"weights 32.8 GB, gradients 32.8 GB.*has 16 GB.*--lora"):
-        memory.check_early(settings(eight_billion))  # 4 bytes for each of 8.19e9 parameters
+        memory.precheck_memory(settings(eight_billion))  # 4 bytes for each of 8.19e9 parameters
     with pytest.raises(ConfigError, match=r"weights 6.4\d GB.*--train.recompute"):
-        memory.check_early(settings(eight_billion, *NF4))
-    assert "weights 3.2" in memory.check_early(settings(eight_billion, *NF4, "--train.recompute"))
+        memory.precheck_memory(settings(eight_billion, *NF4))
+    assert "weights 3.2" in memory.precheck_memory(
+        settings(eight_billion, *NF4, "--train.recompute")
+    )
 
 
 def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, monkeypatch):
@@ -80,7 +82,7 @@ def test_activations_that_cannot_fit_name_activation_checkpointing(tmp_path, mon
 @pytest.mark.long
 def test_frozen_blocks_keep_no_activations(eight_billion):
     needs = [
-        memory.need_of(
+        memory.estimate_need(
             config := settings(eight_billion, *NF4, *more),
             Pretrained(config, 8, ()),
             0,

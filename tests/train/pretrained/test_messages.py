@@ -11,8 +11,8 @@ import pytest
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError, ResolvedConfig
-from thinwire.launch.preparing import with_plan
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.launch.preparing import resolve_plan
+from thinwire.planning.resolve.consistency import complete_config
 
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "num_hidden_layers": 2}
 VIT = {"model_type": "vit", "architectures": ["ViTForImageClassification"]}
@@ -44,9 +44,9 @@ def test_one_line_says_what_is_wrong_with_a_model(
     for name, content in files.items():
         Path("model", name).write_text(json.dumps(content))
     Path("a.txt").write_text("one two three red " * 200)
-    config = resolved(read_arguments(["--model.path=model", "--data.path=a.txt", *words]))
+    config = complete_config(read_arguments(["--model.path=model", "--data.path=a.txt", *words]))
     with pytest.raises(ConfigError, match=says) as caught:
-        with_plan(ResolvedConfig.of(config), tmp_path)
+        resolve_plan(ResolvedConfig.of(config), tmp_path)
     assert "\n" not in str(caught.value)
 
 

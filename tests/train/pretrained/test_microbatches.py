@@ -13,15 +13,15 @@ import transformers
 from tests.models import saved
 from tests.train import one_process
 from tests.train.pretrained.test_seq2seq import model as seq2seq_model
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.choosing import sampler_of
+from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import BatchSampler, Extent
-from thinwire.tasks.microbatches import Microbatching, divided
-from thinwire.tasks.pretrained.samples import Samples
-from thinwire.tasks.pretrained.tokens import joined
+from thinwire.tasks.microbatches import Microbatching, divide_samples
+from thinwire.tasks.pretrained.samples import TextSamples
+from thinwire.tasks.pretrained.tokens import tokens_from_lists
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 
@@ -68,17 +68,17 @@ def positions_counted(ending="MLP"):
 
 def assert_trains_like_transformers(folder, words, steps):
     """Compare the losses and gradient norms of a run with those of its texts, one at a time."""
-    config = resolve(read_train(words)[0])
+    config = resolve(parse_train_args(words)[0])
     task = task_of(config)
-    samples = task.split(config, task.load(config)).training
+    samples = task.build_splits(config, task.load_data(config)).training
     model = transformers.AutoModelForCausalLM.from_pretrained(folder / "model")
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
     records = [record for record in read_metrics(folder / "run") if "loss" in record]
     assert len(records) == steps
     for record, (_, numbers) in zip(
-        records, sampler_of(config, task, samples).steps(), strict=False
+        records, build_sampler(config, task, samples).iter_steps(), strict=False
     ):
-        batch = samples.batch(torch.cat(numbers))
+        batch = samples.get_batch(torch.cat(numbers))
         texts = [
             row[None, :length] for row, length in zip(batch.inputs, batch.lengths, strict=True)
         ]
@@ -102,7 +102,7 @@ def test_groups_have_each_sample_once_within_their_limits(packs, stages):
     for seed in range(30):
         sizes = [*zip(drawn(seed), drawn(-seed - 1), strict=True)]
         sizes = sizes if seed % 2 else [size[:1] for size in sizes]
-        groups = microbatching(8, 512, packs, stages).groups(sizes)
+        groups = microbatching(8, 512, packs, stages).group_rows(sizes)
         assert sorted(row for rows in groups for row in rows) == [*range(16)]
         for rows in groups:
             by_input = [*zip(*(sizes[row] for row in rows), strict=True)]
@@ -114,14 +114,14 @@ def test_groups_have_each_sample_once_within_their_limits(packs, stages):
 
 def test_a_pipeline_fills_with_small_micro_batches_and_one_stage_needs_none():
     sizes = [(64,)] * 16
-    assert [*map(len, microbatching(8, 512, stages=1).groups(sizes))] == [8, 8]
-    assert [*map(len, microbatching(8, 512, stages=2).groups(sizes))] == [2, 2, 3, 4, 3, 2]
+    assert [*map(len, microbatching(8, 512, stages=1).group_rows(sizes))] == [8, 8]
+    assert [*map(len, microbatching(8, 512, stages=2).group_rows(sizes))] == [2, 2, 3, 4, 3, 2]
 
 
 @pytest.mark.parametrize("packs", [False, True])
 @pytest.mark.parametrize(("count", "rows"), [(3, [5, 5, 6]), (16, [1] * 16), (20, [1] * 16)])
 def test_a_given_number_of_micro_batches_divides_the_samples_evenly(packs, count, rows):
-    groups = microbatching(count, None, packs).groups([(length,) for length in drawn(0)])
+    groups = microbatching(count, None, packs).group_rows([(length,) for length in drawn(0)])
     assert sorted(map(len, groups)) == rows
 
 
@@ -132,7 +132,7 @@ def test_no_step_holds_more_tokens_than_the_estimate_counts(count, tokens):
     bound = sum(microbatching(count, tokens).bound_rows(extent, 3)) * max(data)
     for seed in range(50):
         lengths = random.Random(seed).sample(data, 16)
-        groups = microbatching(count, tokens).groups([(length,) for length in lengths])
+        groups = microbatching(count, tokens).group_rows([(length,) for length in lengths])
         held = sorted(sum(lengths[row] for row in rows) for rows in groups)[-3:]
         assert sum(held) <= bound + 1e-6
 
@@ -144,8 +144,8 @@ def test_replicas_get_tokens_in_proportion_to_their_shares(shares, part):
     )
     for seed in range(10):
         lengths = torch.tensor(drawn(seed))
-        samples = Samples(joined([[5] * n for n in lengths]), 1024, 0, apart=True)
-        first, second = divided(config, samples, torch.arange(16))
+        samples = TextSamples(tokens_from_lists([[5] * n for n in lengths]), 1024, 0, separate=True)
+        first, second = divide_samples(config, samples, torch.arange(16))
         assert sorted([*first.tolist(), *second.tolist()]) == [*range(16)]
         assert lengths[first].sum() / lengths.sum() == pytest.approx(part, abs=0.02)
 
@@ -154,7 +154,7 @@ def test_replicas_get_tokens_in_proportion_to_their_shares(shares, part):
 def test_an_epoch_has_every_sample_in_as_many_steps_as_trainer_takes(count, shares):
     sampler = BatchSampler(count, 8, 0, replicas=len(shares), shares=shares)
     assert sampler.steps_per_epoch == math.ceil(count / 8)
-    steps = zip(range(sampler.steps_per_epoch), sampler.steps(), strict=False)
+    steps = zip(range(sampler.steps_per_epoch), sampler.iter_steps(), strict=False)
     assert torch.cat([torch.cat(numbers) for _, (_, numbers) in steps]).sort().values.tolist() == [
         *range(count)
     ]
@@ -193,7 +193,7 @@ def test_a_resumed_run_can_change_the_kind_of_micro_batches(stored, given, token
 
 def test_the_number_and_the_size_of_micro_batches_exclude_each_other():
     with pytest.raises(ConfigError, match="give one of them"):
-        read_train(["--pipeline.microbatches=2", "--pipeline.microbatch-tokens=64"])
+        parse_train_args(["--pipeline.microbatches=2", "--pipeline.microbatch-tokens=64"])
 
 
 @pytest.mark.long_except("Llama*default")

@@ -10,15 +10,15 @@ import transformers
 from tests.models import saved
 from tests.train import one_process
 from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
-from thinwire.cli.train import read_train
+from thinwire.cli.train import parse_train_args
 from thinwire.config import resumed_settings
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import IGNORED, Batch, Extent
-from thinwire.tasks.microbatches import Microbatching, Sharing
+from thinwire.tasks.microbatches import Microbatching, PrefixSharing
 from thinwire.tasks.registry import task_of
-from thinwire.tasks.shared_prefixes import common_prefixes, longest_prefixes
+from thinwire.tasks.shared_prefixes import choose_prefixes, match_prefixes
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.jobs.export import export
+from thinwire.train.jobs.export import export_run
 from thinwire.train.report import details
 
 TEMPLATE = (
@@ -82,7 +82,7 @@ def assert_is_the_step_of_transformers(folder, chats):
     expected = load(folder / "model")
     run = folder / "run"
     assert losses(run) == pytest.approx([sgd_step(expected, chats)], abs=1e-5)
-    assert export(resumed_settings.evaluated(run, {}), run, "hf", folder / "hf") == 0
+    assert export_run(resumed_settings.evaluated(run, {}), run, "hf", folder / "hf") == 0
     found = load(folder / "hf").state_dict()
     torch.testing.assert_close(found, expected.state_dict(), atol=1e-6, rtol=0)
 
@@ -97,7 +97,7 @@ def test_a_prompt_of_400_tokens_beside_100_others_takes_less_than_half(tmp_path)
     assert computed == 4 * 400 + 16 * 99
     summary = one_process.summary_of(tmp_path / "run")
     assert summary["prefix_saving"] == pytest.approx(1 - computed / (16 * 499))
-    assert "saved about 60 % of the positions" in " ".join(details.sentences(summary))
+    assert "saved about 60 % of the positions" in " ".join(details.describe_details(summary))
     assert [link["values"] for link in summary["links"]] == [computed * config.hidden_size] * 2
 
 
@@ -147,11 +147,11 @@ def test_nothing_is_shared_if_it_saves_little_or_changes_the_result(name, prompt
 )
 def test_the_prompts_of_a_file_are_found(option, prompts, found, tmp_path):
     write_chats(tmp_path / "chats.jsonl", prompts)
-    config = resolve(read_train([*options(tmp_path), option])[0])
+    config = resolve(parse_train_args([*options(tmp_path), option])[0])
     task = task_of(config)
-    data = task.load(config)
-    training = task.split(config, data).training
-    sharing = Microbatching.from_config(config, task.model(config, data), 0, training).sharing
+    data = task.load_data(config)
+    training = task.build_splits(config, data).training
+    sharing = Microbatching.from_config(config, task.build_model(config, data), 0, training).sharing
     assert sorted(map(len, sharing.prefixes)) == found  # The template adds one token.
 
 
@@ -171,7 +171,7 @@ def test_longrope_shares_only_if_no_chat_can_switch_its_frequencies(original, tm
 
 
 def by_tokens(tokens, batch, prefixes=()):
-    sharing = Sharing(frozenset(prefixes))
+    sharing = PrefixSharing(frozenset(prefixes))
     return Microbatching(batch, batch, 4, tokens, ranks=2, stages=2, packs=True, sharing=sharing)
 
 
@@ -200,7 +200,7 @@ def test_frequent_prompts_become_prefixes_and_rare_ones_share_the_header():
     header = (1, 2, 3)
     prompts = [header + (7,) * 200] * 120 + [header + (8,) * 100] * 76 + [header + (9,) * 300] * 4
     texts = [(*prompt, 100 + k % 5, k) for k, prompt in enumerate(prompts)]
-    assert longest_prefixes(texts, common_prefixes(texts, 16)) == prompts[:196] + [header] * 4
+    assert match_prefixes(texts, choose_prefixes(texts, 16)) == prompts[:196] + [header] * 4
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -13,21 +13,21 @@ from tests.models import saved
 from tests.train.pretrained import test_seq2seq
 from thinwire.cli.train import read_arguments
 from thinwire.data import large
-from thinwire.planning.resolve.choosing import planned
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.choosing import choose_defaults
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.registry import task_of
-from thinwire.train.jobs.preview import describe
+from thinwire.train.jobs.preview import describe_data
 
 TEXTS = saved.texts(12)
 
 
 def both(*words):
     """Return the preview, and the run's data and samples."""
-    config = resolved(read_arguments([*words]))
-    shown, task = describe(config), task_of(config)
-    data = task.load(config)
+    config = complete_config(read_arguments([*words]))
+    shown, task = describe_data(config), task_of(config)
+    data = task.load_data(config)
     assert shown["left_out"] == [vars(one) for one in data.left_out]
-    return shown, data, task.split(config, data).training
+    return shown, data, task.build_splits(config, data).training
 
 
 def of_model(folder, model, rows, *words):
@@ -35,7 +35,7 @@ def of_model(folder, model, rows, *words):
     words = [f"--model.path={model}", f"--data.path={path}", "--data.validation=0", *words]
     shown, data, samples = both(*words)
     ids = saved.tokenizer().convert_tokens_to_ids(shown["samples"][0]["tokens"])
-    return shown, ids, samples.batch(torch.tensor([0])), data
+    return shown, ids, samples.get_batch(torch.tensor([0])), data
 
 
 @pytest.mark.parametrize("loss", ["all", "assistant", "completion"])
@@ -79,8 +79,8 @@ def test_a_classifier_of_pairs_has_the_logits_of_transformers(tmp_path):
     shown, data, samples = both(*words)
     inputs = tokenizer(TEXTS[0], "red", return_tensors="pt")
     assert shown["samples"][0]["tokens"] == inputs.tokens()
-    batch, config = samples.batch(torch.tensor([0])), resolved(read_arguments(words))
-    first, last = task_of(config).model(config, data).stages([0, 1])
+    batch, config = samples.get_batch(torch.tensor([0])), complete_config(read_arguments(words))
+    first, last = task_of(config).build_model(config, data).build_stages([0, 1])
     logits = last(first(batch.inputs[:, : batch.lengths[0]]))
     torch.testing.assert_close(logits, expected(**inputs).logits)
 
@@ -102,7 +102,7 @@ def test_a_model_of_images(tmp_path):
     shown, data, _ = both(f"--data.path={tmp_path}", "--model.kind=resnet8")
     assert shown["left_out"]
     assert shown["classes"] == dict(
-        zip(data.names, data.train.labels.bincount().tolist(), strict=True)
+        zip(data.class_names, data.train.labels.bincount().tolist(), strict=True)
     )
 
 
@@ -131,7 +131,7 @@ def test_stored_chats_are_packed_and_split_without_losing_their_answers(tmp_path
     small = both(*words, "--data.loss=assistant")[2]
     monkeypatch.setattr(large, "TOKENIZED", 0)
     _, data, stored = both(*words, "--data.loss=assistant")
-    found, expected = (s.batch(torch.arange(len(s))).target for s in (stored, small))
+    found, expected = (s.get_batch(torch.arange(len(s))).target for s in (stored, small))
     assert 0.99 < (found != -100).sum() / (expected != -100).sum() <= 1
     assert len(stored) < 1.25 * len(small)
     assert "% of the tokens are cut off" in json.dumps(data.notes)
@@ -142,5 +142,5 @@ def test_a_run_keeps_the_date_that_its_template_writes(tmp_path):
     words = [f"--model.path={saved.save(tmp_path / 'm')}", f"--data.chat-template={template}"]
     words += [f"--data.path={saved.chats(tmp_path / 'a.jsonl')}"]
     assert both(*words, "--data.date=2026-01-07")[0]["samples"][0]["tokens"][0] == "7"
-    config = planned(resolved(read_arguments(words)), both(*words)[1])
+    config = choose_defaults(complete_config(read_arguments(words)), both(*words)[1])
     assert config.data.date == datetime.date.today().isoformat()

@@ -104,7 +104,7 @@ def test_an_export_to_a_full_disk_names_commands_that_deliver_it(
             full = shutil.disk_usage(run)._replace(free=0)
             patch.setattr(shutil, "disk_usage", lambda _: full)
         else:
-            patch.setattr("thinwire.train.jobs.publish.write_card", fill)
+            patch.setattr("thinwire.train.jobs.publish.write_model_card", fill)
         assert main(["finetune", "--resume=.", "--json"]) == 2
     error = json.loads(capsys.readouterr().out)["error"]
     assert error.endswith("finish it with: thinwire finetune --resume .")
@@ -114,13 +114,13 @@ def test_an_export_to_a_full_disk_names_commands_that_deliver_it(
 
 def resume_until_signal(number):
     """Resume, and receive a signal in a finalizer, where Python discards each exception."""
-    write_card = publish.write_card
+    write_card = publish.write_model_card
 
     def interrupted(*arguments):
         weakref.finalize(torch.zeros(1), signal.raise_signal, number)
         write_card(*arguments)
 
-    publish.write_card = interrupted
+    publish.write_model_card = interrupted
     return main(["finetune", "--resume=.", "--json"])
 
 
@@ -237,7 +237,7 @@ def test_a_model_from_the_hub_is_known_by_its_commit(tmp_path):
     for folder in (one, other):
         folder.mkdir(parents=True)
         (folder / "config.json").write_text("{}")
-    recorded = provenance.identity(str(one))
+    recorded = provenance.identify_model(str(one))
     assert recorded == {"commit": "a" * 40}
     with pytest.raises(ConfigError, match=f"has changed.*@{'a' * 40}"):
-        provenance.check(str(other), recorded, "run")
+        provenance.check_base(str(other), recorded, "run")

@@ -12,7 +12,7 @@ import torch
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import exporting
 from thinwire.tasks.registry import task_of
@@ -66,9 +66,11 @@ def questions(path: Path) -> str:
 
 
 def given(source: str, data: str, *words: str) -> tuple[Any, Any, Any]:
-    config = resolved(read_arguments([f"--model.path={source}", f"--data.path={data}", *words]))
+    config = complete_config(
+        read_arguments([f"--model.path={source}", f"--data.path={data}", *words])
+    )
     task = task_of(config)
-    return config, task, task.load(config)
+    return config, task, task.load_data(config)
 
 
 @pytest.mark.long_except("BartForConditionalGeneration")
@@ -79,13 +81,13 @@ def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_
     source = model(tmp_path / "model", name)
     words = ("--pipeline.stages=2", "--model.kind=seq2seq")
     config, task, data = given(source, questions(tmp_path / "a.jsonl"), *words)
-    whole = task.model(config, data)
-    stages, loss = whole.stages([0, 1]), task.loss(whole)
-    batch = task.split(config, data).training.batch(torch.arange(8))
+    whole = task.build_model(config, data)
+    stages, loss = whole.build_stages([0, 1]), task.build_loss(whole)
+    batch = task.build_splits(config, data).training.get_batch(torch.arange(8))
     reference = getattr(transformers, name).from_pretrained(source).eval()
 
     def output() -> torch.Tensor:
-        x: Any = batch.entering(torch.device("cpu"))
+        x: Any = batch.model_inputs(torch.device("cpu"))
         for stage in stages:
             x = stage(*(x if isinstance(x, tuple) else (x,)), lengths=batch.lengths)
         return x
@@ -106,8 +108,8 @@ def test_the_loss_is_that_of_transformers_and_the_export_answers(name: str, tmp_
     assert value < 0.8 * own
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
-    task.keep(config, data, tmp_path / "run")
-    exporting.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    task.save_base_files(config, data, tmp_path / "run")
+    exporting.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     found = getattr(transformers, name).from_pretrained(tmp_path / "out").eval()
     with torch.no_grad():
         torch.testing.assert_close(
@@ -141,8 +143,8 @@ def test_pairs_are_found_as_people_have_them(
         tuple(
             tokenizer.decode(ids[int(starts[0]) : int(starts[1])])
             for ids, starts in (
-                (part.given.ids, part.given.starts),
-                (part.written.targets, part.written.starts),
+                (part.inputs.ids, part.inputs.starts),
+                (part.outputs.targets, part.outputs.starts),
             )
         )
         for part in (data.train, data.validation)
@@ -171,13 +173,13 @@ def test_a_head_of_its_own_stays_one(tmp_path: Path) -> None:
 
     source = model(tmp_path / "model", "T5ForConditionalGeneration", tie_word_embeddings=False)
     config, task, data = given(source, questions(tmp_path / "a.jsonl"), "--pipeline.stages=2")
-    whole = task.model(config, data)
-    stages = whole.stages([0, 1])
+    whole = task.build_model(config, data)
+    stages = whole.build_stages([0, 1])
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     assert not torch.equal(weights["lm_head.weight"], weights["shared.weight"])
     (tmp_path / "run").mkdir()
-    task.keep(config, data, tmp_path / "run")
-    exporting.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    task.save_base_files(config, data, tmp_path / "run")
+    exporting.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     x, labels = torch.tensor([[5, 6, 7]]), torch.tensor([[8, 9]])
     exported, first = (
         transformers.T5ForConditionalGeneration.from_pretrained(folder).eval()
@@ -190,8 +192,8 @@ def test_a_model_with_adapters_answers_as_its_base_does_at_first(tmp_path: Path)
     source, answers = model(tmp_path / "model", "T5ForConditionalGeneration"), []
     for more in ([], ["--lora.rank=2"]):
         config, task, _ = given(source, questions(tmp_path / "a.jsonl"), "--nproc=1", *more)
-        spoken = task.generation(config, tmp_path)
-        spoken.model.stages([0])[0].eval()
-        tokens = spoken.generator(0, 1, 0).tokens(spoken.encode("red green", False), 3)
+        spoken = task.build_generation(config, tmp_path)
+        spoken.model.build_stages([0])[0].eval()
+        tokens = spoken.make_local_generator(0, 1, 0).tokens(spoken.encode("red green", False), 3)
         answers.append([token.id for token in tokens])
     assert answers[0] == answers[1] != []

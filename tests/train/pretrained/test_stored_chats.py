@@ -37,7 +37,7 @@ def stored(model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         held = saved.chats(tmp_path / "held.jsonl", 2)
         options += (f"--data.validation={held}", "--data.loss=assistant", "--model.context=64")
         found, samples, _ = given(model, tmp_path / "a.jsonl", *options)
-        assert "about" in found.described  # The texts have not been tokenized yet.
+        assert "about" in found.description  # The texts have not been tokenized yet.
         return samples
 
     return samples_of
@@ -51,7 +51,7 @@ def learned_words(target: torch.Tensor) -> list[str]:
 def test_packed_samples_teach_each_word_of_the_answers_once(stored) -> None:
     pairs = [*SHORT[:7], LONG, *SHORT[7:]]
     samples = stored(pairs, "--data.pack=true")
-    batch = samples.batch(torch.arange(len(samples)))
+    batch = samples.get_batch(torch.arange(len(samples)))
     assert learned_words(batch.target) == " ".join(answer for _, answer in pairs).split()
     assert len(samples) < 0.7 * len(pairs)
 
@@ -60,10 +60,10 @@ def test_a_sample_that_is_not_packed_is_the_conversation_of_its_number(stored) -
     samples = stored(SHORT, "--data.pack=false")
     assert len(samples) == len(SHORT)
     for numbers in ([7, 2], [19, 0]):
-        batch = samples.batch(torch.tensor(numbers))
+        batch = samples.get_batch(torch.tensor(numbers))
         assert batch.sample_ids.tolist() == numbers
         assert learned_words(batch.target) == " ".join(SHORT[n][1] for n in numbers).split()
 
 
 def test_the_longest_conversation_decides_the_width_for_the_memory_estimate(stored) -> None:
-    assert stored([("red", "one"), LONG, ("old", "two")], "--data.pack=false").longest() == 64
+    assert stored([("red", "one"), LONG, ("old", "two")], "--data.pack=false").max_width() == 64

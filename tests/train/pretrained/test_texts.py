@@ -15,11 +15,11 @@ from thinwire.cli.train import read_arguments
 from thinwire.config import resumed_settings
 from thinwire.config.config import Config, ConfigError
 from thinwire.data.records import Record
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED, Samples
-from thinwire.tasks.pretrained.samples import packed
+from thinwire.tasks.pretrained.samples import pack_texts
 from thinwire.tasks.pretrained.texts import Texts
-from thinwire.tasks.pretrained.tokens import Tokenizer, joined
+from thinwire.tasks.pretrained.tokens import Tokenizer, tokens_from_lists
 from thinwire.tasks.registry import task_of
 
 
@@ -34,14 +34,16 @@ def encoder(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 def given(model: str, data: str, *words: str) -> tuple[Config, Texts]:
-    config = resolved(read_arguments([f"--model.path={model}", f"--data.path={data}", *words]))
-    found = task_of(config).load(config)
+    config = complete_config(
+        read_arguments([f"--model.path={model}", f"--data.path={data}", *words])
+    )
+    found = task_of(config).load_data(config)
     assert isinstance(found, Texts)
     return config, found
 
 
 def training(config: Config, found: Texts) -> Samples:
-    return task_of(config).split(config, found).training
+    return task_of(config).build_splits(config, found).training
 
 
 def said(tokens: Any) -> str:
@@ -62,22 +64,24 @@ def test_only_what_the_assistant_says_counts_packed_or_not(causal: str, tmp_path
         samples = training(config, found)
         counted = 0
         for number in range(len(samples)):
-            one = samples.batch(torch.tensor([number]))
+            one = samples.get_batch(torch.tensor([number]))
             counted += int((one.target != IGNORED).sum())
-            assert samples.targets(torch.tensor([number])) == int((one.target != IGNORED).sum())
+            assert samples.count_targets(torch.tensor([number])) == int(
+                (one.target != IGNORED).sum()
+            )
         messages = [
             row["messages"][1]["content"]
             for row in map(json.loads, Path(data).read_text().splitlines())
         ]
         kept = found.train.tokens
         # the words of each answer, and the mark with which it ends; a line ends after that
-        assert kept.counts is not None
-        assert int(kept.counts.sum()) == sum(
+        assert kept.loss_mask is not None
+        assert int(kept.loss_mask.sum()) == sum(
             len(text.split()) + 2 for text in messages if f"{text} </s>" in said(kept.ids)
         )
-        assert counted == int(kept.counts.sum())
-    assert kept.counts is not None
-    text = said(torch.where(kept.counts, kept.ids, IGNORED))
+        assert counted == int(kept.loss_mask.sum())
+    assert kept.loss_mask is not None
+    text = said(torch.where(kept.loss_mask, kept.ids, IGNORED))
     assert first[1]["content"] in text
     assert "user:" not in text
 
@@ -86,9 +90,9 @@ def test_a_packed_sample_is_the_same_in_every_epoch(causal: str, tmp_path: Path)
     config, found = given(causal, saved.classified(tmp_path / "a.jsonl"), "--model.context=16")
     samples = training(config, found)
     numbers = torch.arange(len(samples))
-    one, other = samples.batch(numbers, 0), samples.batch(numbers, 7)
+    one, other = samples.get_batch(numbers, 0), samples.get_batch(numbers, 7)
     assert torch.equal(one.inputs, other.inputs)
-    assert torch.equal(samples.ids(numbers, 0), samples.ids(numbers, 7))
+    assert torch.equal(samples.sample_ids(numbers, 0), samples.sample_ids(numbers, 7))
     counts = one.target[:, :-1] >= 0
     assert torch.equal(one.inputs[:, 1:][counts], one.target[:, :-1][counts])
 
@@ -101,7 +105,7 @@ def test_packed_samples_have_whole_conversations(causal: str, tmp_path: Path) ->
     assert len(found.train.tokens) == 7
     assert len(samples) == 4  # of 10 tokens each, two have room
     for number in range(4):
-        batch = samples.batch(torch.tensor([number]))
+        batch = samples.get_batch(torch.tensor([number]))
         asked, answered = said(batch.inputs[0]), said(batch.target[0])
         assert asked.startswith("user:")
         for letter in "abcdefgh":
@@ -113,8 +117,8 @@ def test_packing_loses_nothing_and_cuts_only_what_is_too_long(context: int) -> N
     generator = torch.Generator().manual_seed(3)
     sizes = torch.randint(1, 12, (50,), generator=generator).tolist()
     texts = [[100 * number + place for place in range(size)] for number, size in enumerate(sizes)]
-    tokens = joined(texts)
-    starts, stops = (found.tolist() for found in packed(tokens, context))
+    tokens = tokens_from_lists(texts)
+    starts, stops = (found.tolist() for found in pack_texts(tokens, context))
     assert all(0 < b - a <= context + 1 for a, b in zip(starts, stops, strict=True))
     predicted = {at for a, b in zip(starts, stops, strict=True) for at in range(a + 1, b)}
     for first, last in itertools.pairwise(tokens.starts.tolist()):
@@ -128,7 +132,7 @@ def test_packing_loses_nothing_and_cuts_only_what_is_too_long(context: int) -> N
 def test_a_run_of_earlier_versions_goes_on_as_it_began(causal: str, tmp_path: Path) -> None:
     data = saved.chats(tmp_path / "chats.jsonl")
     config, found = given(causal, data, "--model.context=16", "--data.rules=1")
-    batch = training(config, found).batch(torch.arange(3))
+    batch = training(config, found).get_batch(torch.arange(3))
     assert torch.equal(batch.inputs.flatten()[1:32], batch.target.flatten()[:31])
     assert resumed_settings.begun({})["data.rules"] == 1
     assert resumed_settings.begun({"data.rules": 2})["data.rules"] == 2
@@ -150,10 +154,10 @@ def test_questions_and_answers_need_no_chat_template(tmp_path: Path) -> None:
             continue
         _, found = given(model, str(path), "--data.loss=assistant", "--data.pack=false")
         kept = found.train.tokens
-        assert kept.counts is not None
+        assert kept.loss_mask is not None
         first = slice(0, int(kept.starts[1]))
         assert said(kept.ids[first]) == f"{rows[0]['prompt']} \n {rows[0]['completion']} </s>"
-        counted = said(kept.ids[first][kept.counts[first]])
+        counted = said(kept.ids[first][kept.loss_mask[first]])
         assert counted == f"{rows[0]['completion']} </s>"
 
 
@@ -163,14 +167,14 @@ def test_rows_are_padded_to_the_longest_of_their_batch(encoder: str, tmp_path: P
     )
     assert found.classes == ("blue", "green", "red")
     samples = training(config, found)
-    batch = samples.batch(torch.arange(4))
+    batch = samples.get_batch(torch.arange(4))
     assert batch.lengths is not None
     assert batch.inputs.shape == (4, 16)
     assert batch.target.shape == (4,)
     for row, length, label in zip(batch.inputs, batch.lengths.tolist(), batch.target, strict=True):
         assert (row[length:] == 0).all()
         assert said(row[length - 1 : length]) == found.classes[int(label)]
-    filled = samples.filled(batch, 6)
+    filled = samples.pad_batch(batch, 6)
     assert filled.inputs.shape == (6, found.context)
     assert (filled.target[4:] == IGNORED).all()
 
@@ -215,7 +219,7 @@ def test_texts_are_cut_where_that_was_asked_for(encoder: str, tmp_path: Path) ->
     path.write_text(path.read_text() + json.dumps({"text": LONG, "label": "red"}) + "\n")
     _, found = given(encoder, str(path), "--model.kind=classifier", "--model.context=32")
     assert found.cut == 1
-    assert "1 text cut at 32 tokens" in found.described
+    assert "1 text cut at 32 tokens" in found.description
 
 
 def test_a_label_that_a_trained_head_has_not_is_refused(tmp_path: Path) -> None:
@@ -253,16 +257,16 @@ def test_a_rank_that_reads_no_text_arrives_at_the_same_batches(
     data = saved.chats(tmp_path / "chats.jsonl")
     config, found = given(causal, data, "--data.loss=assistant", f"--data.pack={pack}")
     task = task_of(config)
-    other = task.outlined(task.outline(found))
+    other = task.decode_outline(task.encode_outline(found))
     assert isinstance(other, Texts)
-    assert (other.sha256, other.facts) == (found.sha256, found.facts)
+    assert (other.sha256, other.statistics) == (found.sha256, found.statistics)
     assert other.train.tokens.ids.untyped_storage().nbytes() == 4
     one, hollow = training(config, found), training(config, other)
     numbers = torch.arange(min(5, len(one)))
     assert len(one) == len(hollow)
-    assert one.targets(numbers) == hollow.targets(numbers)
-    assert one.batch(numbers).inputs.shape == hollow.batch(numbers).inputs.shape
-    lengths = one.batch(numbers).lengths, hollow.batch(numbers).lengths
+    assert one.count_targets(numbers) == hollow.count_targets(numbers)
+    assert one.get_batch(numbers).inputs.shape == hollow.get_batch(numbers).inputs.shape
+    lengths = one.get_batch(numbers).lengths, hollow.get_batch(numbers).lengths
     assert torch.equal(*map(torch.as_tensor, lengths))
 
 
@@ -365,7 +369,7 @@ def test_an_unknown_target_of_lora_is_named(causal: str, tmp_path: Path) -> None
     words = ("--model.context=16", "--lora.rank=2", "--lora.targets=q_proj,v_porj")
     config, found = given(causal, str(tmp_path / "a.txt"), *words)
     with pytest.raises(ConfigError, match=r"no layer 'v_porj'; did you mean 'v_proj'"):
-        task_of(config).model(config, found)
+        task_of(config).build_model(config, found)
 
 
 def test_an_encoder_that_is_to_continue_texts_hints_at_classes(
@@ -380,9 +384,9 @@ def test_many_texts_have_the_tokens_that_each_has(
     causal: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = [Record(text, None, "a") for text in saved.texts(7)]
-    whole = Tokenizer(causal).continued(found, "all")
+    whole = Tokenizer(causal).encode_for_lm(found, "all")
     monkeypatch.setattr("thinwire.tasks.pretrained.tokens._CHUNK", 3)
-    parts = Tokenizer(causal).continued(found, "all")
+    parts = Tokenizer(causal).encode_for_lm(found, "all")
     assert torch.equal(whole.ids, parts.ids)
     assert torch.equal(whole.starts, parts.starts)
 
@@ -391,13 +395,13 @@ def test_what_one_process_has_read_others_take(
     causal: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, found = given(causal, saved.chats(tmp_path / "chats.jsonl"), "--model.context=32")
-    first = task_of(config).load(config, tmp_path)
+    first = task_of(config).load_data(config, tmp_path)
     monkeypatch.setattr(Tokenizer, "__init__", None)
-    other = task_of(config).load(config, tmp_path)
+    other = task_of(config).load_data(config, tmp_path)
     assert isinstance(other, Texts)
     assert other.sha256 == found.sha256 == first.sha256
     one, same = training(config, found), training(config, other)
     numbers = torch.arange(len(one))
-    assert torch.equal(one.batch(numbers).inputs, same.batch(numbers).inputs)
-    assert torch.equal(one.batch(numbers).target, same.batch(numbers).target)
-    assert (other.described, other.facts) == (found.described, found.facts)
+    assert torch.equal(one.get_batch(numbers).inputs, same.get_batch(numbers).inputs)
+    assert torch.equal(one.get_batch(numbers).target, same.get_batch(numbers).target)
+    assert (other.description, other.statistics) == (found.description, found.statistics)

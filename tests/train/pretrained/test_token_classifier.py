@@ -10,10 +10,10 @@ import torch
 from tests.models import saved
 from tests.models.families import configured
 from thinwire.cli.train import read_arguments
-from thinwire.planning.resolve.consistency import resolved
+from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import exporting
-from thinwire.tasks.pretrained.entities import EntityLoss, entities, f1
+from thinwire.tasks.pretrained.entities import EntityLoss, extract_entities, f1_score
 from thinwire.tasks.registry import task_of
 
 TAGS = ["O", "B-COLOUR", "I-COLOUR"]
@@ -44,7 +44,7 @@ def sentences(path: Path, count: int = 24) -> str:
     ],
 )
 def test_entities_are_those_that_conlleval_counts(tags: str, expected: set[object]) -> None:
-    assert entities(tags.split()) == expected
+    assert extract_entities(tags.split()) == expected
 
 
 def test_f1_is_of_whole_entities() -> None:
@@ -53,7 +53,7 @@ def test_f1_is_of_whole_entities() -> None:
     with torch.no_grad():
         loss(torch.nn.functional.one_hot(told, 3).float(), right)
     assert loss.counts == [8, 2, 3, 3]
-    assert f1(loss.counts[1:]) == pytest.approx(2 / 3)
+    assert f1_score(loss.counts[1:]) == pytest.approx(2 / 3)
 
 
 def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Path) -> None:
@@ -62,15 +62,15 @@ def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Pat
     model = saved.encoder(tmp_path / "model")
     data = sentences(tmp_path / "a.txt")
     words = [f"--model.path={model}", "--model.kind=token-classifier", f"--data.path={data}"]
-    config = resolved(read_arguments([*words, "--pipeline.stages=2"]))
+    config = complete_config(read_arguments([*words, "--pipeline.stages=2"]))
     task = task_of(config)
-    found = task.load(config)
-    samples, whole = task.split(config, found).training, task.model(config, found)
-    batch = samples.batch(torch.arange(len(samples)))
+    found = task.load_data(config)
+    samples, whole = task.build_splits(config, found).training, task.build_model(config, found)
+    batch = samples.get_batch(torch.arange(len(samples)))
     assert batch.target.shape == batch.inputs.shape
     assert batch.lengths is not None
     assert int((batch.target != IGNORED).sum()) == int(batch.lengths.sum())
-    stages, loss = whole.stages([0, 1]), task.loss(whole)
+    stages, loss = whole.build_stages([0, 1]), task.build_loss(whole)
     optimizer = torch.optim.Adam([p for stage in stages for p in stage.parameters()], 0.01)
     for _ in range(40):
         x = batch.inputs
@@ -83,8 +83,8 @@ def test_it_learns_tags_in_stages_and_is_exported_with_their_names(tmp_path: Pat
     assert value < 0.1
     weights = {name: tensor.detach() for name, tensor in whole.named_tensors(stages).items()}
     (tmp_path / "run").mkdir()
-    task.keep(config, found, tmp_path / "run")
-    exporting.export(config, weights, "hf", tmp_path / "run", tmp_path / "out")
+    task.save_base_files(config, found, tmp_path / "run")
+    exporting.export_run(config, weights, "hf", tmp_path / "run", tmp_path / "out")
     tell = transformers.pipeline(
         "token-classification", str(tmp_path / "out"), aggregation_strategy="simple"
     )
@@ -105,10 +105,10 @@ def test_a_trained_head_keeps_its_tags_where_it_knows_those_of_the_data(tmp_path
         path = Path(sentences(tmp_path / "a.txt"))
         path.write_text(path.read_text().replace("COLOUR", change))
         words = [f"--model.path={tmp_path / 'model'}", f"--data.path={path}"]
-        config = resolved(read_arguments(words))
-        found = task_of(config).load(config)
-        assert list(found.facts["classes"]) == expected
-        stages = task_of(config).model(config, found).stages([0, 1])
+        config = complete_config(read_arguments(words))
+        found = task_of(config).load_data(config)
+        assert list(found.statistics["classes"]) == expected
+        stages = task_of(config).build_model(config, found).build_stages([0, 1])
         assert stages[-1](stages[0](torch.ones(1, 4, dtype=torch.int64))).shape == (
             1,
             4,

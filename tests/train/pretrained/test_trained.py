@@ -33,7 +33,7 @@ def test_a_merge_has_the_tensors_of_merge_and_unload(name, settings, option, dty
     merged = peft.PeftModel.from_pretrained(model, run.export("adapter")).merge_and_unload()
     merged.to(dtype).save_pretrained(tmp_path / "expected")
     (tmp_path / "found").mkdir()
-    exporting.export(run.config, run.weights, "hf", tmp_path / "run", tmp_path / "found", dtype)
+    exporting.export_run(run.config, run.weights, "hf", tmp_path / "run", tmp_path / "found", dtype)
     found, expected = (load_file(tmp_path / n / "model.safetensors") for n in ("found", "expected"))
     torch.testing.assert_close(found, expected, atol=0, rtol=0)
     assert transformers.AutoConfig.from_pretrained(tmp_path / "found").dtype == merged.dtype

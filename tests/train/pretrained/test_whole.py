@@ -9,8 +9,8 @@ import pytest
 from tests.models import saved
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
-from thinwire.planning.resolve.consistency import resolved
-from thinwire.planning.resolve.placement import as_replicas
+from thinwire.planning.resolve.consistency import complete_config
+from thinwire.planning.resolve.placement import to_data_parallel
 from thinwire.tasks.base import Undivided
 from thinwire.tasks.registry import task_of
 
@@ -20,14 +20,16 @@ def test_a_model_of_one_block_is_a_replica_in_each_process(tmp_path: Path) -> No
     text = tmp_path / "text.txt"
     text.write_text("\n".join(saved.texts(40)))
     words = [f"--model.path={source}", f"--data.path={text}", "--train.batch=6"]
-    config = resolved(read_arguments(words))
+    config = complete_config(read_arguments(words))
     with pytest.raises(Undivided, match="can't be cut"):
-        task_of(config).load(config)
-    whole = as_replicas(config)
+        task_of(config).load_data(config)
+    whole = to_data_parallel(config)
     assert (whole.parallel.data, whole.ranks, whole.num_stages, whole.processes) == (2, 1, 1, 2)
     assert whole.replica_batch % whole.pipeline.microbatches == 0
-    data = task_of(whole).load(whole)
-    assert len(task_of(whole).model(whole, data).stages([0])) == 1
-    assert as_replicas(resolved(read_arguments([*words[:2], "--train.batch=7"]))).shares == (4, 3)
+    data = task_of(whole).load_data(whole)
+    assert len(task_of(whole).build_model(whole, data).build_stages([0])) == 1
+    assert to_data_parallel(
+        complete_config(read_arguments([*words[:2], "--train.batch=7"]))
+    ).shares == (4, 3)
     with pytest.raises(ConfigError, match="too small for 2 replicas"):
-        as_replicas(resolved(read_arguments([*words[:2], "--train.batch=1"])))
+        to_data_parallel(complete_config(read_arguments([*words[:2], "--train.batch=1"])))

@@ -10,11 +10,11 @@ import torch
 from tests.images import cifar_bytes
 from thinwire.config.config import ConfigError
 from thinwire.tasks.vision import files
-from thinwire.tasks.vision.parts import Found
+from thinwire.tasks.vision.parts import RawImages
 
 
-def loaded(folder: Path) -> Found:
-    return files.load(str(folder), None)
+def loaded(folder: Path) -> RawImages:
+    return files.read_images(str(folder), None)
 
 
 def test_batches_are_read_in_the_order_of_their_numbers(tmp_path: Path) -> None:
@@ -72,4 +72,4 @@ def test_what_is_damaged_missing_or_pickled_is_one_line(case: str, tmp_path: Pat
 def test_a_size_is_for_folders_of_pictures_only(tmp_path: Path) -> None:
     (tmp_path / "train.bin").write_bytes(cifar_bytes([1], label_bytes=2))
     with pytest.raises(ConfigError, match=r"--data\.size 16 is for folders of image files"):
-        files.load(str(tmp_path), 16)
+        files.read_images(str(tmp_path), 16)

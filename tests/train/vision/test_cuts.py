@@ -16,7 +16,7 @@ from thinwire.tasks.vision import cuts
 
 def resolved(*words: str) -> Config:
     given = ["--model.kind=resnet18", "--data.path=images", *words]
-    return consistency.resolved(read_arguments(given))
+    return consistency.complete_config(read_arguments(given))
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_cuts_are_where_they_are_named_or_compute_is_even(
     words: tuple[str, ...], stops: tuple[int, ...], nproc: int
 ) -> None:
     made = resolved(*words)
-    assert cuts.stops(made) == stops
+    assert cuts.stage_ends(made) == stops
     assert made.num_stages == len(stops)
     assert made.nproc == nproc
 
@@ -90,6 +90,6 @@ def test_no_cuts_leave_a_cheaper_dearest_stage(costs: list[int], data: st.DataOb
     def dearest(stops: tuple[int, ...]) -> int:
         return max(sum(costs[a:b]) for a, b in itertools.pairwise((0, *stops)))
 
-    found = cuts.even(tuple(costs), stages)
+    found = cuts.split_by_cost(tuple(costs), stages)
     every = itertools.combinations(range(1, len(costs)), stages - 1)
     assert dearest(found) == min(dearest((*inner, len(costs))) for inner in every)

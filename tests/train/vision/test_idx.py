@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from tests.images import Bytes, idx_bytes, labelled, write_idx
 from thinwire.config.config import ConfigError
 from thinwire.tasks.vision import files, idx, parts
-from thinwire.tasks.vision.parts import Found, Part
+from thinwire.tasks.vision.parts import ImageSplit, RawImages
 
 
-def loaded(folder: Path) -> Found:
-    return files.load(str(folder), None)
+def loaded(folder: Path) -> RawImages:
+    return files.read_images(str(folder), None)
 
 
-def assert_is(part: Part | None, images: tuple[Bytes, Bytes]) -> None:
+def assert_is(part: ImageSplit | None, images: tuple[Bytes, Bytes]) -> None:
     assert part is not None
     assert np.array_equal(part.pixels[:, 0].numpy(), images[0])
     assert part.labels.tolist() == images[1].tolist()
@@ -112,7 +112,7 @@ def test_a_bomb_is_read_no_further_than_its_header_says(tmp_path: Path) -> None:
     path = tmp_path / "train-images-idx3-ubyte.gz"
     path.write_bytes(gzip.compress(GOOD + bytes(1 << 24)))
     with pytest.raises(ConfigError, match="goes on after"):
-        idx.read(path, 3)
+        idx.read_idx_tensor(path, 3)
 
 
 NAMES = {
@@ -154,7 +154,7 @@ def test_whatever_a_file_holds_it_is_read_or_refused_in_one_line(
     path = tmp_path_factory.getbasetemp() / "train-images-idx3-ubyte"
     path.write_bytes(content[: max(0, len(content) - cut)])
     try:
-        values = idx.read(path, 3)
+        values = idx.read_idx_tensor(path, 3)
     except ConfigError as error:
         assert "\n" not in str(error)  # noqa: PT017  either is right
     else:

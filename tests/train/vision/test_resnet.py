@@ -14,7 +14,7 @@ from thinwire.tasks.vision.resnet import ResNet
 
 def config(kind: str, stages: int = 1, **more: object) -> Config:
     given = {"model.kind": kind, "data.path": "images", "pipeline.stages": stages, "nproc": stages}
-    return consistency.resolved(build({**given, **more}))
+    return consistency.complete_config(build({**given, **more}))
 
 
 def network(kind: str, stages: int = 1, channels: int = 1, size: int = 8, **more: object) -> ResNet:
@@ -22,7 +22,7 @@ def network(kind: str, stages: int = 1, channels: int = 1, size: int = 8, **more
 
 
 def parts(made: ResNet) -> list[BuiltInStage]:
-    return made.stages(range(made.config.num_stages))
+    return made.build_stages(range(made.config.num_stages))
 
 
 @pytest.mark.parametrize(
@@ -39,8 +39,8 @@ def parts(made: ResNet) -> list[BuiltInStage]:
 def test_the_networks_are_as_large_as_those_of_the_literature(
     kind: str, channels: int, parameters: int
 ) -> None:
-    assert network(kind, channels=channels).parameters == parameters
-    assert network(kind, 2, channels=channels).parameters == parameters
+    assert network(kind, channels=channels).num_parameters == parameters
+    assert network(kind, 2, channels=channels).num_parameters == parameters
 
 
 @pytest.mark.parametrize("number", [2, 4])
@@ -80,7 +80,7 @@ def test_boundaries_are_declared_as_they_are_and_leave_a_relu(size: int) -> None
     made = network("resnet8", 3, channels=2, size=size)
     x = torch.randn(2, 2, size, size)
     for index, stage in enumerate(parts(made)):
-        declared_in, declared_out = made.arguments(index, 3, 2)
+        declared_in, declared_out = made.main_stage_io(index, 3, 2)
         assert declared_in.shape == x.shape
         x = stage(x)
         assert declared_out.shape == x.shape

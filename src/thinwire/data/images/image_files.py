@@ -15,7 +15,7 @@ from typing import Any, BinaryIO
 
 from thinwire.data.files import File
 from thinwire.data.splits import Part
-from thinwire.data.table import LeftOut, _united
+from thinwire.data.table import LeftOut, unite_sets
 from thinwire.utils.errors import DataError
 
 #: Formats that Pillow names but leaves to other programs to read.
@@ -52,7 +52,7 @@ class PicturePart:
     def of_files(cls, files: Sequence[tuple[str, File]]) -> PicturePart:
         """Return the split with these pairs of a label and an image file."""
         labels = [label for label, _ in files]
-        sources = _united(file.sources for _, file in files)
+        sources = unite_sets(file.sources for _, file in files)
         return cls(labels, lambda: (Picture(file.name, file.start) for _, file in files), sources)
 
 
@@ -77,7 +77,7 @@ class Pictures:
     @property
     def sources(self) -> frozenset[str]:
         """The files on disk that it takes to find all splits."""
-        return _united(part.sources for part in self.parts.values())
+        return unite_sets(part.sources for part in self.parts.values())
 
 
 def check_train(path: str, parts: Container[Part]) -> None:

@@ -14,7 +14,7 @@ from thinwire.data.columns import plain
 from thinwire.data.images.image_files import Picture, PicturePart, Pictures, check_train, opened
 from thinwire.data.rules import RULES
 from thinwire.data.splits import Part
-from thinwire.data.table import LeftOut, Table, _united
+from thinwire.data.table import LeftOut, Table, unite_sets
 from thinwire.utils.errors import DataError
 
 _LABELS = ("label", "labels", "fine label", "class")
@@ -48,7 +48,7 @@ def find(
         unused = {n: None for r in every for n in r.table.columns if n not in (r.image, r.label)}
         left_out += [LeftOut(f"the column '{n}' of {part}", "not used", len(read)) for n in unused]
         if kept:
-            sources = _united(rows.table.sources for rows in every)
+            sources = unite_sets(rows.table.sources for rows in every)
             parts[part] = PicturePart(kept, functools.partial(_pictures, every), sources)
     check_train(path, parts)
     names = next((rows.names for rows in rows_of["train"] if rows.names), None)

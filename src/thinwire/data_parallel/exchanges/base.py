@@ -247,9 +247,9 @@ class Averaging(ABC):
             values = state[name].to(mine.dtype) if state[name].is_floating_point() else None
             if values is None or not bool(torch.isfinite(values).all()):
                 raise ValueError(f"{name!r} holds values that are not finite numbers")
-        self._take({name: state[name] for name in self.state()})
+        self.copy_checked_state({name: state[name] for name in self.state()})
 
-    def _take(self, state: Mapping[str, Tensor]) -> None:
+    def copy_checked_state(self, state: Mapping[str, Tensor]) -> None:
         """Copy a checked ``state`` that has exactly the names and shapes of ``self.state()``."""
         for name, mine in self.state().items():
             mine.copy_(state[name])

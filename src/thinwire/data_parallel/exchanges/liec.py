@@ -69,7 +69,7 @@ class LiecAveraging(RequantizedAveraging):
         peers: Peers,
     ) -> None:
         super().__init__(exchange, members, dtype, device, peers)
-        self._server = Residual([self._layout.lengths[peers.rank]], dtype, device)
+        self.server_residual = Residual([self.layout.lengths[peers.rank]], dtype, device)
         self._errors: list[Tensor] = []
 
     def average(self, tensors: Sequence[Tensor | None], call: Call) -> Steps:
@@ -77,12 +77,12 @@ class LiecAveraging(RequantizedAveraging):
         errors, self._errors = self._errors, []
         if outcome.means is not None:
             own = [torch.empty_like(mean) for mean in outcome.means]
-            self._layout.scatter(errors, own)
+            self.layout.scatter(errors, own)
             for mean, error in zip(outcome.means, own, strict=True):
                 mean.add_(error)
         return outcome
 
-    def _propose(
+    def propose_residual(
         self,
         residual: Residual | None,
         parts: Sequence[Tensor],
@@ -91,9 +91,9 @@ class LiecAveraging(RequantizedAveraging):
         absent: Sequence[int],
     ) -> None:
         if residual is not None:
-            super()._propose(residual, parts, coded, ranks, absent)
+            super().propose_residual(residual, parts, coded, ranks, absent)
             return
         self._errors = [
-            self._codings[rank].take_out(part, sections)
+            self.codings[rank].take_out(part, sections)
             for rank, part, sections in zip(ranks, parts, coded, strict=True)
         ]

@@ -63,8 +63,8 @@ class Peers:
         self.counters = LinkCounters(-1, "exchange", what, overhead=transport.bytes_a_message)
         self.run = run or 0
         self.step = 0
-        self._agreed = 0
-        self._aborted = False
+        self.num_agreements = 0
+        self.is_aborted = False
         self.keep_going = False
         self.lost: set[int] = set()
         if run is None:  # all ranks take the first one's
@@ -106,8 +106,8 @@ class Peers:
         section = frame.text_section(Kind.CONTROL, text)
         if section.payload.numel() > most:
             raise LinkError(f"{self._what}: a setup message of {len(text)} characters is too long")
-        setup = Round(self, _SETUP, self._agreed, [most] * self.size)
-        self._agreed += 1
+        setup = Round(self, _SETUP, self.num_agreements, [most] * self.size)
+        self.num_agreements += 1
         for other in self.others:
             setup.send(other, [section], 0, train)
         return lambda: self._receive_values(value, setup)
@@ -132,8 +132,8 @@ class Peers:
         """Overwrite ``x``, contiguous and on the CPU, with the first rank's values (collective)."""
         for part in x.view(-1).view(torch.uint8).split(_MAX_SETUP_NBYTES):
             most = [part.numel()] + [0] * (self.size - 1)
-            setup = Round(self, _SETUP, self._agreed, most)
-            self._agreed += 1
+            setup = Round(self, _SETUP, self.num_agreements, most)
+            self.num_agreements += 1
             payload = part if self.rank == 0 else part[:0]
             for other in self.others:
                 setup.send(other, [Section(Kind.CONTROL, payload=payload)], 0, train=False)
@@ -188,7 +188,7 @@ class Peers:
     def abort(self, kind: str, why: str) -> None:
         """Tell all ranks, wherever they wait for this one, that it aborts, with the name and text
         of its error."""
-        self._aborted = True
+        self.is_aborted = True
         section = frame.abort_section(kind, why)
         parts = frame.build(Place(self.run, self.step, 0, 0, Direction.EXCHANGE), [section])
         for channel in range(1 + ROUNDS):
@@ -199,7 +199,7 @@ class Peers:
 
     def close(self) -> None:
         """Release the transport, once the other ranks have received everything."""
-        if not self._aborted:
+        if not self.is_aborted:
             with contextlib.suppress(LinkError):  # a rank that is gone receives nothing
                 self.flush()
         self.transport.close()

@@ -85,27 +85,27 @@ class RequantizedAveraging(Averaging):
         super().__init__(members, dtype, device, peers)
         self._first, self._by_senders = first_round, by_senders
         sizes, numbers = [m.numel for m in members], [m.number for m in members]
-        self._layout = laid_out(exchange.codec, sizes, numbers, peers.size)
+        self.layout = laid_out(exchange.codec, sizes, numbers, peers.size)
         if chunk is not None:
-            self._layout = Layout(sizes, numbers, peers.size, chunk, chunked=True)
-        lengths = self._layout.lengths
-        self._codings = [BlockCoding(exchange.codec, blocks) for blocks in self._layout.blocks]
+            self.layout = Layout(sizes, numbers, peers.size, chunk, chunked=True)
+        lengths = self.layout.lengths
+        self.codings = [BlockCoding(exchange.codec, blocks) for blocks in self.layout.blocks]
         self._worker: Residual | None = None
-        self._server: Residual | None = None
+        self.server_residual: Residual | None = None
         if exchange.residual:
             residual_dtype = RESIDUALS[exchange.residual] or dtype
             self._worker = Residual(lengths, residual_dtype, device, decay[0])
-            self._server = Residual([lengths[peers.rank]], residual_dtype, device, decay[1])
+            self.server_residual = Residual([lengths[peers.rank]], residual_dtype, device, decay[1])
 
     def average(self, tensors: Sequence[Tensor | None], call: Call) -> Steps:
-        sizes = [coding.max_nbytes(self.dtype) for coding in self._codings]
+        sizes = [coding.max_nbytes(self.dtype) for coding in self.codings]
         part_nbytes = sizes[self.peers.rank] + -(-len(tensors) // 8)
         scattering = self.peers.round(self._first, call.bucket, [part_nbytes] * self.peers.size)
         gathering = self.peers.round(self._first + 1, call.bucket, sizes)
         present = [tensor is not None for tensor in tensors]
         own_sections = self._send_parts(tensors, present, scattering, call)
         yield
-        own_coding = self._codings[self.peers.rank]
+        own_coding = self.codings[self.peers.rank]
         like = torch.empty(own_coding.length, dtype=self.dtype, device=self.device)
         senders = torch.zeros_like(like) if self._by_senders else None
         total, present_anywhere = summed(
@@ -129,28 +129,28 @@ class RequantizedAveraging(Averaging):
     ) -> list[Section] | None:
         """Send every other rank its part, coded, and return this rank's; None if a value cannot be
         coded."""
-        parts = self._layout.gather(tensors, self.dtype, self.device)
+        parts = self.layout.gather(tensors, self.dtype, self.device)
         absent = [index for index, here in enumerate(present) if not here]
         ranks = range(self.peers.size)
         self._add(self._worker, parts, ranks, absent)
-        pairs = zip(self._codings, parts, strict=True)
+        pairs = zip(self.codings, parts, strict=True)
         coded = [sections for coding, part in pairs if (sections := coding.encode(part, call.seed))]
         finite = len(coded) == len(parts)
         for other in self.peers.others:
-            sections, values = (coded[other], self._codings[other].values) if finite else (None, 0)
+            sections, values = (coded[other], self.codings[other].values) if finite else (None, 0)
             scattering.send(other, with_presence(sections, present), values)
         if not finite:
             return None
-        self._propose(self._worker, parts, coded, ranks, absent)
+        self.propose_residual(self._worker, parts, coded, ranks, absent)
         return coded[self.peers.rank]
 
     def _encode_mean(self, mean: Tensor, absent: Sequence[int], seed: int) -> list[Section] | None:
         """Encode the mean of this rank's part; None if it is not finite."""
         rank = self.peers.rank
-        self._add(self._server, [mean], [rank], absent)
-        sections = self._codings[rank].encode(mean, seed ^ 1)
+        self._add(self.server_residual, [mean], [rank], absent)
+        sections = self.codings[rank].encode(mean, seed ^ 1)
         if sections is not None:
-            self._propose(self._server, [mean], [sections], [rank], absent)
+            self.propose_residual(self.server_residual, [mean], [sections], [rank], absent)
         return sections
 
     def _add(
@@ -165,10 +165,10 @@ class RequantizedAveraging(Averaging):
             return
         residual.add_to(parts)
         for rank, part in zip(ranks, parts, strict=True):
-            for where in self._layout.of(absent, rank):
+            for where in self.layout.of(absent, rank):
                 part[where] = 0
 
-    def _propose(
+    def propose_residual(
         self,
         residual: Residual | None,
         parts: Sequence[Tensor],
@@ -180,10 +180,10 @@ class RequantizedAveraging(Averaging):
         if residual is None:
             return
         for rank, part, sections in zip(ranks, parts, coded, strict=True):
-            self._codings[rank].take_out(part, sections)
+            self.codings[rank].take_out(part, sections)
         residual.propose(parts)
         for index, rank in enumerate(ranks):
-            for where in self._layout.of(absent, rank):
+            for where in self.layout.of(absent, rank):
                 residual.retain(index, where)
 
     def _receive_means(
@@ -191,7 +191,7 @@ class RequantizedAveraging(Averaging):
     ) -> list[Tensor] | None:
         """Receive the means of all parts and return them by tensor; None if one is not finite."""
         finite, buffers = mean is not None, []
-        for source, coding in enumerate(self._codings):
+        for source, coding in enumerate(self.codings):
             sections = mean
             if source != self.peers.rank:
                 message = parse_first_message(gathering.receive(source), 0, gathering, source)
@@ -202,43 +202,45 @@ class RequantizedAveraging(Averaging):
         if not finite:
             return None
         means = [torch.empty(m.numel, dtype=self.dtype, device=self.device) for m in self.members]
-        self._layout.scatter(buffers, means)
+        self.layout.scatter(buffers, means)
         return means
 
     def commit(self) -> None:
-        for residual in (self._worker, self._server):
+        for residual in (self._worker, self.server_residual):
             if residual is not None:
                 residual.commit()
 
     def discard(self) -> None:
-        for residual in (self._worker, self._server):
+        for residual in (self._worker, self.server_residual):
             if residual is not None:
                 residual.discard()
 
     def state(self) -> dict[str, Tensor]:
-        if self._server is None:
+        if self.server_residual is None:
             return {}
         state = {}
         if self._worker is not None:
             whole = [self._worker.buffers[0].new_empty(m.numel) for m in self.members]
-            self._layout.scatter(self._worker.buffers, whole)
+            self.layout.scatter(self._worker.buffers, whole)
             state = {f"worker.{m.name}": x for m, x in zip(self.members, whole, strict=True)}
         parts: dict[str, list[Tensor]] = {}
-        for span in self._layout.spans[self.peers.rank]:
+        for span in self.layout.spans[self.peers.rank]:
             name = f"server.{self.members[span.tensor].name}"
-            parts.setdefault(name, []).append(self._server.buffers[0][span.here])
+            parts.setdefault(name, []).append(self.server_residual.buffers[0][span.here])
         return state | {name: torch.cat(pieces) for name, pieces in parts.items()}
 
-    def _take(self, state: Mapping[str, Tensor]) -> None:
-        if self._server is None:
+    def copy_checked_state(self, state: Mapping[str, Tensor]) -> None:
+        if self.server_residual is None:
             return
-        old = self._server.buffers[0]
+        old = self.server_residual.buffers[0]
         if self._worker is not None:
             whole = [state[f"worker.{m.name}"].to(old.device) for m in self.members]
-            self._worker.buffers = self._layout.gather(whole, old.dtype, old.device)
+            self._worker.buffers = self.layout.gather(whole, old.dtype, old.device)
         offsets: dict[str, int] = {}
-        for span in self._layout.spans[self.peers.rank]:
+        for span in self.layout.spans[self.peers.rank]:
             name = f"server.{self.members[span.tensor].name}"
             start = offsets.get(name, 0)
             offsets[name] = start + span.stop - span.start
-            self._server.buffers[0][span.here] = state[name][start : offsets[name]].to(old.device)
+            self.server_residual.buffers[0][span.here] = state[name][start : offsets[name]].to(
+                old.device
+            )

@@ -50,7 +50,7 @@ class AdaptiveSparseAveraging(SparseAveraging):
         self._adaptions = [Adaption(self._sidco.stages)] * len(spans)
         self._next: list[Adaption] | None = None
 
-    def _encode(self, coding: BlockCoding, values: Tensor, seed: int) -> list[Section] | None:
+    def encode_values(self, coding: BlockCoding, values: Tensor, seed: int) -> list[Section] | None:
         sections: list[Section] = []
         adaptions: list[Adaption] = []
         for block in coding.blocks:
@@ -80,6 +80,6 @@ class AdaptiveSparseAveraging(SparseAveraging):
         }
         return super().state() | adaptions
 
-    def _take(self, state: Mapping[str, Tensor]) -> None:
-        super()._take(state)
+    def copy_checked_state(self, state: Mapping[str, Tensor]) -> None:
+        super().copy_checked_state(state)
         self._adaptions = [Adaption(*state[f"adaption.{name}"].tolist()) for name in self._names]

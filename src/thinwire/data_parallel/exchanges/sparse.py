@@ -85,7 +85,7 @@ class SparseAveraging(Averaging):
             self._residual.add_to([values])
             for where in self.layout.of(absent, 0):
                 values[where] = 0
-        sections = self.sent = self._encode(coding, values, call.seed)
+        sections = self.sent = self.encode_values(coding, values, call.seed)
         for other in peers.others:
             sent_values = coding.values if sections else 0
             gathering.send(other, with_presence(sections, present), sent_values)
@@ -104,7 +104,7 @@ class SparseAveraging(Averaging):
         self.layout.scatter([total], means)
         return Outcome(means, present_anywhere)
 
-    def _encode(self, coding: BlockCoding, values: Tensor, seed: int) -> list[Section] | None:
+    def encode_values(self, coding: BlockCoding, values: Tensor, seed: int) -> list[Section] | None:
         """Encode ``values``; None if a value cannot be coded."""
         return coding.encode(values, seed)
 
@@ -124,7 +124,7 @@ class SparseAveraging(Averaging):
         self.layout.scatter([buffer], whole)
         return {f"worker.{m.name}": x for m, x in zip(self.members, whole, strict=True)}
 
-    def _take(self, state: Mapping[str, Tensor]) -> None:
+    def copy_checked_state(self, state: Mapping[str, Tensor]) -> None:
         if self._residual is not None:
             (old,) = self._residual.buffers
             whole = [state[f"worker.{m.name}"].to(old.device) for m in self.members]

@@ -16,8 +16,8 @@ from typing import Any
 import thinwire
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.job import Contact, Job
-from thinwire.launch.local.workers import SAME_S, Failure, Workers
-from thinwire.launch.messages import Phase, aborted_line, resume_hint, say, stopped_by
+from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
+from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
 from thinwire.launch.protocol.conversation import TICK_S, Conversation
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
@@ -25,14 +25,14 @@ from thinwire.network.tls.key import Key
 from thinwire.network.tls.sockets import Address, spawn
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
-from thinwire.utils.console.words import _Detail, full_disk_line, one_line, printable
-from thinwire.utils.signals import handled
+from thinwire.utils.console.words import Detail, full_disk_line, one_line, printable
+from thinwire.utils.signals import handle_signals
 
 _CLOCK_S = 60.0
-_LAST_WORDS_S = 1.0
+_LEAVE_S = 1.0
 
 
-def versions() -> dict[str, str]:
+def get_versions() -> dict[str, str]:
     """Return the releases here. Those of torch may differ, since each gives the golden bytes."""
     return {"thinwire": thinwire.__version__, "torch": metadata.version("torch").partition("+")[0]}
 
@@ -49,22 +49,22 @@ class Agent(Conversation, ABC):
         relay: On the coordinator's machine, the relay at which its ranks meet others, if any.
         stop_others: On the coordinator's machine, asks other machines to stop the run if this one's
             ranks are not training; it returns whether there are any.
-        arranged: On the coordinator's machine, the choice of its ranks once they have arranged.
+        arrangement: On the coordinator's machine, the choice of its ranks once they have arranged.
     """
 
     def __init__(self, address: Address, key: Key | None, source: str = "") -> None:
         super().__init__()
         self._key = key
         self._source = source
-        self._caller = Caller(self.link, address, key or Key.public(), source)
-        self._folder = Path()
-        self._config = Config()
-        self._starter = ""  # the name of the coordinator's machine, once it has answered
-        self._workers: Workers | None = None
-        self._work: asyncio.Task[None] | None = None
-        self._result: int | Failure | None = None  # of this machine's ranks
-        self._code: int | None = None  # of this machine's command
-        self._said = ""
+        self.caller = Caller(self.link, address, key or Key.public(), source)
+        self.folder = Path()
+        self.config = Config()
+        self.starter_name = ""  # the name of the coordinator's machine, once it has answered
+        self.workers: Workers | None = None
+        self.task: asyncio.Task[None] | None = None
+        self.result: int | Failure | None = None  # of this machine's ranks
+        self.exit_code: int | None = None  # of this machine's command
+        self.last_line = ""
         self._awaited = ""
         self._alert = ""
         self._shown = "", ""
@@ -73,68 +73,70 @@ class Agent(Conversation, ABC):
         self._completion: Phase | None = None
         self.relay: Address | None = None
         self.stop_others: Callable[[int], bool] = lambda number: False
-        self.arranged: dict[str, Any] = {}
+        self.arrangement: dict[str, Any] = {}
 
     @abstractmethod
-    async def _prepare(self) -> None:
+    async def handshake(self) -> None:
         """Greet the coordinator, and tell it when this machine is ready."""
 
     @abstractmethod
-    def _watch_coordinator(self) -> None:
+    def check_coordinator(self) -> None:
         """Say so if the coordinator does not answer, and leave if it is gone."""
 
     @abstractmethod
-    def _command(self, folder: Path) -> str:
+    def resume_line(self, folder: Path) -> str:
         """Return the command that resumes the run in ``folder``."""
 
-    async def attend(self) -> int:
+    async def serve(self) -> int:
         """Take part until the run ends for this machine; returns the exit code."""
         loop = asyncio.get_running_loop()
-        self._work = spawn(self._prepare())
+        self.task = spawn(self.handshake())
         # The loop has no signal handlers of its own on Windows.
-        with handled(lambda number, _: loop.call_soon_threadsafe(self._interrupt, number)):
-            while self._code is None:
+        with handle_signals(
+            lambda signum, _: loop.call_soon_threadsafe(self._handle_signal, signum)
+        ):
+            while self.exit_code is None:
                 await asyncio.sleep(TICK_S)
-                self._check_work(self._work)
-                self._watch_coordinator()
+                self._check_task(self.task)
+                self.check_coordinator()
                 self._show_status()
             status_line.alert("")
-            self._work.cancel()
-            await asyncio.wait([self._work, spawn(self.link.leave(_LAST_WORDS_S))], timeout=2)
-            await self._wind_down()
-        return self._code
+            self.task.cancel()
+            await asyncio.wait([self.task, spawn(self.link.leave(_LEAVE_S))], timeout=2)
+            await self.wait_for_workers()
+        return self.exit_code
 
-    async def _wind_down(self) -> None:
+    async def wait_for_workers(self) -> None:
         """Wait for workers that are given time to end."""
 
-    def _check_work(self, work: asyncio.Task[None]) -> None:
+    def _check_task(self, task: asyncio.Task[None]) -> None:
         """Leave the run if what this machine was doing has failed."""
-        error = work.exception() if work.done() and not work.cancelled() else None
+        error = task.exception() if task.done() and not task.cancelled() else None
         if error is None:
             return
         if not isinstance(error, ValueError | OSError):
             raise error
-        line = full_disk_line(error, self._folder.absolute()) or one_line(error)
-        self._leave(2, line, isinstance(error, Mismatch))
+        line = full_disk_line(error, self.folder.absolute()) or one_line(error)
+        self.leave_run(2, line, isinstance(error, MismatchError))
 
     @property
-    def phase(self) -> str | None:
+    def phase_name(self) -> str | None:
         """How far this machine's ranks have come, as ``Stop`` notes it."""
-        phase = self._phase()
+        phase = self._current_phase()
         return phase.name if phase else None
 
-    def _phase(self) -> Phase | None:
-        return self._completion or (self._workers.phase if self._workers else None)
+    def _current_phase(self) -> Phase | None:
+        return self._completion or (self.workers.phase if self.workers else None)
 
-    async def _greet(self) -> dict[str, Any]:
+    async def fetch_greeting(self) -> dict[str, Any]:
         """Return the coordinator's greeting; raises ConfigError if its thinwire is another."""
-        offer: dict[str, Any] = await self.ask("machine", host=socket.gethostname())
-        for name, here in versions().items():
-            there = offer["versions"][name]
-            if here != there:
-                difference = self._difference(name, here, there, offer)
+        offer: dict[str, Any] = await self.request("machine", host=socket.gethostname())
+        for name, ours in get_versions().items():
+            theirs = offer["versions"][name]
+            if ours != theirs:
+                difference = self.format_mismatch(name, ours, theirs, offer)
                 if name != "torch":
-                    raise Mismatch(f"{difference}; install the same")
+                    raise MismatchError(f"{difference}; install the same")
                 self.on_say(f"note: {difference}; that works if both give the same bytes")
         ahead = time.time() - offer["time"]
         if abs(ahead) > _CLOCK_S:
@@ -144,63 +146,63 @@ class Agent(Conversation, ABC):
             )
         return offer
 
-    def _difference(self, name: str, here: str, there: str, offer: Mapping[str, Any]) -> str:
-        return f"{name} is {here} here and {there} on {offer['host']}"
+    def format_mismatch(self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]) -> str:
+        return f"{name} is {ours} here and {theirs} on {offer['host']}"
 
-    def _is_coordinator_gone(self) -> bool:
+    def is_coordinator_gone(self) -> bool:
         # A relay that refuses connections is only being restarted.
-        refusals = (RunEnded,) if self._caller.has_relay else (ConnectionRefusedError, WrongKey)
-        return bool(self.link.ended) or isinstance(self._caller.error, refusals)
+        refusals = (RunEnded,) if self.caller.has_relay else (ConnectionRefusedError, WrongKey)
+        return bool(self.link.ended) or isinstance(self.caller.error, refusals)
 
-    def _leave(self, code: int, why: str, is_mismatch: bool = False, hint: str = "") -> None:
+    def leave_run(self, code: int, reason: str, is_mismatch: bool = False, hint: str = "") -> None:
         """Leave the run. Only this machine shows the ``hint``, at the end of its line."""
-        if self._code is None:
-            self.tell("leaving", code=code, why=why, is_mismatch=is_mismatch)
-            line = why + hint
+        if self.exit_code is None:
+            self.send("leaving", code=code, why=reason, is_mismatch=is_mismatch)
+            line = reason + hint
             self.on_end(code, line if code > 128 else f"error: {line}")
 
-    def _interrupt(self, number: int) -> None:
-        if not self._stops_all(number) and self._code is None:
-            phase = self._phase()
-            if self._workers is not None:
-                self._workers.kill()  # before a half-written export is deleted
+    def _handle_signal(self, signum: int) -> None:
+        if not self.request_stop(signum) and self.exit_code is None:
+            phase = self._current_phase()
+            if self.workers is not None:
+                self.workers.kill()  # before a half-written export is deleted
             if phase is not None and phase.name == "training":
                 # The coordinator tells the others itself how to resume.
-                self._leave(
-                    128 + number, stopped_by(number), hint=resume_hint(phase, self._command)
+                self.leave_run(
+                    128 + signum, stop_reason(signum), hint=resume_hint(phase, self.resume_line)
                 )
             else:
-                self._leave(128 + number, aborted_line(number, phase, self._command))
+                self.leave_run(128 + signum, format_aborted(signum, phase, self.resume_line))
 
-    def _stops_all(self, number: int) -> bool:
+    def request_stop(self, signum: int) -> bool:
         """Return whether a signal makes the run save a checkpoint and stop."""
-        workers = self._workers
-        if workers and (self._result is None or workers.signal) and workers.take(number):
+        workers = self.workers
+        if workers and (self.result is None or workers.signal) and workers.handle_signal(signum):
             if workers.signal:
-                self.tell("stopping", number=number)
+                self.send("stopping", number=signum)
             return True
         is_first = self._asked_others_at == math.inf and not (workers and workers.signal)
-        if is_first and self.stop_others(number):
+        if is_first and self.stop_others(signum):
             self._asked_others_at = time.monotonic()
-        return 0 <= time.monotonic() - self._asked_others_at < SAME_S
+        return 0 <= time.monotonic() - self._asked_others_at < DEBOUNCE_S
 
     def on_say(self, line: str, is_detail: bool = False) -> None:
-        if line != self._said and self._code is None:
-            self._said = line
-            say(_Detail(printable(line)) if is_detail else printable(line))
+        if line != self.last_line and self.exit_code is None:
+            self.last_line = line
+            notify(Detail(printable(line)) if is_detail else printable(line))
 
     def on_status(self, awaited: str, alert: str) -> None:
         """Show in the transient line what the run waits for, and whom it has lost."""
         self._awaited = printable(awaited)
         self._alert = printable(alert)
 
-    def _status(self) -> tuple[str, str]:
+    def status_texts(self) -> tuple[str, str]:
         """Return this machine's activity, and the reason if the run stands still."""
         return self._awaited or "waiting for the other machines", self._alert
 
     def _show_status(self) -> None:
         # Only changes are reported, since a download or a stop may be showing something else.
-        activity, alert = self._status()
+        activity, alert = self.status_texts()
         if activity != self._shown[0]:
             status_line.report(activity)
             if not activity:
@@ -210,55 +212,57 @@ class Agent(Conversation, ABC):
         self._shown = activity, alert
 
     def on_end(self, code: int, line: str) -> None:
-        if line and code and self._code is None:
+        if line and code and self.exit_code is None:
             outcome.note(printable(line))
         if line:
             self.on_say(line)
-        if self._code is None:
-            self._code = int(code)
+        if self.exit_code is None:
+            self.exit_code = int(code)
 
-    async def _run(self, workers: Workers, orders: Mapping[str, Any], job: Job) -> None:
+    async def run_workers(self, workers: Workers, orders: Mapping[str, Any], job: Job) -> None:
         """Run this machine's ranks, and tell the coordinator how they have ended."""
-        host = self._host(str(orders["host"])) or interfaces.address_towards(self._caller.reached)
+        host = self.rank_address(str(orders["host"])) or interfaces.address_towards(
+            self.caller.reached
+        )
         contact = Contact(
-            address=self._caller.address,
-            relay=self.relay or self._caller.address,
+            address=self.caller.address,
+            relay=self.relay or self.caller.address,
             key=self._key.text if self._key else None,  # The workers' folder is this user's alone.
             host=host or "",
             source=self._source,
             attempt=int(orders["attempt"]),
             follows=bool(orders["follows"]),
         )
-        first_rank = self._config.ranks_on(int(orders["slot"])).start
-        self._workers = workers
-        self._result = None
+        first_rank = self.config.ranks_on(int(orders["slot"])).start
+        self.workers = workers
+        self.result = None
         try:
-            workers.begin(dataclasses.replace(job, first_rank=first_rank, contact=contact))
-            while not workers.have_ended(grace_s=0):
+            workers.submit_job(dataclasses.replace(job, first_rank=first_rank, contact=contact))
+            while not workers.poll_ended(grace_s=0):
                 await asyncio.sleep(TICK_S)
-            self._result = workers.result()
+            self.result = workers.collect_result()
         finally:
-            if self._result != 0:  # Otherwise they have ended, or wait for another job.
+            if self.result != 0:  # Otherwise they have ended, or wait for another job.
                 workers.abandon()
             phase = workers.phase
             if phase is not None and phase.name == "complete":
                 self._completion = phase
-        if isinstance(self._result, Failure):
-            self.tell(
+        if isinstance(self.result, Failure):
+            self.send(
                 "failed",
-                failure=self._result[:4],
-                memory=self._result.memory,
-                cause=self._result.cause,
-                is_resumable=self._result.is_resumable,
+                failure=self.result[:4],
+                memory=self.result.memory,
+                cause=self.result.cause,
+                is_resumable=self.result.is_resumable,
             )
         else:
-            self.arranged = workers.arranged
-            self.tell("ended", code=self._result)
+            self.arrangement = workers.arrangement
+            self.send("ended", code=self.result)
 
-    def _host(self, reached_at: str) -> str:
+    def rank_address(self, reached_at: str) -> str:
         """Return the address of this machine's ranks, given the one that others dialled."""
         return reached_at or self._source
 
 
-class Mismatch(ConfigError):
+class MismatchError(ConfigError):
     """Raised for a difference between two machines, with a message that names both."""

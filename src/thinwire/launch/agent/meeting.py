@@ -28,12 +28,12 @@ from thinwire.config.requests import (
     as_json,
 )
 from thinwire.launch import preparing
-from thinwire.launch.agent.joiner import Joiner, load_and_check
+from thinwire.launch.agent.joiner import Joiner, preload_and_check
 from thinwire.launch.coordinator.coordinator import Coordinator
 from thinwire.launch.job import Offer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
-from thinwire.launch.messages import _has_calm_screen, _watched, say
+from thinwire.launch.messages import has_calm_screen, notify, show_activity
 from thinwire.launch.script import checks, entry_point
 from thinwire.launch.transfer import inputs
 from thinwire.network import interfaces
@@ -96,67 +96,73 @@ class Result(NamedTuple):
 
 
 @lasting()
-def start(config: Config, request: StartRequest, check: Callable[[Config], None]) -> Result:
+def start_run(config: Config, request: StartRequest, check: Callable[[Config], None]) -> Result:
     """Lead a run that other machines join.
 
     The caller shows the summary of a complete run, since only now all its traffic is known.
     ``check`` is given the resolved settings. Raises ConfigError.
     """
     has_no_key = request.generates and request.resume and not (request.resume / _KEY_FILE).exists()
-    key = _own_key(None if has_no_key else request.resume)
-    listener, point = _listening(config, request)
-    consistency.check_out(config)
+    key = _load_or_create_key(None if has_no_key else request.resume)
+    listener, point = _open_listener(config, request)
+    consistency.check_out_folder(config)
     if request.via:
         sockets.run(_check_relay(point, request.token, key))
     with waiting(console(config.json), "loading torch …"):
-        processes.preload(["numpy", "thinwire.launch.coordinator.scripts"])
-        config = _resolved(config, request)
-        load_and_check(config, trains=not request.script)
+        processes.preload_modules(["numpy", "thinwire.launch.coordinator.scripts"])
+        config = _resolve_config(config, request)
+        preload_and_check(config, trains=not request.script)
     check(config)
-    line = None if request.script else device.unused(config.device)
+    line = None if request.script else device.unused_gpu_note(config.device)
     if line:
-        say(line)
+        notify(line)
     with scratch_folder() as scratch:
         request = dataclasses.replace(request, scratch=request.scratch or scratch)
-        setup = _setup(config, request, key)
+        setup = _prepare_run(config, request, key)
         config = by_name.build(setup.offer.settings)
-        sources = [inputs.Source(*one) for one in setup.offer.sources]
-        for line in inputs._announcements(sources, _has_calm_screen()):
-            say(line)
-        _invite(request, point, listener.getsockname()[1], key, bool(config.parallel.elastic))
-        code, coordinator = _lead(config, setup, request, listener, point, key)
-    return _ended(code, coordinator, setup, request)
+        sources = [inputs.Source(*fields) for fields in setup.offer.sources]
+        for line in inputs.describe_sent_files(sources, has_calm_screen()):
+            notify(line)
+        _print_join_command(
+            request, point, listener.getsockname()[1], key, bool(config.parallel.elastic)
+        )
+        code, coordinator = _run_coordinator(config, setup, request, listener, point, key)
+    return _finish_run(code, coordinator, setup, request)
 
 
-def _setup(config: Config, request: StartRequest, key: Key) -> Setup:
+def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
     """Read the run's inputs, and make its folder unless it has one or needs none."""
     from thinwire.launch.coordinator.recovery import Setup
     from thinwire.launch.coordinator.totals import Totals
     from thinwire.train.checkpoint import metrics, run_folder
 
-    offer, stages = _offer(config, request)
+    offer, stages = _build_offer(config, request)
     if request.generates and request.resume:  # By these, the others find their run folders.
-        run = run_folder.read(request.resume)["run"]
+        run = run_folder.read_run_info(request.resume)["run"]
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
     if request.script or request.examines or request.generates:
         return Setup(offer, request.nodes, None, Totals({}), lambda nodes: offer.again, stages)
-    folder = request.resume or run_folder.create(by_name.build(offer.settings))
-    _keep_key(key, folder / _KEY_FILE)
-    _keep_meeting(folder, request)
+    folder = request.resume or run_folder.create_new(by_name.build(offer.settings))
+    _save_key(key, folder / _KEY_FILE)
+    _save_connection_options(folder, request)
     if request.arranges:  # The folder's settings are only those with which machines are measured.
         metrics.write_config(folder, config)  # Its paths are absolute, for a resume from elsewhere.
-        run_folder.note(folder, arrange=as_json(request.arranges))
+        run_folder.update_run_info(folder, arrange=as_json(request.arranges))
 
-    def again(nodes: int) -> str:
-        return _again(folder, dataclasses.replace(request, nodes=nodes))
+    def resume_command(nodes: int) -> str:
+        return _format_resume_command(folder, dataclasses.replace(request, nodes=nodes))
 
-    facts = run_folder.read(folder)
+    record = run_folder.read_run_info(folder)
     name = folder.absolute().name
-    offer = dataclasses.replace(offer, run=facts["run"], folder=name, again=again(request.nodes))
-    return Setup(offer, request.nodes, folder, Totals(facts.get("sockets", {})), again, stages)
+    offer = dataclasses.replace(
+        offer, run=record["run"], folder=name, again=resume_command(request.nodes)
+    )
+    return Setup(
+        offer, request.nodes, folder, Totals(record.get("sockets", {})), resume_command, stages
+    )
 
 
-def _lead(
+def _run_coordinator(
     config: Config,
     setup: Setup,
     request: StartRequest,
@@ -166,7 +172,7 @@ def _lead(
 ) -> tuple[int, Coordinator]:
     """Run the coordinator and this machine's agent; returns the exit code and the coordinator."""
     from thinwire.launch.coordinator.generation import GenerationPolicy
-    from thinwire.launch.coordinator.log import logging_to
+    from thinwire.launch.coordinator.log import log_to_folder
     from thinwire.launch.coordinator.recovery import Recovery
     from thinwire.launch.coordinator.scripts import ScriptPolicy
 
@@ -179,24 +185,24 @@ def _lead(
     address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
     coordinators = []  # It has to be made inside the event loop.
 
-    async def lead() -> int:
+    async def serve() -> int:
         assert request.scratch is not None
-        own = Joiner(address, key, {}, request.scratch, setup.folder or request.resume or Path())
-        coordinator = Coordinator(config, own, lambda run: policy(run, setup))
+        agent = Joiner(address, key, {}, request.scratch, setup.folder or request.resume or Path())
+        coordinator = Coordinator(config, agent, lambda run: policy(run, setup))
         coordinators.append(coordinator)
-        door = coordinator.open(listener, key)
+        door = coordinator.listen(listener, key)
         if request.via:
-            own.relay = point.host, point.port
-            report = _relay_reporter(point)
-            sockets.spawn(dialling.listen_via(own.relay, request.token, key, door.accept, report))
-        code, _ = await asyncio.gather(own.attend(), coordinator.lead())
+            agent.relay = point.host, point.port
+            report = _make_relay_reporter(point)
+            sockets.spawn(dialling.listen_via(agent.relay, request.token, key, door.accept, report))
+        code, _ = await asyncio.gather(agent.serve(), coordinator.serve())
         return code
 
-    with contextlib.nullcontext() if setup.folder is None else logging_to(setup.folder):
-        return sockets.run(lead()), coordinators[0]
+    with contextlib.nullcontext() if setup.folder is None else log_to_folder(setup.folder):
+        return sockets.run(serve()), coordinators[0]
 
 
-def _ended(code: int, coordinator: Coordinator, setup: Setup, request: StartRequest) -> Result:
+def _finish_run(code: int, coordinator: Coordinator, setup: Setup, request: StartRequest) -> Result:
     """Show or keep the traffic of a run that has ended."""
     from thinwire.launch.coordinator.scripts import ScriptPolicy
     from thinwire.launch.script import closing
@@ -205,53 +211,53 @@ def _ended(code: int, coordinator: Coordinator, setup: Setup, request: StartRequ
     config = coordinator.config
     if isinstance(coordinator.policy, ScriptPolicy) and not code:
         seconds = time.monotonic() - coordinator.policy.began
-        closing.conclude(config, request.script, setup.totals, seconds)
+        closing.report_script_run(config, request.script, setup.totals, seconds)
     if setup.folder is None:
         return Result(code)
-    _note_totals(setup.folder, setup.totals.sums, coordinator)
+    _save_traffic(setup.folder, setup.totals.bytes_by_kind, coordinator)
     if code and request.resume is None:
-        run_folder.discard_unbegun(setup.folder)
+        run_folder.clear_if_unstarted(setup.folder)
     if code or not coordinator.has_result:
         return Result(code)
     return Result(code, (config, setup.folder))
 
 
-def _resolved(config: Config, request: StartRequest) -> Config:
+def _resolve_config(config: Config, request: StartRequest) -> Config:
     if not request.script:
-        return resolve(config, Launcher(nodes=request.nodes), say)
-    config = checks.resolved(config, request.nodes, say)
-    name = entry_point.name_of(request.script[0])
-    local = entry_point.check(request.script[0], config)
+        return resolve(config, Launcher(nodes=request.nodes), notify)
+    config = checks.resolve_config(config, request.nodes, notify)
+    name = entry_point.display_name(request.script[0])
+    local = entry_point.check_program(request.script[0], config)
     if local and "code" not in request.sent:
-        say(f"note: {name} imports {local[0]} from its folder, which only --send code sends")
+        notify(f"note: {name} imports {local[0]} from its folder, which only --send code sends")
     return config
 
 
-def _invite(
+def _print_join_command(
     request: StartRequest, point: MeetingPoint, port: int, key: Key, is_elastic: bool
 ) -> None:
     """Show the line for the other machines, and what may keep them from reaching ``port``."""
     others = counted(request.nodes - 1, "other machine") if request.nodes > 1 else "others"
-    say(f"type on {others}: thinwire join {shlex.quote(point.typed)} --key {key.text}")
-    line = None if request.via else _reachability(point, port, request)
+    notify(f"type on {others}: thinwire join {shlex.quote(point.typed)} --key {key.text}")
+    line = None if request.via else _reachability_warning(point, port, request)
     if line:
-        say(f"note: {line}")
+        notify(f"note: {line}")
     if is_elastic:
-        say("training is elastic: replicas may leave and join, and the others go on")
+        notify("training is elastic: replicas may leave and join, and the others go on")
 
 
-def _note_totals(folder: Path, sums: dict[str, list[int]], coordinator: Coordinator) -> None:
+def _save_traffic(folder: Path, sums: dict[str, list[int]], coordinator: Coordinator) -> None:
     """Keep the bytes of all sockets for a resumed run, and add them to a complete one's summary."""
-    from thinwire.launch.coordinator.totals import completed
+    from thinwire.launch.coordinator.totals import extend_traffic
     from thinwire.train.checkpoint import metrics, run_folder
 
     with contextlib.suppress(OSError, ValueError):  # as on a full disk, which has been reported
-        run_folder.note(folder, sockets=sums)
+        run_folder.update_run_info(folder, sockets=sums)
         if coordinator.has_result:
             summary = json.loads((folder / metrics.SUMMARY).read_bytes())
             is_elastic = coordinator.config.parallel.elastic
             rest = "other replicas and overhead" if is_elastic else "other overhead"
-            summary["traffic"] = completed(summary["traffic"], sums, rest)
+            summary["traffic"] = extend_traffic(summary["traffic"], sums, rest)
             metrics.write_json(folder / metrics.SUMMARY, summary)
 
 
@@ -264,11 +270,11 @@ async def _check_relay(point: MeetingPoint, token: str, key: Key) -> int:
             return 0
         except OSError as error:
             if isinstance(error, dialling.WrongKey) or time.monotonic() > end:
-                raise ConfigError(f"--via: {_relay_fault(point, error)}") from None
+                raise ConfigError(f"--via: {_format_relay_error(point, error)}") from None
         await asyncio.sleep(0.2)
 
 
-def _relay_fault(point: MeetingPoint, error: OSError) -> str:
+def _format_relay_error(point: MeetingPoint, error: OSError) -> str:
     advice = "check that thinwire relay runs there and that the port is open"
     if isinstance(error, dialling.WrongKey):
         advice = "name a relay, and set THINWIRE_RELAY_TOKEN to its token"
@@ -277,39 +283,39 @@ def _relay_fault(point: MeetingPoint, error: OSError) -> str:
     return f"the relay at {point} does not take this run ({sockets.reason(error)}); {advice}"
 
 
-def _relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None]:
+def _make_relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None]:
     """Return a function that says when the relay is lost, and when it is back."""
     shown: OSError | None = None
 
-    def report(error: OSError | None) -> None:
+    def report_relay_state(error: OSError | None) -> None:
         nonlocal shown
         if error is None:
             if shown is not None:
-                say("the relay is back")
+                notify("the relay is back")
             shown = None
             return
         # A relay that comes back with another token needs other advice than one that is away.
         has_new_token = isinstance(error, dialling.WrongKey) and type(shown) is not type(error)
         if shown is None or has_new_token:
             shown = error
-            say(f"{_relay_fault(point, error)}; trying again")
+            notify(f"{_format_relay_error(point, error)}; trying again")
 
-    return report
+    return report_relay_state
 
 
-def _reachability(point: MeetingPoint, port: int, request: StartRequest) -> str | None:
+def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest) -> str | None:
     """Return a note if machines in other networks may not reach this one at ``point``."""
     interface = interfaces.interface_of(point.host)
     if interface is None:
-        is_own = sockets.is_loopback(point.host)
+        is_local = sockets.is_loopback(point.host)
         with contextlib.suppress(ConfigError):
-            is_own = is_here(point.addresses("--address"))
-        other = "" if request.listen else "; --listen names another port here"
-        forward = f"its port {point.port} must be forwarded to port {port} here{other}"
-        return None if is_own else f"{point.host} is not this machine's own address, so {forward}"
+            is_local = is_here(point.addresses("--address"))
+        hint = "" if request.listen else "; --listen names another port here"
+        forward = f"its port {point.port} must be forwarded to port {port} here{hint}"
+        return None if is_local else f"{point.host} is not this machine's own address, so {forward}"
     if not interfaces.is_private(point.host) or "VPN" in interfaces.kind_of(interface, point.host):
         return None
-    if _has_calm_screen():
+    if has_calm_screen():
         return (
             "that address is private; other networks need --via, or --address with a forwarded port"
         )
@@ -320,47 +326,47 @@ def _reachability(point: MeetingPoint, port: int, request: StartRequest) -> str 
     )
 
 
-def _own_key(resumed: Path | None) -> Key:
+def _load_or_create_key(resume_dir: Path | None) -> Key:
     """Return the key that the environment names, or that of a resumed run, or a new one."""
     text = os.environ.get(KEY) or None
-    if text is not None and is_weak(_key(text).text):
+    if text is not None and is_weak(_make_key(text).text):
         raise ConfigError(f"{KEY} is easy to guess; leave it out to get a random key")
-    if text is None and resumed is not None:
+    if text is None and resume_dir is not None:
         with contextlib.suppress(OSError, ValueError):
-            return Key((resumed / _KEY_FILE).read_text("ascii"))
-        say(f"note: there is no key in {resumed / _KEY_FILE}, so the run gets a new one")
-    return _key(text)
+            return Key((resume_dir / _KEY_FILE).read_text("ascii"))
+        notify(f"note: there is no key in {resume_dir / _KEY_FILE}, so the run gets a new one")
+    return _make_key(text)
 
 
-def _keep_key(key: Key, path: Path) -> None:
+def _save_key(key: Key, path: Path) -> None:
     _write_secret(path, key.text)
 
 
-def _keep_meeting(folder: Path, request: StartRequest) -> None:
+def _save_connection_options(folder: Path, request: StartRequest) -> None:
     """Record how the machines meet, so that a resumed run needs neither options nor the token."""
     from thinwire.train.checkpoint import run_folder
 
     # An empty --send is stored too, or finetune would resume with its default, which sends files.
-    options = {"send": ""} | _meeting_options(request)
-    run_folder.note_start(folder, command=request.command, meeting=options)
+    options = {"send": ""} | _connection_options(request)
+    run_folder.record_launch(folder, command=request.command, meeting=options)
     if request.via:
-        secret = {"relay": _relay_name(request.via), "token": request.token}
-        _write_secret(folder / run_folder._TOKEN, json.dumps(secret))
+        secret = {"relay": _normalize_relay(request.via), "token": request.token}
+        _write_secret(folder / run_folder.TOKEN_FILE, json.dumps(secret))
 
 
-def kept_token(folder: Path, via: str) -> str:
+def load_relay_token(folder: Path, via: str) -> str:
     """Return the token that the run in ``folder`` has kept for the relay ``via``, or else ""."""
     from thinwire.train.checkpoint import run_folder
 
-    relay = _relay_name(via)
+    relay = _normalize_relay(via)
     try:
-        secret = json.loads((folder / run_folder._TOKEN).read_bytes())
+        secret = json.loads((folder / run_folder.TOKEN_FILE).read_bytes())
         return str(secret["token"]) if secret["relay"] == relay else ""
     except (OSError, ValueError, LookupError, TypeError, RecursionError):
         return ""
 
 
-def _relay_name(via: str) -> str:
+def _normalize_relay(via: str) -> str:
     """Return one spelling of a relay's address, in which the default port is written out."""
     point = parse(via, "--via", may_be_here=True)
     return f"{point.host.lower()}:{point.port}"
@@ -378,30 +384,35 @@ def _write_secret(path: Path, line: str) -> None:
 
 
 @lasting()
-def join(
-    address: str, key_text: str | None, own: Mapping[str, Any], arguments: Sequence[str] = ()
+def join_run(
+    address: str, key_text: str | None, overrides: Mapping[str, Any], arguments: Sequence[str] = ()
 ) -> int:
     """Take part in the run at ``address``; returns the exit code. Raises ConfigError."""
     point = parse(address, "join", may_be_here=True)
-    link_ports(by_name.build({"link.ports": own.get("link.ports")}).link)
+    link_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
     point.addresses("join")  # which refuses a name that is not known
-    key = _key(key_text or os.environ.get(KEY) or _asked_key())
+    key = _make_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 
-    async def attend(scratch: Path) -> int:
-        return await Joiner((point.host, point.port), key, own, scratch, None, arguments).attend()
+    async def run_joiner(scratch: Path) -> int:
+        return await Joiner(
+            (point.host, point.port), key, overrides, scratch, None, arguments
+        ).serve()
 
-    with scratch_folder() as scratch, _watched(False, "joining", bool(own.get("verbose"))):
-        return sockets.run(attend(scratch))
+    with (
+        scratch_folder() as scratch,
+        show_activity(False, "joining", bool(overrides.get("verbose"))),
+    ):
+        return sockets.run(run_joiner(scratch))
 
 
-def _asked_key() -> str:
+def _prompt_for_key() -> str:
     try:
         return getpass.getpass("Paste the key: ") if sys.stdin.isatty() else input()
     except (EOFError, ValueError):
         return ""
 
 
-def _key(text: str | None) -> Key:
+def _make_key(text: str | None) -> Key:
     try:
         return Key(text)
     except ValueError as error:
@@ -410,7 +421,7 @@ def _key(text: str | None) -> Key:
         raise ConfigError(f"can't write a temporary file: {error}") from None
 
 
-def _listening(config: Config, request: StartRequest) -> tuple[socket.socket, MeetingPoint]:
+def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket, MeetingPoint]:
     """Open the one port; returns its socket, and the point that the others dial."""
     host = address_of(config.link.interface)
     if request.via:
@@ -421,48 +432,48 @@ def _listening(config: Config, request: StartRequest) -> tuple[socket.socket, Me
         point = parse(request.address or host or interfaces.outward(), may_be_here=True)
         ports = [point.port] if point.port != PORT else list(link_ports(config.link) or [PORT])
     if request.listen:
-        chosen, port = listen_at(request.listen)
-        host = chosen or host
+        listen_host, port = listen_at(request.listen)
+        host = listen_host or host
         ports = [port]
     try:
         listener = sockets.listening(host, ports)
     except OSError as error:
-        why = sockets.reason(error)
+        reason = sockets.reason(error)
         place = f"port {ports[0]}{f' of {host}' if host else ''}"
-        raise ConfigError(f"{place} can't be used ({why}); name another with --listen") from None
+        raise ConfigError(f"{place} can't be used ({reason}); name another with --listen") from None
     if request.via or (request.listen and request.address and ":" in request.address):
         return listener, point
     return listener, MeetingPoint(point.host, listener.getsockname()[1])
 
 
-def _offer(config: Config, request: StartRequest) -> tuple[Offer, dict[str, Any] | None]:
+def _build_offer(config: Config, request: StartRequest) -> tuple[Offer, dict[str, Any] | None]:
     """Return what a joining machine is told, and the plan of the stages that are sent."""
-    found = processes.apart(lambda: _inputs(config, request))
-    stages = found.pop("stages")
+    fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
+    stages = fields.pop("stages")
     job: Request = DoctorRequest() if request.examines else request.arranges or request.generates
     if request.arranges and stages:
-        job = dataclasses.replace(request.arranges, sent=(stages["folder"], found["has_own_head"]))
+        job = dataclasses.replace(request.arranges, sent=(stages["folder"], fields["has_own_head"]))
         stages["slots"] = [{}] * request.nodes  # No weights are needed before the cuts are chosen.
     is_resumed = request.resume is not None and request.arranges is None
-    return Offer(**found, script=request.script, request=as_json(job), resumed=is_resumed), stages
+    return Offer(**fields, script=request.script, request=as_json(job), resumed=is_resumed), stages
 
 
-def _inputs(config: Config, request: StartRequest) -> dict[str, Any]:
+def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     """Read the data and list the files; returns fields of ``Offer``, and the ``stages``."""
     scratch = request.scratch
     assert scratch is not None
     if not (request.script or request.generates):
         is_final = request.arranges is None
         resumed = request.resume if is_final else None
-        config = preparing.with_plan(
+        config = preparing.resolve_plan(
             ResolvedConfig.of(config), scratch, resumed, is_final, is_final
         )
     if request.generates and request.resume:  # before another machine fetches weights in vain
-        from thinwire.train.jobs.generate import _generation
+        from thinwire.train.jobs.generate import prepare_generation
 
-        _generation(config, request.resume, request.generates)
+        prepare_generation(config, request.resume, request.generates)
     script = next(iter(request.script), None)
-    sources = inputs.sources(
+    sources = inputs.list_sources(
         config, script, request.sent, console(True), scratch, has_data=not request.generates
     )
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
@@ -471,13 +482,13 @@ def _inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     if not request.script and KINDS[config.model.kind] in PRETRAINED:
         from thinwire.launch.transfer import packing
 
-        place = [source.setting for source in sources].index("model.path")
-        has_own_head = packing.has_own_head(config)
-        if sources[place].is_sent:
-            sources[place] = sources[place]._replace(by_stage=True)
-            root = next(iter(sources[place].roots))
+        index = [source.setting for source in sources].index("model.path")
+        has_own_head = packing.has_untied_head(config)
+        if sources[index].is_sent:
+            sources[index] = sources[index]._replace(by_stage=True)
+            root = next(iter(sources[index].roots))
             trained = request.resume if request.generates else None
-            stages = packing.plan(config, root, has_own_head, scratch, trained)
+            stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained)
     settings = by_name.values_of(config)
     if config.data.own:  # Each machine finds its own data, but a resumed run has absolute paths.
         for name in ("data.path", "data.validation"):
@@ -492,7 +503,7 @@ def _inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     }
 
 
-def _meeting_options(request: StartRequest) -> dict[str, str]:
+def _connection_options(request: StartRequest) -> dict[str, str]:
     """Return the options that say how the machines meet, as far as they have a value."""
     options = {
         "address": request.address,
@@ -503,9 +514,9 @@ def _meeting_options(request: StartRequest) -> dict[str, str]:
     return {name: value for name, value in options.items() if value}
 
 
-def _again(folder: Path, request: StartRequest) -> str:
-    words = ["thinwire", request.command, "--resume", str(folder), "--nodes", str(request.nodes)]
-    if not _has_calm_screen():  # The run remembers these, and a row has no room for them.
-        for name, value in _meeting_options(request).items():
-            words += [f"--{name}", value]
-    return shell_line(*words)
+def _format_resume_command(folder: Path, request: StartRequest) -> str:
+    argv = ["thinwire", request.command, "--resume", str(folder), "--nodes", str(request.nodes)]
+    if not has_calm_screen():  # The run remembers these, and a row has no room for them.
+        for name, value in _connection_options(request).items():
+            argv += [f"--{name}", value]
+    return shell_line(*argv)

@@ -14,18 +14,18 @@ from thinwire.launch.messages import say_ending
 
 
 @contextlib.contextmanager
-def telling(words: Sequence[str]) -> Iterator[None]:
+def share_config_errors(argv: Sequence[str]) -> Iterator[None]:
     """Show a ConfigError of the block, tell it to the other machines, and end this process.
 
     If there are no other machines, the error is raised as it is.
 
     Args:
-        words: The arguments that were typed after ``thinwire``.
+        argv: The arguments that were typed after ``thinwire``.
     """
     try:
         yield
     except ConfigError as error:
-        address = _address(words)
+        address = _find_address(argv)
         rank = int(os.environ.get("RANK", "0"))
         size = int(os.environ.get("WORLD_SIZE", "0"))
         local_size = int(os.environ.get("LOCAL_WORLD_SIZE", "0"))
@@ -34,26 +34,26 @@ def telling(words: Sequence[str]) -> Iterator[None]:
             raise
         say_ending(f"error: {error}")
         if by_torchrun:
-            from thinwire.launch.torchrun import Ranks
+            from thinwire.launch.torchrun import Rendezvous
 
-            Ranks(rank, size, speaks=False).tell(str(error), 2)
+            Rendezvous(rank, size, verbose=False).publish_failure(str(error), 2)
         else:
-            from thinwire.launch.agent.by_address import tell_mistake
+            from thinwire.launch.agent.by_address import send_setup_error
 
-            tell_mistake(address or "", str(error))
+            send_setup_error(address or "", str(error))
         sys.exit(2)
 
 
-def _address(words: Sequence[str]) -> str | None:
+def _find_address(argv: Sequence[str]) -> str | None:
     """Return the address at which the machines were to meet, from words that can't be parsed.
 
     It is the value of ``--address``, or else that in a settings file or a run folder among them.
     """
-    for word, following in zip(words, [*words[1:], ""], strict=True):
-        name, _, value = word.partition("=")
+    for arg, following in zip(argv, [*argv[1:], ""], strict=True):
+        name, _, value = arg.partition("=")
         if name == "--address":
             return value or following
-    for path in map(Path, words):
+    for path in map(Path, argv):
         with contextlib.suppress(ConfigError, OSError, ValueError):  # A word may be any text.
             file = path / CONFIG_FILE if path.is_dir() else path
             if not file.is_file():

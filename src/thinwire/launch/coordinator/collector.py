@@ -11,7 +11,7 @@ from pathlib import Path
 from thinwire.launch.coordinator.coordinator import LOG, Coordinator
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
-from thinwire.launch.transfer.copies import Copies
+from thinwire.launch.transfer.copies import CheckpointCopy
 from thinwire.network.tls import sockets
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.checkpoint_part import DamagedError
@@ -19,7 +19,7 @@ from thinwire.train.checkpoint.checkpoint_part import DamagedError
 _NO_COPY = "note: for eval and export, copy the others' folders rank-… here"
 
 #: Handles losses and arrivals for a moment.
-Attend = Callable[[], Awaitable[None]]
+Poll = Callable[[], Awaitable[None]]
 
 
 class Collector:
@@ -34,23 +34,25 @@ class Collector:
         config = run.config
         self._run = run
         self._folder = folder
-        self.copies = Copies(Path(config.checkpoint.dir or folder or ""), config)
+        self.copies = CheckpointCopy(Path(config.checkpoint.dir or folder or ""), config)
         self._copying: asyncio.Task[None] | None = None
         # An elastic replica on one machine has all its shards there.
-        is_spread = run.span > 1 or not config.parallel.elastic
+        is_spread = run.group_size > 1 or not config.parallel.elastic
         self._makes_copies = folder is not None and config.checkpoint.copy and is_spread
 
-    def saved(self, which: str = "committed") -> int:
+    def saved_step(self, field: str = "committed") -> int:
         """Return a step of ``run.json``, or 0."""
-        return 0 if self._folder is None else int(run_folder.read(self._folder).get(which, 0))
+        return (
+            0 if self._folder is None else int(run_folder.read_run_info(self._folder).get(field, 0))
+        )
 
     def result_step(self) -> int:
         """Return the step of the run's result."""
-        return self.saved("best") or self.saved()
+        return self.saved_step("best") or self.saved_step()
 
-    def holders(self) -> range:
+    def pending_slots(self) -> range:
         """Return the other machines that have a part of the result, while that is not here."""
-        if not self._makes_copies or self._run.own.phase != "complete":
+        if not self._makes_copies or self._run.agent.phase_name != "complete":
             return range(0)
         if self.copies.step == self.result_step():  # It was copied during training.
             return range(0)
@@ -58,105 +60,109 @@ class Collector:
         last_rank = config.processes // config.parallel.data - 1  # of one replica
         return range(1, config.machine_of(last_rank) + 1)
 
-    def _machines(self) -> list[MachineRecord]:
-        return [self._run.slots[slot] for slot in self._run.group(0) if slot in self._run.slots]
+    def _group_machines(self) -> list[MachineRecord]:
+        return [
+            self._run.slots[slot] for slot in self._run.group_slots(0) if slot in self._run.slots
+        ]
 
-    def keep_copy(self) -> None:
+    def start_due_copy(self) -> None:
         """Begin to copy a new checkpoint, if the link has had its rest since the last copy."""
-        running = [machine for machine in self._machines() if machine.state is State.RUNNING]
-        if not self._makes_copies or len(running) < self._run.span:
+        running = [machine for machine in self._group_machines() if machine.state is State.RUNNING]
+        if not self._makes_copies or len(running) < self._run.group_size:
             return
         if time.monotonic() <= self.copies.due:
             return
-        step = self.saved()
+        step = self.saved_step()
         # The last checkpoint is left to the end of the run, which needs less of it.
-        if self.copies.step < step < self.saved("steps"):
-            self._copying = sockets.spawn(self._copy(step))
+        if self.copies.step < step < self.saved_step("steps"):
+            self._copying = sockets.spawn(self._copy_checkpoint(step))
 
-    def cancel(self) -> None:
+    def cancel_copy(self) -> None:
         """Give up the copy that is under way."""
         if self._copying is not None:
             self._copying.cancel()
 
-    async def stop(self) -> None:
+    async def stop_copy(self) -> None:
         """Give up the copy that is under way, and wait until it has removed its files."""
-        self.cancel()
+        self.cancel_copy()
         if self._copying is not None:
             await asyncio.wait([self._copying])
 
-    async def _copy(self, step: int, shown: bool = False) -> None:
+    async def _copy_checkpoint(self, step: int, foreground: bool = False) -> None:
         try:
-            await self.copies.renew(step, self._machines(), shown)
+            await self.copies.refresh(step, self._group_machines(), foreground)
             LOG.info("the copy of the checkpoint is that of step %d", self.copies.step)
         except (OSError, DamagedError) as error:
             LOG.info("step %d is not copied: %s", step, error)
-            self._run.own.on_say(f"note: can't copy the others' checkpoint here: {error}")
+            self._run.agent.on_say(f"note: can't copy the others' checkpoint here: {error}")
 
     async def copy_last_checkpoint(self) -> None:
         """Copy the checkpoint of a stopped run, unless that would keep the user waiting."""
-        machines = self._machines()
-        if not self._makes_copies or len(machines) < self._run.span:
+        machines = self._group_machines()
+        if not self._makes_copies or len(machines) < self._run.group_size:
             return
-        step = self.saved()
-        copying = sockets.spawn(self._copy(step, shown=True))
-        while not copying.done() and all(map(_answers, machines)):
+        step = self.saved_step()
+        copying = sockets.spawn(self._copy_checkpoint(step, foreground=True))
+        while not copying.done() and all(map(_is_responsive, machines)):
             await asyncio.sleep(TICK_S)
         if self.copies.step != step:
-            self._run.own.on_say(_NO_COPY)
+            self._run.agent.on_say(_NO_COPY)
 
-    async def fetch_result(self, attend: Attend) -> None:
+    async def fetch_result(self, poll: Poll) -> None:
         """Bring the result here; raises Over if a machine that has a part of it stays away."""
         config = self._run.config
         if not self._makes_copies:
             if self._folder is not None and config.ranks > len(config.ranks_on(0)):
-                self._run.own.on_say(_NO_COPY)
+                self._run.agent.on_say(_NO_COPY)
             return
         step = self.result_step()
         while True:
-            machines = self._sources()
-            if len(machines) > len(self.holders()):
-                await self._fetch(step, machines, attend)
+            machines = self._available_senders()
+            if len(machines) > len(self.pending_slots()):
+                await self._try_fetch(step, machines, poll)
             if self.copies.step == step:  # A copy from the time of training will do too.
                 break
-            await attend()
-        self.copies.settle()
+            await poll()
+        self.copies.move_into_place()
         LOG.info("the result, step %d, is on this machine", step)
 
-    def _sources(self) -> list[MachineRecord]:
+    def _available_senders(self) -> list[MachineRecord]:
         """Return the first machines in the order of their ranks, up to one that can't send.
 
         A machine with a part of the result counts while it is silent, since its link may come back.
         """
         slots = self._run.slots
-        holders = self.holders()
+        holders = self.pending_slots()
 
         def can_send(slot: int) -> bool:
             machine = slots.get(slot)
             if machine is None or machine.link.ended:
                 return False
-            return slot == 0 or slot in holders or _answers(machine)
+            return slot == 0 or slot in holders or _is_responsive(machine)
 
-        return [slots[slot] for slot in itertools.takewhile(can_send, self._run.group(0))]
+        return [slots[slot] for slot in itertools.takewhile(can_send, self._run.group_slots(0))]
 
-    async def _fetch(self, step: int, machines: list[MachineRecord], attend: Attend) -> None:
+    async def _try_fetch(self, step: int, machines: list[MachineRecord], poll: Poll) -> None:
         """Fetch the result from ``machines``, unless one of them is lost meanwhile."""
-        if self.copies.step == step and len(machines) < self._run.span:
+        if self.copies.step == step and len(machines) < self._run.group_size:
             return  # The earlier copy is fuller than this one would be.
 
-        def are_there() -> bool:
-            return self._sources()[: len(machines)] == machines
+        def are_connected() -> bool:
+            return self._available_senders()[: len(machines)] == machines
 
-        copying = sockets.spawn(self.copies.renew(step, machines, shown=True, is_result=True))
+        copying = sockets.spawn(
+            self.copies.refresh(step, machines, foreground=True, is_result=True)
+        )
         try:
-            while not copying.done() and are_there():
-                await attend()
+            while not copying.done() and are_connected():
+                await poll()
         finally:
             copying.cancel()
             (error,) = await asyncio.gather(copying, return_exceptions=True)
-        if self.copies.step != step and are_there():
-            why = error or "its checkpoint is gone"
-            self._run.fail(1, f"can't fetch the result from the other machines: {why}")
+        if self.copies.step != step and are_connected():
+            reason = error or "its checkpoint is gone"
+            self._run.fail(1, f"can't fetch the result from the other machines: {reason}")
 
 
-def _answers(machine: MachineRecord) -> bool:
+def _is_responsive(machine: MachineRecord) -> bool:
     return not machine.link.ended and machine.link.silent <= 2 * SILENT_S

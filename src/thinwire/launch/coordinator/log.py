@@ -9,13 +9,13 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from thinwire.launch.agent.agent import versions
+from thinwire.launch.agent.agent import get_versions
 from thinwire.launch.coordinator.coordinator import LOG
-from thinwire.train.checkpoint.run_folder import _LOG
+from thinwire.train.checkpoint.run_folder import LOG_FILE
 from thinwire.utils.console.words import shell_line
 
 
-class _File(logging.Handler):
+class _FileHandler(logging.Handler):
     """Appends to a file. It keeps none open, which forked workers would inherit."""
 
     def __init__(self, path: Path) -> None:
@@ -30,13 +30,13 @@ class _File(logging.Handler):
 
 
 @contextlib.contextmanager
-def logging_to(folder: Path) -> Iterator[None]:
+def log_to_folder(folder: Path) -> Iterator[None]:
     """Append the decisions to the log of the run in ``folder`` inside this context."""
-    handler = _File(folder / _LOG)
+    handler = _FileHandler(folder / LOG_FILE)
     LOG.setLevel(logging.INFO)
     LOG.propagate = False  # The screen has them already, as far as they concern the user.
     LOG.addHandler(handler)
-    releases = ", ".join(f"{name} {version}" for name, version in versions().items())
+    releases = ", ".join(f"{name} {version}" for name, version in get_versions().items())
     LOG.info("%s, Python %s, %s", releases, platform.python_version(), sys.platform)
     LOG.info("command: thinwire %s", shell_line(*sys.argv[1:]))
     try:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from thinwire.launch.coordinator.coordinator import CAUSE_S, GONE_S, Coordinator, Policy, Wait
+from thinwire.launch.coordinator.coordinator import CAUSE_WAIT_S, GONE_S, Coordinator, Policy, Wait
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.conversation import SILENT_S
@@ -14,7 +14,7 @@ from thinwire.network import interfaces
 from thinwire.utils.console.words import counted, listed
 
 GONE = "it was ended, or its network is down"
-_COMING_S = 1.5  # for the machines that wait for this one to dial again
+_REDIAL_S = 1.5  # for the machines that wait for this one to dial again
 _MESSAGE_BYTES = 1 << 20  # from a machine, which anybody can pretend to be
 
 
@@ -24,104 +24,110 @@ class NoRecovery(Policy):
     Args:
         run: The coordinator.
         expected: The JSON values with which each machine compares its own.
-        line: The command to type on the machines that are missing.
+        command: The command to type on the machines that are missing.
     """
 
-    def __init__(self, run: Coordinator, expected: Mapping[str, Any], line: str) -> None:
+    def __init__(self, run: Coordinator, expected: Mapping[str, Any], command: str) -> None:
         super().__init__(run)
         self._expected = expected
-        self._line = line
+        self._command = command
         self._opened = time.monotonic()
-        self._news = ""
+        self._notice = ""
         self._lost: dict[int, Failure] = {}
 
-    def greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
+    def make_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
         machine.link.most_bytes = _MESSAGE_BYTES
-        if any(other.host == machine.host for other in self._machines() if other is not machine):
+        if any(
+            other.host == machine.host for other in self._live_machines() if other is not machine
+        ):
             machine.host += f" ({machine.address})"
         return self._expected
 
-    def _machines(self) -> list[MachineRecord]:
+    def _live_machines(self) -> list[MachineRecord]:
         """Return the machines that are there: this one, then the others as they have come."""
-        here = (r for r in self.run.records.values() if r.host and r.state is not State.ENDED)
-        connected = (m for m in here if not m.link.ended and m.link.down < GONE_S)
-        return sorted(connected, key=lambda machine: not self.run.is_own(machine))
+        active = (r for r in self.run.records.values() if r.host and r.state is not State.ENDED)
+        connected = (m for m in active if not m.link.ended and m.link.down < GONE_S)
+        return sorted(connected, key=lambda machine: not self.run.is_local(machine))
 
     def tick(self) -> None:
         run = self.run
-        machines = self._machines()
+        machines = self._live_machines()
         if run.attempt:
-            self._watch()
+            self._check_failures()
         else:
-            self._gather(machines[: run.span])
-        taken = [*run.slots.values()] or machines[: run.span]
-        if any(map(run.is_own, taken)):
+            self._start_when_ready(machines[: run.group_size])
+        taken = [*run.slots.values()] or machines[: run.group_size]
+        if any(map(run.is_local, taken)):
             for machine in machines:
                 if machine not in taken:
                     run.dismiss(machine, 2, f"{listed([m.host for m in taken])} are there already")
         if run.attempt:  # Until then, the last words of a machine may still be passed on.
-            run.forget()
+            run.prune_records()
 
-    def _gather(self, machines: list[MachineRecord]) -> None:
+    def _start_when_ready(self, machines: list[MachineRecord]) -> None:
         run = self.run
-        if self._has_mistake() or not machines or not run.is_own(machines[0]):
+        if self._check_setup_errors() or not machines or not run.is_local(machines[0]):
             return
-        lacking = run.span - len(machines)
-        if lacking:
+        missing = run.group_size - len(machines)
+        if missing:
             names = listed([machine.host for machine in machines])
             verb = "waits" if len(machines) == 1 else "wait"
-            news = (
-                f"{names} {verb} for {counted(lacking, 'more machine')}; type there: {self._line}"
-            )
-            if news != self._news:
-                self._news = news
-                run.say(news, machines)
+            notice = f"{names} {verb} for {counted(missing, 'more machine')}; type there: {self._command}"
+            if notice != self._notice:
+                self._notice = notice
+                run.announce(notice, machines)
         elif all(machine.state is State.READY for machine in machines):
-            run.slots = dict(enumerate(in_order(machines, run.config.nproc or 1)))
+            run.slots = dict(enumerate(assign_slots(machines, run.config.nproc or 1)))
             run.attempt = 1
             for slot, machine in run.slots.items():
-                run.go(slot)
+                run.start_ranks(slot)
                 if slot:
-                    run.say(f"the output is on {run.slots[0].host}", [machine])
+                    run.announce(f"the output is on {run.slots[0].host}", [machine])
 
-    def _has_mistake(self) -> bool:
+    def _check_setup_errors(self) -> bool:
         """Return whether a machine has left for a mistake, which ends the run after a moment.
 
         A code from 128 on stands for a signal, with which only this machine ends the run.
         """
-        has_waited = time.monotonic() > self._opened + _COMING_S
+        has_waited = time.monotonic() > self._opened + _REDIAL_S
         for record in self.run.records.values():
-            farewell = record.farewell
-            if farewell and (farewell.code < 128 or self.run.is_own(record)):
+            farewell = record.exit_cause
+            if farewell and (farewell.code < 128 or self.run.is_local(record)):
                 if has_waited or farewell.code > 128:
-                    why = farewell.why if record.is_mismatch else f"{record.host}: {farewell.why}"
-                    self.run.fail(farewell.code if farewell.code < 128 else 1, why)
+                    reason = (
+                        farewell.why if record.is_mismatch else f"{record.host}: {farewell.why}"
+                    )
+                    self.run.fail(farewell.code if farewell.code < 128 else 1, reason)
                 return True
         return False
 
-    def awaited(self) -> Iterator[Wait]:
-        late = [machine.host for machine in self._machines() if machine.state is State.BUSY]
+    def pending_waits(self) -> Iterator[Wait]:
+        late = [machine.host for machine in self._live_machines() if machine.state is State.BUSY]
         if late:
             yield Wait(f"waiting for {listed(late)} to read the data")
 
-    def _watch(self) -> None:
+    def _check_failures(self) -> None:
         self._check_ports()
         slots = self.run.slots
         running = {slot: m for slot, m in slots.items() if m.state is State.RUNNING}
         for slot, machine in running.items():
-            for _ in self.run.silent(slot):  # The timeouts of gloo decide when that ends the run.
+            for _ in self.run.check_silence(
+                slot
+            ):  # The timeouts of gloo decide when that ends the run.
                 pass
-            failure = machine.failure or machine.farewell
-            if failure and not (failure.consequence and time.monotonic() < machine.since + CAUSE_S):
-                self._lose(slot, failure, running)
+            failure = machine.failure or machine.exit_cause
+            if failure and not (
+                failure.consequence and time.monotonic() < machine.since + CAUSE_WAIT_S
+            ):
+                self._handle_loss(slot, failure, running)
 
     def _check_ports(self) -> None:
         """End the run if a rank can't reach another one, for which gloo would wait in silence."""
         run = self.run
-        ranks = run.ranks().values()
+        ranks = run.live_ranks().values()
         by_name = {rank.card[0]: rank for rank in ranks}
         for rank in ranks:
-            for name, why in rank.unreachable.items():
+            for name, reason in rank.unreachable.items():
                 if name not in by_name:
                     continue
                 other = by_name[name]
@@ -130,43 +136,45 @@ class NoRecovery(Policy):
                 run.fail(
                     2,
                     f"{source} can't reach {target} at {other.card[1]} port {other.card[2]} "
-                    f"({why}); open TCP ports {interfaces.ports()} of {target} for "
+                    f"({reason}); open TCP ports {interfaces.ports()} of {target} for "
                     f"{rank.card[1]}, or take thinwire start and join, which need one port",
                 )
 
-    def _lose(self, slot: int, failure: Failure, running: Mapping[int, MachineRecord]) -> None:
+    def _handle_loss(
+        self, slot: int, failure: Failure, running: Mapping[int, MachineRecord]
+    ) -> None:
         run = self.run
         machine = run.slots[slot]
         gone = [other for other in running.values() if other.link.silent > GONE_S]
-        why = f"{machine.host}: {failure.why}"
+        reason = f"{machine.host}: {failure.why}"
         if gone and failure.consequence:
-            why = f"{gone[0].host}: {GONE}"
-        self._lost[slot] = Failure(failure.code if failure.code < 128 else 1, why)
+            reason = f"{gone[0].host}: {GONE}"
+        self._lost[slot] = Failure(failure.code if failure.code < 128 else 1, reason)
         machine.state = State.ENDED
-        may_go_on = run.config.parallel.keep_going and run.own.phase is not None
-        is_own_leaving = run.is_own(machine) and machine.farewell
-        if not may_go_on or is_own_leaving or len(self._lost) + len(gone) >= run.span:
+        may_continue = run.config.parallel.keep_going and run.agent.phase_name is not None
+        local_left = run.is_local(machine) and machine.exit_cause
+        if not may_continue or local_left or len(self._lost) + len(gone) >= run.group_size:
             first = next(iter(self._lost.values()))
             run.fail(first.code, first.why)
 
-    def outlook(self, slot: int, is_machine: bool) -> str:
+    def silence_hint(self, slot: int, is_machine: bool) -> str:
         if self.run.config.parallel.keep_going:
             return "the others go on without it"
         return "waiting for it"
 
-    def result(self) -> MachineRecord | None:
+    def result_machine(self) -> MachineRecord | None:
         machines = [machine for slot, machine in self.run.slots.items() if slot not in self._lost]
         ended = [machine for machine in machines if machine.state is State.ENDED]
         is_done = all(machine in ended or machine.link.silent > SILENT_S for machine in machines)
         return ended[0] if ended and is_done else None
 
 
-def in_order(machines: Sequence[MachineRecord], nproc: int) -> list[MachineRecord]:
+def assign_slots(machines: Sequence[MachineRecord], nproc: int) -> list[MachineRecord]:
     """Return the machines in the order of their ranks; a resumed run gives each those it had."""
     slots: dict[int, MachineRecord] = {}
     for machine in machines:
-        if machine.parts:
-            slot = min(machine.parts)[0] // nproc
+        if machine.shards:
+            slot = min(machine.shards)[0] // nproc
             if slot < len(machines):
                 slots.setdefault(slot, machine)
     others = iter([machine for machine in machines if machine not in slots.values()])

@@ -8,34 +8,34 @@ from thinwire.launch.coordinator.coordinator import Coordinator, Wait
 from thinwire.launch.coordinator.quorum import Quorum
 from thinwire.launch.coordinator.records import State
 from thinwire.launch.protocol.conversation import SILENT_S
-from thinwire.utils.console.words import _Detail, counted
+from thinwire.utils.console.words import Detail, counted
 
 
-def awaited(run: Coordinator, quorum: Quorum, nodes: int) -> Iterator[Wait]:
-    """Yield the results of ``Policy.awaited`` for a run that begins with ``nodes`` machines."""
+def find_waits(run: Coordinator, quorum: Quorum, nodes: int) -> Iterator[Wait]:
+    """Yield the results of ``Policy.pending_waits`` for a run that begins with ``nodes`` machines."""
     machines = [r for r in run.records.values() if r.host and r.link.connection]
     for machine in machines:
         if machine.state is State.BUSY:
             sent = sum(sent for sent, _ in machine.transferred.values())
             line = f"waiting for {machine.host} to check its files and its device"
-            yield Wait(_Detail(line), sent, machine)
-    lacking = nodes - len(machines)
-    if not run.attempt and lacking > 0:
-        yield Wait(_Detail(f"waiting for {counted(lacking, 'more machine')} to join"))
+            yield Wait(Detail(line), sent, machine)
+    missing = nodes - len(machines)
+    if not run.attempt and missing > 0:
+        yield Wait(Detail(f"waiting for {counted(missing, 'more machine')} to join"))
     for slot, machine in run.slots.items():
-        machine.has_had_ranks |= bool(run.ranks([slot]))
-        if machine.state is State.RUNNING and not machine.is_named and not machine.has_had_ranks:
+        machine.has_had_ranks |= bool(run.live_ranks([slot]))
+        if machine.state is State.RUNNING and not machine.is_silent and not machine.has_had_ranks:
             line = f"waiting for the ranks on {machine.host} to start"
-            yield Wait(_Detail(line), machine.attempt, machine)
-    for replica in quorum.waiting():
-        what = "the next exchange" if quorum.members else "the others to load the model"
-        yield Wait(f"replica {replica} waits for {what}", quorum.generation)
-    yield from _awaited_ranks(run)
+            yield Wait(Detail(line), machine.attempt, machine)
+    for replica in quorum.waiting_replicas():
+        event = "the next exchange" if quorum.members else "the others to load the model"
+        yield Wait(f"replica {replica} waits for {event}", quorum.generation)
+    yield from _find_rank_waits(run)
 
 
-def _awaited_ranks(run: Coordinator) -> Iterator[Wait]:
+def _find_rank_waits(run: Coordinator) -> Iterator[Wait]:
     """Yield a line for each rank that has reported a long wait for another one."""
-    ranks = run.ranks()
+    ranks = run.live_ranks()
     by_name = {record.card[0]: record for record in ranks.values()}
     for waiter in ranks.values():
         for name in waiter.awaited.keys() & by_name.keys():
@@ -45,21 +45,23 @@ def _awaited_ranks(run: Coordinator) -> Iterator[Wait]:
                 waiter.awaited[name] = True
             if other.link.silent > SILENT_S or waiter.link.silent > SILENT_S:
                 continue  # Silence has a line of its own.
-            here = run.slots[run.config.machine_of(waiter.rank)]
-            there = run.slots[run.config.machine_of(other.rank)]
-            line = f"rank {waiter.rank} on {here.host} waits for rank {other.rank} on {there.host}"
+            source = run.slots[run.config.machine_of(waiter.rank)]
+            target = run.slots[run.config.machine_of(other.rank)]
+            line = (
+                f"rank {waiter.rank} on {source.host} waits for rank {other.rank} on {target.host}"
+            )
             if is_connected:
-                yield Wait(_Detail(f"{line}, which is busy"), -1, there)
+                yield Wait(Detail(f"{line}, which is busy"), -1, target)
             else:
                 yield Wait(f"{line}, to which it has no connection", -1)
 
 
-def name_paths(run: Coordinator, known: dict[tuple[int, int], bool]) -> None:
+def announce_routes(run: Coordinator, announced: dict[tuple[int, int], bool]) -> None:
     """Say of two machines when their bytes go through a relay, and with ``--via`` when not.
 
-    ``known`` has for pairs of slots whether they are relayed, as far as that has been said.
+    ``announced`` has for pairs of slots whether they are relayed, as far as that has been said.
     """
-    ranks = run.ranks()
+    ranks = run.live_ranks()
     slots = {record.card[0]: run.config.machine_of(rank) for rank, record in ranks.items()}
     paths: dict[tuple[int, int], bool] = {}
     for record in ranks.values():
@@ -67,15 +69,15 @@ def name_paths(run: Coordinator, known: dict[tuple[int, int], bool]) -> None:
             pair = slots[record.card[0]], slots.get(name, -1)
             if pair[0] < pair[1]:
                 paths[pair] = paths.get(pair, False) or is_relayed
-    for pair, is_relayed in paths.items() - known.items():
-        known[pair] = is_relayed
-        both = " and ".join(map(run.name, pair))
-        if run.own.relay is not None:
-            way = f"through the relay {run.own.relay[0]}" if is_relayed else "directly"
-            run.say(_Detail(f"{both} are connected {way}"))
+    for pair, is_relayed in paths.items() - announced.items():
+        announced[pair] = is_relayed
+        names = " and ".join(map(run.slot_name, pair))
+        if run.agent.relay is not None:
+            route = f"through the relay {run.agent.relay[0]}" if is_relayed else "directly"
+            run.announce(Detail(f"{names} are connected {route}"))
         elif is_relayed and pair[0]:
-            run.say(
-                f"{both} can't reach each other: their bytes go in and out over the link of "
+            run.announce(
+                f"{names} can't reach each other: their bytes go in and out over the link of "
                 f"{run.host}, with the latency of both ways; to avoid it, forward "
                 "--link.ports to one of them"
             )

@@ -11,16 +11,16 @@ from typing import Any
 from rich.console import Console
 
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import _has_calm_screen, say
+from thinwire.launch.messages import has_calm_screen, notify
 from thinwire.launch.protocol.conversation import Conversation, Order
-from thinwire.launch.transfer.sending import Sender
+from thinwire.launch.transfer.sending import StageSender
 from thinwire.network.tls.sockets import is_loopback
 from thinwire.utils.console.bar import Bar
-from thinwire.utils.console.words import _Detail, printable
+from thinwire.utils.console.words import Detail, printable
 from thinwire.utils.units import bytes_text
 
 _COPIES = "checkpoint copies"
-_LONGEST = 2000  # characters of a reason
+_MAX_CHARS = 2000  # characters of a reason
 #: These signals have the same numbers on all systems, but Windows has no name for SIGHUP.
 _STOP_CAUSES = {
     1: "its terminal was closed (SIGHUP)",
@@ -44,19 +44,19 @@ class MachineRecord(Conversation):
     Args:
         name: The name of its link.
         addresses: The IP address at which it has reached the coordinator, and its own if known.
-        offer: Returns what this machine is told when it has said its host name.
+        greet: Returns what this machine is told when it has said its host name.
 
     Attributes:
         attempt: The number under which the machine's ranks were started, or this rank.
         since: When the machine last changed its state.
-        parts: The rank and step of each checkpoint shard on the machine.
+        shards: The rank and step of each checkpoint shard on the machine.
         last_slot: The slot that the machine had most recently, or 0.
         sender: Provides the machine's stages while they are sent.
-        farewell: Why the machine has left; ``is_mismatch`` says that the text names it.
+        exit_cause: Why the machine has left; ``is_mismatch`` says that the text names it.
         status: The wait and the alert that its transient line was last given.
         stop_cause: Why the machine asks the run to save and stop, if a ``stop_signal`` has come.
-        is_stop_named: Whether the other machines have been told of that.
-        is_named: Whether all machines have been told that it is silent.
+        stop_announced: Whether the other machines have been told of that.
+        is_silent: Whether all machines have been told that it is silent.
         store: The port of torch's store, at rank 0 of a run that uses gloo.
         kinds: Whether each of the run's input files is data, a model's or code.
         transferred: The bytes that were sent and their sizes, by kind: of a machine's files, or of
@@ -66,7 +66,7 @@ class MachineRecord(Conversation):
         awaited: The ranks from which this one has heard nothing for a while, each with whether
             their link has a connection.
         unreachable: The ranks that this one does not reach, each with the system's reason.
-        knocked: The step of the rank's model, while its replica waits to be admitted.
+        join_step: The step of the rank's model, while its replica waits to be admitted.
         remarks: The lines of a script's rank for all screens, and whether each ends the run.
         overdue: The ranks whose messages this one has waited for too long.
     """
@@ -75,13 +75,13 @@ class MachineRecord(Conversation):
         self,
         name: bytes,
         addresses: tuple[str, str],
-        offer: Callable[[MachineRecord], Mapping[str, Any]],
+        greet: Callable[[MachineRecord], Mapping[str, Any]],
     ) -> None:
         super().__init__(name)
-        self.door, self.address = addresses
-        self._offer = offer
+        self.dialed_ip, self.address = addresses
+        self._greet = greet
         self.attempt = -1
-        self.is_named = False
+        self.is_silent = False
         self.transferred: dict[str, list[int]] = {}
 
         # These describe a machine.
@@ -89,17 +89,17 @@ class MachineRecord(Conversation):
         self.state = State.BUSY
         self.since = 0.0
         self.code = 0
-        self.parts: set[tuple[int, int]] = set()
+        self.shards: set[tuple[int, int]] = set()
         self.last_slot = 0
         self.failure: Failure | None = None
-        self.farewell: Failure | None = None
+        self.exit_cause: Failure | None = None
         self.is_mismatch = False
         self.stop_cause = ""
         self.stop_signal = 0
         self.has_had_ranks = False  # in this attempt
         self.status = "", ""
-        self.is_stop_named = False
-        self.sender: Sender | None = None
+        self.stop_announced = False
+        self.sender: StageSender | None = None
         self.kinds: Mapping[str, str] = {}
         self._bar = Bar("", 0)
 
@@ -114,27 +114,31 @@ class MachineRecord(Conversation):
         self.awaited: dict[str, bool] = {}
         self.unreachable: dict[str, str] = {}
         self.overdue: set[str] = set()
-        self.knocked: int | None = None
+        self.join_step: int | None = None
         self.on_roster: Callable[..., Any] = lambda step: None
         self.on_store: Callable[..., Any] = lambda **request: None
         self.remarks: list[tuple[str, bool]] = []
 
-    def _served(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
-        served = self.sender.packed(orders) if self.sender else super()._served(orders)
+    def files_to_send(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
+        served = self.sender.produce_files(orders) if self.sender else super().files_to_send(orders)
         sizes = self.sender.sizes if self.sender else {}
-        total = sum(max(0, sizes.get(name, one.size) - one.offset) for name, one in orders.items())
-        what = "its stages" if self.sender else self._kind(next(iter(orders), ""))
-        say(_Detail(f"sending {self.host} {bytes_text(total)} of {what}"))
+        total = sum(
+            max(0, sizes.get(name, order.size) - order.offset) for name, order in orders.items()
+        )
+        label = "its stages" if self.sender else self._file_kind(next(iter(orders), ""))
+        notify(Detail(f"sending {self.host} {bytes_text(total)} of {label}"))
         # A calm screen has the share in its transient line, since others may be training.
-        log = None if _has_calm_screen() else Console(stderr=True, force_terminal=False)
-        self._bar = Bar(f"sending {what} to {self.host}", total, log)
+        log = None if has_calm_screen() else Console(stderr=True, force_terminal=False)
+        self._bar = Bar(f"sending {label} to {self.host}", total, log)
         return served
 
-    def _kind(self, name: str) -> str:
+    def _file_kind(self, name: str) -> str:
         return "model" if self.sender else self.kinds.get(name, _COPIES)
 
-    def _note_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
-        counts = self.transferred.setdefault(_COPIES if is_received else self._kind(name), [0, 0])
+    def record_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
+        counts = self.transferred.setdefault(
+            _COPIES if is_received else self._file_kind(name), [0, 0]
+        )
         counts[0] += sent
         counts[1] += nbytes
         if not is_received:
@@ -142,12 +146,12 @@ class MachineRecord(Conversation):
 
     def on_machine(self, host: str) -> dict[str, Any]:
         self.host = printable(host)[:64] or "a machine"
-        return {**self._offer(self), "time": time.time(), "name": self.host}
+        return {**self._greet(self), "time": time.time(), "name": self.host}
 
     def on_ready(self, parts: list[list[int]], slot: int = 0) -> None:
         self.last_slot = int(slot)
         self.sender = None
-        self.parts = {(int(rank), int(step)) for rank, step in parts}
+        self.shards = {(int(rank), int(step)) for rank, step in parts}
         self.state = State.READY
         self.since = time.monotonic()
         self.failure = None
@@ -163,33 +167,33 @@ class MachineRecord(Conversation):
     ) -> None:
         code, why, killed, consequence = failure
         if self.state is State.RUNNING:
-            why = str(why)[:_LONGEST]
+            why = str(why)[:_MAX_CHARS]
             self.failure = Failure(
                 int(code),
                 why,
                 killed,
                 consequence,
                 memory=str(memory),
-                cause=str(cause)[:_LONGEST],
+                cause=str(cause)[:_MAX_CHARS],
                 is_resumable=bool(is_resumable),
             )
             self.since = time.monotonic()
 
     def on_leaving(self, code: int, why: str, is_mismatch: bool) -> None:
-        self.farewell = Failure(int(code), str(why)[:_LONGEST])
+        self.exit_cause = Failure(int(code), str(why)[:_MAX_CHARS])
         self.is_mismatch = is_mismatch
 
     def on_stopping(self, number: int) -> None:
         self.stop_signal = int(number)
         self.stop_cause = _STOP_CAUSES.get(int(number), "it has received a signal")
 
-    def halt(self) -> None:
+    def halt_ranks(self) -> None:
         """Let a machine end its ranks, and say when it is ready again."""
         if self.state in (State.RUNNING, State.ENDED):
             self.state = State.BUSY
             self.failure = None
             self.attempt = -1  # Ranks of the halted attempt no longer count.
-            self.tell("halt")
+            self.send("halt")
 
     def on_rank(self, attempt: int, rank: int, card: list[Any], store: int) -> None:
         outer = "" if is_loopback(self.address) else self.address
@@ -209,16 +213,16 @@ class MachineRecord(Conversation):
         self.awaited[name] = is_connected
 
     def on_unreachable(self, name: str, why: str) -> None:
-        self.unreachable[name] = str(why)[:_LONGEST]
+        self.unreachable[name] = str(why)[:_MAX_CHARS]
 
     def on_knock(self, step: int) -> None:
-        self.knocked = int(step)
+        self.join_step = int(step)
 
     def on_overdue(self, name: str) -> None:
         self.overdue.add(name)
 
     def on_remark(self, line: str, is_refusal: bool) -> None:
-        self.remarks.append((str(line)[:_LONGEST], bool(is_refusal)))
+        self.remarks.append((str(line)[:_MAX_CHARS], bool(is_refusal)))
 
     def on_finish(self) -> None:
         self.has_finished = True

@@ -20,7 +20,7 @@ from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.launch.coordinator import notices
 from thinwire.launch.coordinator.collector import Collector
 from thinwire.launch.coordinator.coordinator import (
-    CAUSE_S,
+    CAUSE_WAIT_S,
     GONE_S,
     LOG,
     Coordinator,
@@ -35,13 +35,13 @@ from thinwire.launch.job import Offer
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.launch.transfer import inputs
-from thinwire.launch.transfer.sending import Sender
+from thinwire.launch.transfer.sending import StageSender
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint import run_folder
 from thinwire.utils.console import outcome
-from thinwire.utils.console.words import _Detail, counted
+from thinwire.utils.console.words import Detail, counted
 
-_TRIES = 3  # to start killed ranks again without a new checkpoint
+_MAX_RESTARTS = 3  # to start killed ranks again without a new checkpoint
 _KINDS = {"data": "data", "model": "model"}
 
 
@@ -54,15 +54,15 @@ class Setup:
         nodes: The number of machines with which the job begins.
         folder: The run folder, or None if the job has none.
         totals: The bytes on the sockets, of all jobs of the run.
-        again: Returns the command that resumes the run on so many machines.
-        stages: The result of ``packing.plan``, if the machines are sent their stages.
+        resume_command: Returns the command that resumes the run on so many machines.
+        stages: The result of ``packing.plan_stage_files``, if the machines are sent their stages.
     """
 
     offer: Offer
     nodes: int
     folder: Path | None
     totals: Totals
-    again: Callable[[int], str]
+    resume_command: Callable[[int], str]
     stages: Mapping[str, Any] | None = None
 
 
@@ -73,349 +73,366 @@ class Recovery(Policy):
         super().__init__(run)
         self._setup = setup
         self._offer = setup.offer
-        self._config = run.config
+        self.config = run.config
         if isinstance(from_json(setup.offer.request), ArrangeRequest):
             self.state = RunState.ARRANGING
         sources = [inputs.Source(*source) for source in setup.offer.sources]
-        self._files = inputs.offered(sources)
+        self._files = inputs.offered_files(sources)
         self._kinds = {
             name: _KINDS.get(source.setting.partition(".")[0], "code")
             for source in sources
-            for name in inputs.offered([source])
+            for name in inputs.offered_files([source])
         }
         self._collector = Collector(run, setup.folder)
         self._vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
         self._paths: dict[tuple[int, int], bool] = {}
-        self._tries = collections.Counter[tuple[str, int]]()
-        self._relief: dict[str, Any] = {}  # the settings that have changed for lack of memory
+        self._restarts = collections.Counter[tuple[str, int]]()
+        self._overrides: dict[str, Any] = {}  # the settings that have changed for lack of memory
         self._interruption = ""  # why the ranks have been halted, until they are started again
         #: By slot, the saved step and the relief when a machine came to replace another.
         self._newcomers: dict[int, tuple[int, dict[str, Any]]] = {}
 
         # These are for elastic training.
-        self._is_elastic = bool(run.config.parallel.elastic)
-        self._quorum = Quorum(
-            (run.config.machines or 1) // run.span,
-            lambda replica: [*run.ranks(run.group(replica * run.span)).values()],
+        self.is_elastic = bool(run.config.parallel.elastic)
+        self.quorum = Quorum(
+            (run.config.machines or 1) // run.group_size,
+            lambda replica: [*run.live_ranks(run.group_slots(replica * run.group_size)).values()],
         )
         self._evicted: dict[int, float] = {}  # by a replica's first slot, when
-        self._is_own_retired = False
+        self._is_retired = False
         self._trained_at = math.inf
-        run.own.stop_others = self._stop_others
+        run.agent.stop_others = self.stop_other_ranks
         # In elastic training the bar goes on after a loss, and other jobs have none.
-        self.alerts = setup.folder is not None and not self._is_elastic
+        self.alerts = setup.folder is not None and not self.is_elastic
 
-    def greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
+    def make_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
         machine.offered = self._files
         machine.kinds = self._kinds
         return vars(self._offer)
 
     def tick(self) -> None:
-        self._watch()
-        self._admit()
-        self._begin()
-        if self._is_elastic:
-            self._watch_replicas()
-        notices.name_paths(self.run, self._paths)
-        self._collector.keep_copy()
-        self._count()
+        self._check_machines()
+        self._admit_machines()
+        self._start_ready_groups()
+        if self.is_elastic:
+            self.check_replicas()
+        notices.announce_routes(self.run, self._paths)
+        self._collector.start_due_copy()
+        self._update_totals()
 
-    def _count(self) -> None:
+    def _update_totals(self) -> None:
         """Take in the bytes of all links, and only then forget those that have left."""
         for record in self.run.records.values():
-            is_here = self.run.is_own(record) or record.rank in self._config.ranks_on(0)
-            self._setup.totals.note(record, not is_here)
-        self.run.forget()
+            is_local = self.run.is_local(record) or record.rank in self.config.ranks_on(0)
+            self._setup.totals.update_counts(record, not is_local)
+        self.run.prune_records()
 
-    def awaited(self) -> Iterator[Wait]:
-        return notices.awaited(self.run, self._quorum, self._setup.nodes)
+    def pending_waits(self) -> Iterator[Wait]:
+        return notices.find_waits(self.run, self.quorum, self._setup.nodes)
 
-    def alert(self) -> str:
+    def format_alert(self) -> str:
         run = self.run
-        patience = f"{self._config.pipeline.deadline:g} s"
-        for who, _ in self._vacated.values():
-            return f"{who} has left; waiting up to {patience} for thinwire join"
+        timeout = f"{self.config.pipeline.deadline:g} s"
+        for name, _ in self._vacated.values():
+            return f"{name} has left; waiting up to {timeout} for thinwire join"
         for slot, machine in run.slots.items():
-            if machine.is_named and slot:
-                return f"{machine.host} is silent; waiting up to {patience} for it or thinwire join"
-            if any(rank.is_named for rank in run.ranks([slot]).values()):
-                return f"a process on {machine.host} is silent; waiting up to {patience}"
+            if machine.is_silent and slot:
+                return f"{machine.host} is silent; waiting up to {timeout} for it or thinwire join"
+            if any(rank.is_silent for rank in run.live_ranks([slot]).values()):
+                return f"a process on {machine.host} is silent; waiting up to {timeout}"
         return ""
 
-    def _interrupt(self, line: str, cause: str) -> None:
+    def _announce_loss(self, line: str, cause: str) -> None:
         """Log a loss. The ranks name its ``cause`` in one line, once they have recovered."""
         if self.run.attempt and self.alerts:
             self._interruption = cause
-        self.run.say(_Detail(line) if self.alerts else line)
+        self.run.announce(Detail(line) if self.alerts else line)
 
-    def remedy(self, code: int) -> str:
-        step = self._collector.saved()
+    def failure_hint(self, code: int) -> str:
+        step = self._collector.saved_step()
         if not step:
             return ""
         return f"; go on from step {step} on {self.run.host} with: {self._offer.again}"
 
-    def _is_dispensable(self, slot: int) -> bool:
+    def is_dispensable(self, slot: int) -> bool:
         """Return whether the run can go on without a machine."""
-        if slot in self._collector.holders():
+        if slot in self._collector.pending_slots():
             return False
         if slot > 0 and (not self.run.attempt or self._is_complete()):
             return True
-        has_others = bool(self._quorum.members.keys() - {0}) and not self._is_complete()
-        return self._is_elastic and (slot >= self.run.span or has_others)
+        has_others = bool(self.quorum.members.keys() - {0}) and not self._is_complete()
+        return self.is_elastic and (slot >= self.run.group_size or has_others)
 
     def _is_complete(self) -> bool:
         """Return whether no ranks are to be started any more."""
-        if self._quorum.is_over and 0 not in self._quorum.members:
+        if self.quorum.is_over and 0 not in self.quorum.members:
             return True
-        return self.run.slots[0].state is State.ENDED or self.run.own.phase == "complete"
+        return self.run.slots[0].state is State.ENDED or self.run.agent.phase_name == "complete"
 
-    def outlook(self, slot: int, is_machine: bool = True) -> str:
-        if self._is_dispensable(slot):
+    def silence_hint(self, slot: int, is_machine: bool = True) -> str:
+        if self.is_dispensable(slot):
             return "the others go on" if self.run.attempt else "waiting for another"
-        line = f"waiting up to {self._config.pipeline.deadline:g} s for it"
+        line = f"waiting up to {self.config.pipeline.deadline:g} s for it"
         if slot > 0 and is_machine:
             line += ", or for thinwire join in its place"
         return line
 
     # Losses.
 
-    def _watch(self) -> None:
+    def _check_machines(self) -> None:
         run = self.run
         for record in run.records.values():
-            if record.farewell and run.is_own(record):
-                run.fail(1, f"{record.host}: {record.farewell.why}")
+            if record.exit_cause and run.is_local(record):
+                run.fail(1, f"{record.host}: {record.exit_cause.why}")
             is_outside = record.link.ended and record not in run.slots.values()
-            if record.farewell and is_outside and record.state is State.BUSY:
-                run.say(f"{record.host} is not in the run: {record.farewell.why}")
-        holders = self._collector.holders()
+            if record.exit_cause and is_outside and record.state is State.BUSY:
+                run.announce(f"{record.host} is not in the run: {record.exit_cause.why}")
+        holders = self._collector.pending_slots()
         for slot, machine in [*run.slots.items()]:
             if machine.state is not State.ENDED or slot in holders:
-                self._watch_machine(slot, machine)
-        deadline = self._config.pipeline.deadline
-        for who, since in self._vacated.values():
-            if time.monotonic() > since + deadline:
-                run.fail(1, f"{who} has not come back within {deadline:g} s")
+                self.check_machine(slot, machine)
+        timeout = self.config.pipeline.deadline
+        for name, since in self._vacated.values():
+            if time.monotonic() > since + timeout:
+                run.fail(1, f"{name} has not come back within {timeout:g} s")
 
-    def _watch_machine(self, slot: int, machine: MachineRecord) -> None:
+    def check_machine(self, slot: int, machine: MachineRecord) -> None:
         if machine.link.ended:
-            farewell = machine.farewell
+            farewell = machine.exit_cause
             # A code from 128 on stands for a signal, which needs no explanation.
             reason = f" ({farewell.why})" if farewell and farewell.code < 128 else ""
-            self._vacate(slot, f"{self.run.name(slot)} has left{reason}", is_plain=not reason)
-        elif silent := next(self.run.silent(slot), None):
-            why = f"{silent} has been silent for {self._config.pipeline.deadline:g} s"
-            self._give_up(slot, 1, why)
-        elif machine.failure is not None and not _awaits_cause(machine):
-            self._recover(slot, machine, machine.failure)
+            self._vacate_slot(
+                slot, f"{self.run.slot_name(slot)} has left{reason}", is_detail=not reason
+            )
+        elif silent := next(self.run.check_silence(slot), None):
+            message = f"{silent} has been silent for {self.config.pipeline.deadline:g} s"
+            self.drop_or_fail(slot, 1, message)
+        elif machine.failure is not None and not is_awaiting_cause(machine):
+            self.handle_failure(slot, machine, machine.failure)
 
-    def _recover(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
+    def handle_failure(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
         """Start the ranks of a machine again, if their failure may have been chance."""
-        why = f"{machine.host}: {failure.why}"
-        LOG.info("%s", why)
-        tries = self.run.name(slot), self._collector.saved()
-        is_chance = failure.killed or (failure.consequence and self._is_dispensable(slot))
-        if failure.memory and not self._is_elastic and not self._is_complete():
-            self._lack_memory(slot, failure, why)
-        elif is_chance and slot and self._is_complete():
-            self._halt(slot)
-        elif is_chance and self._tries[tries] < _TRIES and not self._is_complete():
-            self._tries[tries] += 1
-            count = f" ({self._tries[tries]} of {_TRIES} times)" if self._tries[tries] > 1 else ""
-            self._interrupt(f"{why}; it is started again{count}", why)
-            self._halt(slot)
+        reason = f"{machine.host}: {failure.why}"
+        LOG.info("%s", reason)
+        key = self.run.slot_name(slot), self._collector.saved_step()
+        is_transient = failure.killed or (failure.consequence and self.is_dispensable(slot))
+        if failure.memory and not self.is_elastic and not self._is_complete():
+            self._handle_oom(slot, failure, reason)
+        elif is_transient and slot and self._is_complete():
+            self.halt_group(slot)
+        elif is_transient and self._restarts[key] < _MAX_RESTARTS and not self._is_complete():
+            self._restarts[key] += 1
+            count = (
+                f" ({self._restarts[key]} of {_MAX_RESTARTS} times)"
+                if self._restarts[key] > 1
+                else ""
+            )
+            self._announce_loss(f"{reason}; it is started again{count}", reason)
+            self.halt_group(slot)
         else:
-            self._give_up(slot, failure.code, why, failure.is_resumable)
+            self.drop_or_fail(slot, failure.code, reason, failure.is_resumable)
 
-    def _lack_memory(self, slot: int, failure: Failure, why: str) -> None:
+    def _handle_oom(self, slot: int, failure: Failure, reason: str) -> None:
         """Go on with settings that need less memory, or without a newcomer that is too small."""
         shortage = f"{self.run.slots[slot].host}: {failure.cause}"
         changes = {}
         if failure.memory == out_of_memory.PASS:
-            changes = out_of_memory.relief(self.run.config)
-        step, earlier_relief = self._newcomers.get(slot, (-1, {}))
+            changes = out_of_memory.next_memory_saving(self.run.config)
+        step, overrides = self._newcomers.get(slot, (-1, {}))
         if changes:
-            self._relieve(self._relief | changes)
-            cause = out_of_memory._interruption(self.run.slots[slot].host, self._relief)
-            self._interrupt(out_of_memory.relieved_line(shortage, changes), cause)
-            self._halt(slot)
-        elif step == self._collector.saved():  # It has not trained up to a checkpoint.
-            self._relieve(earlier_relief)
-            self._vacate(slot, f"{shortage}; that machine is too small for the run")
+            self._apply_overrides(self._overrides | changes)
+            cause = out_of_memory.format_interruption(self.run.slots[slot].host, self._overrides)
+            self._announce_loss(out_of_memory.format_relief(shortage, changes), cause)
+            self.halt_group(slot)
+        elif step == self._collector.saved_step():  # It has not trained up to a checkpoint.
+            self._apply_overrides(overrides)
+            self._vacate_slot(slot, f"{shortage}; that machine is too small for the run")
         else:
-            self._give_up(slot, failure.code, why)
+            self.drop_or_fail(slot, failure.code, reason)
 
-    def _relieve(self, relief: dict[str, Any]) -> None:
-        self._relief = relief
-        self.run.config = by_name.build({**self._offer.settings, **relief})
+    def _apply_overrides(self, overrides: dict[str, Any]) -> None:
+        self._overrides = overrides
+        self.run.config = by_name.build({**self._offer.settings, **overrides})
 
-    def _give_up(self, slot: int, code: int, why: str, is_resumable: bool = True) -> None:
-        if not self._is_dispensable(slot):
-            self.run.fail(code, why, is_resumable)
-        self._vacate(slot, why)
+    def drop_or_fail(self, slot: int, code: int, reason: str, is_resumable: bool = True) -> None:
+        if not self.is_dispensable(slot):
+            self.run.fail(code, reason, is_resumable)
+        self._vacate_slot(slot, reason)
 
-    def _vacate(self, slot: int, why: str, is_plain: bool = False) -> None:
-        """Free a slot. If ``is_plain``, the alert says all that there is to know."""
-        outlook = self.outlook(slot)
-        if not self._is_dispensable(slot):
+    def _vacate_slot(self, slot: int, reason: str, is_detail: bool = False) -> None:
+        """Free a slot. If ``is_detail``, the alert says all that there is to know."""
+        hint = self.silence_hint(slot)
+        if not self.is_dispensable(slot):
             self._interruption = f"{self.run.slots[slot].host} had left"
-            self._vacated[slot] = self.run.name(slot), time.monotonic()
-        self._halt(slot)
+            self._vacated[slot] = self.run.slot_name(slot), time.monotonic()
+        self.halt_group(slot)
         if slot:
-            self.run.dismiss(self.run.slots.pop(slot), 1, why)
+            self.run.dismiss(self.run.slots.pop(slot), 1, reason)
         else:  # This machine trains no more, but it remains the coordinator.
-            self._is_own_retired = True
-        line = f"{why}; {outlook}"
-        self.run.say(_Detail(line) if is_plain and self.alerts else line)
+            self._is_retired = True
+        line = f"{reason}; {hint}"
+        self.run.announce(Detail(line) if is_detail and self.alerts else line)
 
-    def _halt(self, slot: int) -> None:
+    def halt_group(self, slot: int) -> None:
         """End the ranks of a machine, and all that depend on them."""
         run = self.run
-        group = run.group(slot)
+        group = run.group_slots(slot)
         if self._is_complete() and slot > 0 and group.start == 0:
             group = range(slot, slot + 1)  # The first machine may still be exporting.
-        elif self._is_elastic:
+        elif self.is_elastic:
             self._evicted.pop(group.start, None)
-            self._quorum.evict(slot // run.span)
-        for rank in run.ranks(group).values():
+            self.quorum.evict(slot // run.group_size)
+        for rank in run.live_ranks(group).values():
             rank.link.end("it was halted")
-        for one in run.slots.keys() & group:
-            LOG.info("%s is halted", run.name(one))
-            run.slots[one].halt()
+        for member in run.slots.keys() & group:
+            LOG.info("%s is halted", run.slot_name(member))
+            run.slots[member].halt_ranks()
         if group.start == 0:
-            self._collector.cancel()
+            self._collector.cancel_copy()
 
     # Elastic training.
 
-    def _watch_replicas(self) -> None:
+    def check_replicas(self) -> None:
         """Drop the replicas that hold up the others, and form a group if there is none."""
         run = self.run
-        quorum = self._quorum
+        quorum = self.quorum
         now = time.monotonic()
-        for replica in quorum.overdue():
+        for replica in quorum.overdue_replicas():
             LOG.info("replica %d is overdue, and is left out", replica)
             quorum.evict(replica)
-            self._evicted[replica * run.span] = now
+            self._evicted[replica * run.group_size] = now
         for slot, since in [*self._evicted.items()]:
-            if now > since + 2 * CAUSE_S:  # Its machines have reported no failure.
-                line = f"replica {slot // run.span} has not answered; {self._return_of(slot)}"
-                run.say(line, [machine for machine in run.slots.values() if not machine.is_named])
-                self._halt(slot)
+            if now > since + 2 * CAUSE_WAIT_S:  # Its machines have reported no failure.
+                line = (
+                    f"replica {slot // run.group_size} has not answered; {self._rejoin_hint(slot)}"
+                )
+                run.announce(
+                    line, [machine for machine in run.slots.values() if not machine.is_silent]
+                )
+                self.halt_group(slot)
         running = {
-            slot // run.span
+            slot // run.group_size
             for slot, machine in run.slots.items()
-            if machine.state is State.RUNNING and not machine.is_named
+            if machine.state is State.RUNNING and not machine.is_silent
         }
         if quorum.members or 0 in running:
             self._trained_at = now
-        waiting = {} if quorum.members else quorum.waiting()
+        waiting = {} if quorum.members else quorum.waiting_replicas()
         if waiting and running <= waiting.keys():
             # A new machine must not begin the run again while the first one has a checkpoint.
-            is_current = quorum.generation and max(waiting.values()) >= self._collector.saved()
+            is_current = quorum.generation and max(waiting.values()) >= self._collector.saved_step()
             if 0 in waiting or is_current:
                 LOG.info("the replicas %s form a group", sorted(waiting))
-                quorum.found()
-        if now > self._trained_at + self._config.pipeline.deadline:
+                quorum.form_group()
+        if now > self._trained_at + self.config.pipeline.deadline:
             run.fail(1, "no replica that has the model is left")
 
-    def _return_of(self, slot: int) -> str:
+    def _rejoin_hint(self, slot: int) -> str:
         """Say when the replica of a slot is started again, and where progress shows until then."""
-        if not self._lacking(slot):
+        if not self._count_missing(slot):
             return "it is started again"
         line = "it rejoins when its lost machine is back, or another runs thinwire join"
-        leader = self._leader()
+        leader = self._leading_machine()
         if slot == 0 and leader is not None:
             line += f". Until then, progress shows on {leader.host}"
         return line
 
-    def _leader(self) -> MachineRecord | None:
+    def _leading_machine(self) -> MachineRecord | None:
         """Return the first machine of the replica that has trained longest."""
-        replica = next(iter(self._quorum.members), None)
-        return None if replica is None else self.run.slots[replica * self.run.span]
+        replica = next(iter(self.quorum.members), None)
+        return None if replica is None else self.run.slots[replica * self.run.group_size]
 
-    def _stop_others(self, number: int) -> bool:
-        leader = None if self._quorum.is_over else self._leader()
+    def stop_other_ranks(self, signum: int) -> bool:
+        leader = None if self.quorum.is_over else self._leading_machine()
         if leader is None:
             return False
-        leader.tell("stop", number=number)
-        self.run.own.on_say("stopping after the next exchange; once more to stop at once")
+        leader.send("stop", number=signum)
+        self.run.agent.on_say("stopping after the next exchange; once more to stop at once")
         return True
 
     # Arrivals.
 
-    def _admit(self) -> None:
+    def _admit_machines(self) -> None:
         run = self.run
         for record in run.records.values():
             is_new = record.link.connection and record not in run.slots.values()
             if record.state is not State.READY or not is_new:
                 continue
-            if run.is_own(record):
+            if run.is_local(record):
                 run.slots[0] = record
             elif 0 in run.slots:
-                self._place(record)
+                self._assign_slot(record)
 
-    def _place(self, machine: MachineRecord) -> None:
+    def _assign_slot(self, machine: MachineRecord) -> None:
         """Give a machine a free slot or a lost one: the one that it had, if possible."""
         run = self.run
-        count = self._config.machines or 1
+        count = self.config.machines or 1
         free = [k for k in range(1, count) if k not in run.slots or run.slots[k].link.down > GONE_S]
-        had = self._earlier_slots(machine)
-        wanted = [slot for slot in had[:1] if 0 < slot < count and run.attempt]
-        is_patient = time.monotonic() < machine.since + 2 * SILENT_S  # A loss may not show yet.
+        earlier = self._earlier_slots(machine)
+        preferred = [slot for slot in earlier[:1] if 0 < slot < count and run.attempt]
+        may_wait = time.monotonic() < machine.since + 2 * SILENT_S  # A loss may not show yet.
         if self._is_complete():  # Only a machine with a part of the result is of use.
-            holders = self._collector.holders()
-            held = [slot for slot in holders if self._has_result_of(machine, slot)]
+            holders = self._collector.pending_slots()
+            held = [slot for slot in holders if self._has_result_shards(machine, slot)]
             if holders and not held:
                 run.dismiss(
                     machine, 2, "the lost machine alone has the result; join from its folder"
                 )
                 return
             free = [slot for slot in free if slot in held]
-            wanted = []
-        if not free or (is_patient and not {*wanted} <= {*free}):
-            if not is_patient:
+            preferred = []
+        if not free or (may_wait and not {*preferred} <= {*free}):
+            if not may_wait:
                 run.dismiss(machine, 2, f"the run has its {counted(count, 'machine')}")
             return
         if not run.attempt:  # The first machines are to make whole replicas.
-            free = [k for k in free if k < self._setup.nodes or run.span == 1] or free
+            free = [k for k in free if k < self._setup.nodes or run.group_size == 1] or free
 
-        def preference(slot: int) -> tuple[Any, ...]:
-            is_earlier = slot in had[:1]
-            return not is_earlier, slot != machine.last_slot, self._lacking(slot), slot in run.slots
+        def slot_sort_key(slot: int) -> tuple[Any, ...]:
+            is_earlier = slot in earlier[:1]
+            return (
+                not is_earlier,
+                slot != machine.last_slot,
+                self._count_missing(slot),
+                slot in run.slots,
+            )
 
-        slot = min(free, key=preference)
-        has_no_copy = self._config.parallel.data == 1 and not self._collector.copies.step
-        if run.attempt and has_no_copy and self._collector.saved() and slot not in had:
-            why = "the lost machine alone has its checkpoint; bring its run folder here"
-            run.dismiss(machine, 2, why)
+        slot = min(free, key=slot_sort_key)
+        has_no_copy = self.config.parallel.data == 1 and not self._collector.copies.step
+        if run.attempt and has_no_copy and self._collector.saved_step() and slot not in earlier:
+            reason = "the lost machine alone has its checkpoint; bring its run folder here"
+            run.dismiss(machine, 2, reason)
         else:
-            self._seat(slot, machine)
+            self._fill_slot(slot, machine)
 
     def _earlier_slots(self, machine: MachineRecord) -> list[int]:
         """Return the slots of which a machine has checkpoints, that of the newest first."""
-        if self._is_elastic:  # Each replica numbers its ranks from 0.
+        if self.is_elastic:  # Each replica numbers its ranks from 0.
             return [machine.last_slot]
-        parts = sorted(machine.parts, key=lambda part: -part[1])
-        return [self._config.machine_of(rank) for rank, _ in parts]
+        parts = sorted(machine.shards, key=lambda part: -part[1])
+        return [self.config.machine_of(rank) for rank, _ in parts]
 
-    def _has_result_of(self, machine: MachineRecord, slot: int) -> bool:
+    def _has_result_shards(self, machine: MachineRecord, slot: int) -> bool:
         step = self._collector.result_step()
-        return all((rank, step) in machine.parts for rank in self._config.ranks_on(slot))
+        return all((rank, step) in machine.shards for rank in self.config.ranks_on(slot))
 
-    def _seat(self, slot: int, machine: MachineRecord) -> None:
+    def _fill_slot(self, slot: int, machine: MachineRecord) -> None:
         run = self.run
         if slot in run.slots:
-            self._interrupt(f"{run.name(slot)} is gone", f"{run.slots[slot].host} was lost")
-            self._halt(slot)
+            self._announce_loss(
+                f"{run.slot_name(slot)} is gone", f"{run.slots[slot].host} was lost"
+            )
+            self.halt_group(slot)
             run.dismiss(run.slots[slot], 1, f"{machine.host} has taken this machine's place")
         run.slots[slot] = machine
         self._vacated.pop(slot, None)
         self._newcomers.pop(slot, None)
-        if run.attempt or (self._offer.resumed and not machine.parts):
-            self._newcomers[slot] = self._collector.saved(), self._relief
-        lacking = self._lacking(slot) if run.attempt else self._setup.nodes - len(run.slots)
-        more = f"; waiting for {counted(lacking, 'more machine')}" if lacking > 0 else ""
-        line = f"{run.name(slot)} has joined{more}"
-        run.say(_Detail(line) if self.alerts or self._offer.generates else line)
+        if run.attempt or (self._offer.resumed and not machine.shards):
+            self._newcomers[slot] = self._collector.saved_step(), self._overrides
+        missing = self._count_missing(slot) if run.attempt else self._setup.nodes - len(run.slots)
+        suffix = f"; waiting for {counted(missing, 'more machine')}" if missing > 0 else ""
+        line = f"{run.slot_name(slot)} has joined{suffix}"
+        run.announce(Detail(line) if self.alerts or self._offer.is_generation else line)
         if not self._is_complete():
             self._send_stages(slot)
 
@@ -424,78 +441,80 @@ class Recovery(Policy):
         if stages:
             machine = self.run.slots[slot]
             machine.state = State.BUSY  # It says "ready" again once it has them.
-            machine.sender = Sender(stages, slot, self._offer.settings)
-            machine.tell("stages", slot=slot, sizes=machine.sender.sizes, partial=stages["partial"])
+            machine.sender = StageSender(stages, slot, self._offer.settings)
+            machine.send("stages", slot=slot, sizes=machine.sender.sizes, partial=stages["partial"])
 
-    def _lacking(self, slot: int) -> int:
+    def _count_missing(self, slot: int) -> int:
         """Return how many machines the process group of a slot lacks."""
         present = {k for k, machine in self.run.slots.items() if machine.link.down <= GONE_S}
-        return len({*self.run.group(slot)} - present)
+        return len({*self.run.group_slots(slot)} - present)
 
     # Starting ranks.
 
-    def _begin(self) -> None:
+    def _start_ready_groups(self) -> None:
         """Start the ranks of each process group whose machines are all ready."""
         run = self.run
         ready = {k for k, m in run.slots.items() if m.state is State.READY and m.link.connection}
-        if self._is_own_retired:
+        if self._is_retired:
             ready.discard(0)
         if not run.attempt and (0 not in ready or len(ready) < self._setup.nodes):
             return
         is_resumed = run.attempt > 0 or self._offer.resumed
-        for group in sorted({*map(run.group, ready)}, key=lambda group: group.start):
+        for group in sorted({*map(run.group_slots, ready)}, key=lambda group: group.start):
             if {*group} <= ready and not self._is_complete():
                 run.attempt += 1
-                self._begin_group(group, is_resumed)
+                self._start_group(group, is_resumed)
 
-    def _begin_group(self, group: range, is_resumed: bool) -> None:
+    def _start_group(self, group: range, is_resumed: bool) -> None:
         """Start a process group, from this machine's copy if its own checkpoints are older."""
         slots = self.run.slots
         copies = self._collector.copies
         steps = [
-            {step for rank, step in slots[slot].parts if rank in self._config.ranks_on(place)}
-            for place, slot in enumerate(group)
+            {step for rank, step in slots[slot].shards if rank in self.config.ranks_on(position)}
+            for position, slot in enumerate(group)
         ]
         needs_copy = group.start == 0 and max(set.intersection(*steps), default=0) < copies.step
-        follows = group.start > 0 or bool(self._quorum.members)
-        resumed = is_resumed or any(slots[slot].parts for slot in group)
-        for slot, held in zip(group, steps, strict=True):
+        follows = group.start > 0 or bool(self.quorum.members)
+        resumed = is_resumed or any(slots[slot].shards for slot in group)
+        for slot, saved in zip(group, steps, strict=True):
             machine = slots[slot]
-            machine.offered = copies.files(slot) if needs_copy and copies.step not in held else {}
+            machine.offered = (
+                copies.slot_files(slot) if needs_copy and copies.step not in saved else {}
+            )
             sizes = {name: path.stat().st_size for name, path in machine.offered.items()}
-            self._go(slot, follows, copies=sizes, resumed=resumed, relief=self._relief)
+            self.start_machine(slot, follows, copies=sizes, resumed=resumed, relief=self._overrides)
         self._interruption = ""
 
-    def _go(self, slot: int, follows: bool, **orders: Any) -> None:
-        self.run.go(slot, follows, interruption=self._interruption, **orders)
+    def start_machine(self, slot: int, follows: bool, **orders: Any) -> None:
+        self.run.start_ranks(slot, follows, interruption=self._interruption, **orders)
 
     # The end of a job.
 
-    def result(self) -> MachineRecord | None:
+    def result_machine(self) -> MachineRecord | None:
         run = self.run
-        replicas = sorted(self._quorum.members) if self._is_elastic else [0]
-        slots = [slot for replica in replicas for slot in run.group(replica * run.span)]
+        replicas = sorted(self.quorum.members) if self.is_elastic else [0]
+        slots = [slot for replica in replicas for slot in run.group_slots(replica * run.group_size)]
         machines = [run.slots[slot] for slot in slots if slot in run.slots]
         if not machines or machines[0].state is not State.ENDED:
             return None
         running = [machine for machine in machines if machine.state is State.RUNNING]
         return machines[0] if all(m.link.silent > SILENT_S for m in running) else None
 
-    def successor(self) -> Policy | None:
+    def next_policy(self) -> Policy | None:
         """After arranging, train with the chosen settings, and the machines in the chosen order."""
         if self.state is not RunState.ARRANGING:
             return None
         run = self.run
-        chosen = run.own.arranged
+        chosen = run.agent.arrangement
         order = chosen["order"]
         if self._setup.folder is not None and chosen.get("bandwidth"):
-            run_folder.note(self._setup.folder, bandwidth=chosen["bandwidth"])
+            run_folder.update_run_info(self._setup.folder, bandwidth=chosen["bandwidth"])
         LOG.info("the machines of the slots %s train, in this order", order)
         offer = dataclasses.replace(
             self._offer,
             settings=chosen["settings"],
             request=None,
-            again=self._setup.again(len(order)),
+            again=self._setup.resume_command(len(order)),
         )
         run.config = by_name.build(offer.settings)
         run.slots = {slot: run.slots[old] for slot, old in enumerate(order) if old in run.slots}
@@ -503,8 +522,8 @@ class Recovery(Policy):
             if record.card:
                 record.link.end("its job is done")
             elif record.host and record not in run.slots.values():
-                why = "this machine is left out, since it would not make the run faster"
-                run.dismiss(record, 0, why)
+                reason = "this machine is left out, since it would not make the run faster"
+                run.dismiss(record, 0, reason)
                 record.host = ""  # It no longer counts as a machine that has come.
         setup = dataclasses.replace(
             self._setup, offer=offer, nodes=len(order), stages=chosen["stages"]
@@ -513,46 +532,46 @@ class Recovery(Policy):
         for slot, machine in run.slots.items():
             machine.state = State.READY
             machine.attempt = -1
-            machine.tell("arranged", settings=offer.settings, again=offer.again)
+            machine.send("arranged", settings=offer.settings, again=offer.again)
             if slot:
                 training._send_stages(slot)
         return training
 
-    async def conclude(self, result: MachineRecord) -> None:
-        await self._collector.stop()
-        if not self.run.is_own(result):
-            self._leave_result(result)
-        elif result.code:
+    async def finalize_run(self, machine: MachineRecord) -> None:
+        await self._collector.stop_copy()
+        if not self.run.is_local(machine):
+            self._report_remote_result(machine)
+        elif machine.code:
             await self._collector.copy_last_checkpoint()
         else:
-            await self._collector.fetch_result(self._attend)
+            await self._collector.fetch_result(self._poll_machines)
             self.run.has_result = True
-        self._count()
+        self._update_totals()
 
-    def _leave_result(self, result: MachineRecord) -> None:
+    def _report_remote_result(self, machine: MachineRecord) -> None:
         """Say where the model is, if this machine's replica was absent at the end."""
-        own = self.run.own
-        if result.code:
-            where = f"the last checkpoint is on {result.host}, which has to join again"
-            line = f"stopped; {where}; go on with: {self._offer.again}"
+        agent = self.run.agent
+        if machine.code:
+            hint = f"the last checkpoint is on {machine.host}, which has to join again"
+            line = f"stopped; {hint}; go on with: {self._offer.again}"
             outcome.note(line)
-            own.on_say(line)
+            agent.on_say(line)
             return
         if self._setup.folder is not None:  # The checkpoints here must not pass for the result.
-            run_folder.note(self._setup.folder, result_on=result.host)
-        if self._config.export_to is not None:
-            own.on_end(1, f"error: not exported; the run is {self.completed(result)}")
+            run_folder.update_run_info(self._setup.folder, result_on=machine.host)
+        if self.config.export_to is not None:
+            agent.on_end(1, f"error: not exported; the run is {self.completion_line(machine)}")
 
-    async def _attend(self) -> None:
+    async def _poll_machines(self) -> None:
         """Handle losses and arrivals for a moment, now that no ranks are left to start."""
         await asyncio.sleep(TICK_S)
-        self._watch()
-        self._admit()
-        self._count()
-        self.run.tell_status()
+        self._check_machines()
+        self._admit_machines()
+        self._update_totals()
+        self.run.send_status()
 
 
-def _awaits_cause(machine: MachineRecord) -> bool:
+def is_awaiting_cause(machine: MachineRecord) -> bool:
     """Return whether a machine has only lost another one, which may still report the cause."""
     is_consequence = machine.failure is not None and machine.failure.consequence
-    return is_consequence and time.monotonic() < machine.since + CAUSE_S
+    return is_consequence and time.monotonic() < machine.since + CAUSE_WAIT_S

@@ -15,7 +15,7 @@ class Totals:
     """Sums the counters of all machines and ranks, those that have left included.
 
     Args:
-        earlier: The ``sums`` of the run before it was resumed.
+        earlier: The ``bytes_by_kind`` of the run before it was resumed.
     """
 
     def __init__(self, earlier: Mapping[str, list[int]]) -> None:
@@ -23,7 +23,7 @@ class Totals:
         # the empty counters of that new record would replace all that the rank has sent.
         self._counts: dict[MachineRecord | None, Mapping[str, list[int]]] = {None: earlier}
 
-    def note(self, record: MachineRecord, is_remote: bool) -> None:
+    def update_counts(self, record: MachineRecord, is_remote: bool) -> None:
         """Store the counters of a machine or a rank.
 
         Its link to the coordinator counts only if it ``is_remote``.
@@ -37,7 +37,7 @@ class Totals:
         self._counts[record] = {**kinds, _RESENT: [resent, resent], _ALL: [sent, sent]}
 
     @property
-    def sums(self) -> dict[str, list[int]]:
+    def bytes_by_kind(self) -> dict[str, list[int]]:
         """The bytes that were sent, and those before compression, by kind."""
         sums: dict[str, list[int]] = {}
         for counts in self._counts.values():
@@ -48,23 +48,23 @@ class Totals:
         return sums
 
 
-def completed(
-    traffic: Mapping[str, Any], sums: Mapping[str, list[int]], rest: str
+def extend_traffic(
+    traffic: Mapping[str, Any], sums: Mapping[str, list[int]], rest_label: str
 ) -> dict[str, Any]:
     """Return a summary's ``traffic`` with rows for files and resent bytes.
 
-    The row ``rest`` has the bytes that no other row explains.
+    The row ``rest_label`` has the bytes that no other row explains.
     """
-    rows = [*traffic["kinds"], *_rows((k, sums[k]) for k in sorted(sums) if k != _ALL)]
+    rows = [*traffic["kinds"], *_make_traffic_rows((k, sums[k]) for k in sorted(sums) if k != _ALL)]
     unexplained = sums.get(_ALL, [0])[0] - sum(row["sent_bytes"] for row in rows)
-    rows += _rows([(rest, [unexplained, unexplained])])
+    rows += _make_traffic_rows([(rest_label, [unexplained, unexplained])])
     totals = {name: sum(row[name] for row in rows) for name in ("sent_bytes", "uncompressed_bytes")}
     return totals | {"kinds": rows}
 
 
-def _rows(pairs: Iterable[tuple[str, list[int]]]) -> list[dict[str, Any]]:
+def _make_traffic_rows(pairs: Iterable[tuple[str, list[int]]]) -> list[dict[str, Any]]:
     return [
-        {"kind": kind, "sent_bytes": sent, "uncompressed_bytes": plain}
-        for kind, (sent, plain) in pairs
+        {"kind": kind, "sent_bytes": sent, "uncompressed_bytes": uncompressed}
+        for kind, (sent, uncompressed) in pairs
         if sent > 0
     ]

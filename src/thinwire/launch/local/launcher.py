@@ -23,35 +23,35 @@ from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Failure, Workers
 from thinwire.launch.messages import (
-    _watched,
-    aborted_line,
+    format_aborted,
+    notify,
     resume_command,
     resume_hint,
-    say,
     say_ending,
+    show_activity,
 )
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
-from thinwire.utils.console.words import _Detail
-from thinwire.utils.signals import handled
+from thinwire.utils.console.words import Detail
+from thinwire.utils.signals import handle_signals
 
 _GRACE_S = 8.0  # a dead peer is noticed in under a second, a silent one after its deadline
 _POLL_S = 0.05
 
 
-def under_torchrun() -> bool:
+def is_torchrun() -> bool:
     """Return whether torchrun started this process."""
     return all(name in os.environ for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK"))
 
 
 @lasting()
-def run(
+def launch(
     config: Config,
     folder: Path | None = None,
     request: Request = None,
-    words: Sequence[str] = (),
+    argv: Sequence[str] = (),
     scratch: Path | None = None,
     command: str = "train",
 ) -> int:
@@ -61,60 +61,64 @@ def run(
         config: The settings as they were given.
         folder: The folder of the run to resume or to use; None for a new one.
         request: The job, or None to train. Training also follows an ``ArrangeRequest``.
-        words: The arguments of the command line, which are shown for other machines.
+        argv: The arguments of the command line, which are shown for other machines.
         scratch: The command's temporary folder, if it has read the data already.
         command: The name that was typed, which the line that resumes the run repeats.
 
     Raises:
         ConfigError: A setting or an input is invalid.
     """
-    if under_torchrun():
+    if is_torchrun():
         from thinwire.launch import torchrun
 
-        return torchrun.run(config, folder, request)
+        return torchrun.run_rank(config, folder, request)
     trains = request is None or isinstance(request, ArrangeRequest)
-    with _watched(config.json, "starting", config.verbose) if trains else contextlib.nullcontext():
-        return _run_here(config, folder, request, words, scratch, command)
+    with (
+        show_activity(config.json, "starting", config.verbose)
+        if trains
+        else contextlib.nullcontext()
+    ):
+        return _launch_workers(config, folder, request, argv, scratch, command)
 
 
-def _run_here(
+def _launch_workers(
     config: Config,
     folder: Path | None,
     request: Request,
-    words: Sequence[str],
+    argv: Sequence[str],
     scratch: Path | None,
     command: str,
 ) -> int:
-    processes.preload(["numpy"])  # without its threads, so that this process can fork
-    config = _checked(config, request)
-    preparing.note_device(config, request, any(word.startswith("--device") for word in words))
-    modules = preparing.modules_of(config)
+    processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
+    config = _resolve_and_check(config, request)
+    preparing.warn_idle_device(config, request, any(arg.startswith("--device") for arg in argv))
+    modules = preparing.slow_imports(config)
     if processes.can_fork():
         with waiting(console(config.json), "loading libraries …"):
-            processes.preload(modules)
+            processes.preload_modules(modules)
     # The workers start before the data is read: tokenizers and downloads leave threads behind, with
     # which this process could not fork, and workers that are not forked can import meanwhile.
     with Workers(config, modules, config.parallel.keep_going) as workers:
         if config.address is not None:
             from thinwire.launch.agent import by_address
 
-            return by_address.run(config, folder, request, workers, words)
+            return by_address.launch(config, folder, request, workers, argv)
         scratch = scratch or workers.scratch
         if isinstance(request, ArrangeRequest):
             job = Job(by_name.values_of(config), request=as_json(request), scratch=str(scratch))
-            code = _exit_code(workers, _supervise(workers, job))
+            code = _report_result(workers, _supervise_job(workers, job))
             if code:
                 return code
             request = None
-            config = _checked(by_name.build(workers.arranged["settings"]), request)
+            config = _resolve_and_check(by_name.build(workers.arrangement["settings"]), request)
             workers.start(config, config.parallel.keep_going)
         return _run_job(workers, config, folder, request, scratch, command)
 
 
-def _checked(config: Config, request: Request) -> ResolvedConfig:
-    with waiting(console(config.json), "loading torch …"), processes.importing():
-        resolved = resolve(config, say=say)
-    preparing.check(resolved, request)
+def _resolve_and_check(config: Config, request: Request) -> ResolvedConfig:
+    with waiting(console(config.json), "loading torch …"), processes.lean_imports():
+        resolved = resolve(config, log=notify)
+    preparing.check_setup(resolved, request)
     return resolved
 
 
@@ -130,12 +134,12 @@ def _run_job(
     from thinwire.train.checkpoint import run_folder
 
     if request in (None, DoctorRequest()):
-        config = preparing.with_plan(config, scratch, folder)
+        config = preparing.resolve_plan(config, scratch, folder)
     is_new = folder is None and request is None
     if is_new:
-        folder = run_folder.create(config)
-    if request is None and folder is not None and resumed_settings._command_of(folder) != command:
-        run_folder.note_start(folder, command=command)
+        folder = run_folder.create_new(config)
+    if request is None and folder is not None and resumed_settings.read_command(folder) != command:
+        run_folder.record_launch(folder, command=command)
     job = Job(
         by_name.values_of(config),
         request=as_json(request),
@@ -143,28 +147,28 @@ def _run_job(
         resumed=not is_new,
         scratch=str(scratch),
     )
-    result = _supervise(workers, job)
-    relief: dict[str, Any] = {}
-    while changes := _relief(workers, job, result):
+    result = _supervise_job(workers, job)
+    overrides: dict[str, Any] = {}
+    while changes := _oom_overrides(workers, job, result):
         assert isinstance(result, Failure)
-        say(_Detail(out_of_memory.relieved_line(result.cause, changes)))
-        relief |= changes
+        notify(Detail(out_of_memory.format_relief(result.cause, changes)))
+        overrides |= changes
         job = dataclasses.replace(
             job,
             settings={**job.settings, **changes},
             resumed=True,
-            interruption=out_of_memory._interruption("this machine", relief),
+            interruption=out_of_memory.format_interruption("this machine", overrides),
             opens=workers.phase is None,
         )
         workers.restart(config, config.parallel.keep_going)
-        result = _supervise(workers, job)
-    code = _exit_code(workers, result)
+        result = _supervise_job(workers, job)
+    code = _report_result(workers, result)
     if code and is_new and folder is not None:
-        run_folder.discard_unbegun(folder)
+        run_folder.clear_if_unstarted(folder)
     return code
 
 
-def _relief(workers: Workers, job: Job, result: int | Failure) -> dict[str, Any]:
+def _oom_overrides(workers: Workers, job: Job, result: int | Failure) -> dict[str, Any]:
     """Return the settings with which a job goes on that has run out of memory, or none."""
     from thinwire.train import out_of_memory
 
@@ -173,36 +177,36 @@ def _relief(workers: Workers, job: Job, result: int | Failure) -> dict[str, Any]
     config = by_name.build(job.settings)
     phase = workers.phase
     is_over = workers.signal or (phase is not None and phase.name == "complete")
-    return {} if is_over or config.compare else out_of_memory.relief(config)
+    return {} if is_over or config.compare else out_of_memory.next_memory_saving(config)
 
 
 class _Aborted(BaseException):
     """Raised by a signal that ends the run immediately; its argument is the signal's number."""
 
 
-def _supervise(workers: Workers, job: Job) -> int | Failure:
+def _supervise_job(workers: Workers, job: Job) -> int | Failure:
     """Let the workers do a job, and return its exit code or its failure."""
 
-    def take(number: int, _: object) -> None:
-        if not workers.take(number):
-            raise _Aborted(number)
+    def handle_signal(signum: int, _: object) -> None:
+        if not workers.handle_signal(signum):
+            raise _Aborted(signum)
 
-    with handled(take), status_line.doing("waiting for this machine's processes"):
+    with handle_signals(handle_signal), status_line.doing("waiting for this machine's processes"):
         try:
-            workers.begin(job)
-            while not workers.have_ended(_GRACE_S):
+            workers.submit_job(job)
+            while not workers.poll_ended(_GRACE_S):
                 time.sleep(_POLL_S)
-            result = workers.result()
+            result = workers.collect_result()
             if result != 0:  # Otherwise they have ended, or wait for another job.
                 workers.stop()
         except _Aborted as aborted:
             workers.stop()
-            say_ending(aborted_line(aborted.args[0], workers.phase, resume_command))
+            say_ending(format_aborted(aborted.args[0], workers.phase, resume_command))
             return int(128 + aborted.args[0])
     return result
 
 
-def _exit_code(workers: Workers, result: int | Failure) -> int:
+def _report_result(workers: Workers, result: int | Failure) -> int:
     """Return the exit code of a job, and show its failure."""
     if isinstance(result, Failure):
         say_ending(f"error: {result.why}{resume_hint(workers.phase, resume_command)}")

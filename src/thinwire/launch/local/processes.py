@@ -26,7 +26,7 @@ from typing import IO, Any, NoReturn
 from thinwire.launch.local import stdin
 from thinwire.utils.console import status_line
 from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.console.streams import _erasing
+from thinwire.utils.console.streams import erase_on_output
 
 _POLL_S = 0.01
 _BLAS = "OPENBLAS_NUM_THREADS"
@@ -34,54 +34,54 @@ _THREADS = Path("/proc/self/task")
 
 
 @contextlib.contextmanager
-def importing() -> Iterator[None]:
+def lean_imports() -> Iterator[None]:
     """Keep imports within the block from starting BLAS threads and from collecting garbage.
 
     With the threads of numpy's and scipy's BLAS, this process could not fork. Garbage collection
     takes a fifth of the time of an import.
     """
-    with contextlib.ExitStack() as afterwards:
+    with contextlib.ExitStack() as stack:
         if _BLAS not in os.environ:
             os.environ[_BLAS] = "1"
-            afterwards.callback(os.environ.pop, _BLAS)
+            stack.callback(os.environ.pop, _BLAS)
         if gc.isenabled():
             gc.disable()
-            afterwards.callback(gc.enable)
+            stack.callback(gc.enable)
         yield
 
 
-def preload(modules: Iterable[str]) -> None:
+def preload_modules(modules: Iterable[str]) -> None:
     """Import ``modules``. An ImportError is ignored here, and raised where the module is used."""
-    with importing(), contextlib.suppress(ImportError):
+    with lean_imports(), contextlib.suppress(ImportError):
         for module in modules:
             importlib.import_module(module)
 
 
 @functools.cache
-def starter_pipe() -> int:
+def detach_stdin() -> int:
     """Return a descriptor of the pipe that was stdin, and make stdin empty from now on.
 
     While a thread reads a descriptor on Windows, all other calls on it block, and some libraries
     make such a call on stdin when they are loaded.
     """
     pipe = os.dup(0)
-    with Path(os.devnull).open("rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
+    with Path(os.devnull).open("rb") as devnull:
+        os.dup2(devnull.fileno(), 0)
     return pipe
 
 
-def stand_by(modules: Iterable[str], clean_up: Callable[[], None] = lambda: None) -> None:
+def preload_and_wait(modules: Iterable[str], clean_up: Callable[[], None] = lambda: None) -> None:
     """Import ``modules``, and wait for a byte on stdin. If stdin closes, clean up and exit."""
 
-    def read() -> None:
-        if not os.read(starter_pipe(), 1):
+    def wait_for_start() -> None:
+        if not os.read(detach_stdin(), 1):
             clean_up()
             os._exit(1)
 
-    starter_pipe()  # Stdin has to be replaced before anything is imported.
-    reader = threading.Thread(target=read, daemon=True)
+    detach_stdin()  # Stdin has to be replaced before anything is imported.
+    reader = threading.Thread(target=wait_for_start, daemon=True)
     reader.start()
-    preload(modules)
+    preload_modules(modules)
     gc.freeze()  # Each search for garbage would otherwise visit all modules again.
     reader.join()
 
@@ -103,21 +103,21 @@ def _has_no_threads() -> bool:
     return len(list(_THREADS.iterdir())) <= harmless
 
 
-class Forked:
+class ForkedProcess:
     """A fork of this process, which is used like a ``subprocess.Popen`` whose stdin is a pipe.
 
     Args:
-        run: The function that the child runs. It returns the exit code.
+        target: The function that the child runs. It returns the exit code.
         stderr: The file for the child's stderr, in which case its stdout is discarded. If None,
             the child shares both with this process.
-        others: The files of this process that the child must not hold open.
+        close_files: The files of this process that the child must not hold open.
     """
 
     def __init__(
         self,
-        run: Callable[[], int],
+        target: Callable[[], int],
         stderr: Path | None = None,
-        others: Iterable[IO[bytes]] = (),
+        close_files: Iterable[IO[bytes]] = (),
     ) -> None:
         self.returncode: int | Any = None  # as Popen has it
         read, write = os.pipe()
@@ -131,9 +131,9 @@ class Forked:
             self.pid = os.fork()
         if self.pid == 0:
             os.close(write)
-            for other in others:
-                os.close(other.fileno())
-            _run_alone(run, read, stderr, previous_mask)
+            for file in close_files:
+                os.close(file.fileno())
+            _run_child(target, read, stderr, previous_mask)
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         os.close(read)
         self.stdin: IO[bytes] | None = os.fdopen(write, "wb")
@@ -157,21 +157,21 @@ class Forked:
 
     def terminate(self) -> None:
         """End the child with SIGTERM."""
-        self._send(signal.SIGTERM)
+        self._send_signal(signal.SIGTERM)
 
     def kill(self) -> None:
         """End the child with SIGKILL."""
-        self._send(signal.SIGKILL)
+        self._send_signal(signal.SIGKILL)
 
-    def _send(self, number: int) -> None:
+    def _send_signal(self, signum: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signum)
 
 
-def _run_alone(
-    run: Callable[[], int], stdin: int, stderr: Path | None, mask: Iterable[int]
+def _run_child(
+    target: Callable[[], int], stdin: int, stderr: Path | None, mask: Iterable[int]
 ) -> NoReturn:
-    """Call ``run`` in a forked child, and exit without the parent's cleanup and exit handlers."""
+    """Call ``target`` in a forked child, and exit without the parent's cleanup and exit handlers."""
     code = 1
     try:
         os.dup2(stdin, 0)
@@ -181,7 +181,7 @@ def _run_alone(
                 os.dup2(devnull.fileno(), 1)
         sys.stdout = sys.__stdout__
         sys.stderr = sys.__stderr__
-        _let_go_of_sockets()
+        _release_sockets()
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -189,7 +189,7 @@ def _run_alone(
 
         torch.manual_seed(torch.initial_seed())  # This undoes the parent's random draws.
         gc.freeze()  # Garbage collection would copy the memory that is shared with the parent.
-        code = run()
+        code = target()
     except BaseException:  # noqa: BLE001  The child must never return into the parent's code.
         traceback.print_exc()
     finally:
@@ -199,74 +199,74 @@ def _run_alone(
         os._exit(code)
 
 
-def _let_go_of_sockets() -> None:
+def _release_sockets() -> None:
     """Release the inherited sockets, so that the parent's connections end with the parent.
 
     Their descriptors stay taken, since the inherited socket objects may still close them.
     """
     signal.set_wakeup_fd(-1)
-    with Path(os.devnull).open("rb") as nothing:
+    with Path(os.devnull).open("rb") as devnull:
         for path in [*Path("/proc/self/fd").iterdir()]:
-            if int(path.name) not in (0, 1, 2, stdin.copy()) and path.is_socket():
-                os.dup2(nothing.fileno(), int(path.name))
+            if int(path.name) not in (0, 1, 2, stdin.shared_fd()) and path.is_socket():
+                os.dup2(devnull.fileno(), int(path.name))
 
 
-Process = subprocess.Popen[bytes] | Forked
+Process = subprocess.Popen[bytes] | ForkedProcess
 
 
-def apart(work: Callable[[], Any]) -> Any:
-    """Return the JSON value that ``work`` returns, which runs in a fork if that is possible.
+def run_in_fork(function: Callable[[], Any]) -> Any:
+    """Return the JSON value that ``function`` returns, which runs in a fork if that is possible.
 
     Reading data leaves threads behind, with which this process could not fork its workers.
 
     Raises:
-        ConfigError: ``work`` has raised ValueError or OSError, or its process has failed.
+        ConfigError: ``function`` has raised ValueError or OSError, or its process has failed.
     """
     with tempfile.TemporaryDirectory(prefix="thinwire-") as name:
         file = Path(name, "result.json")
 
-        def write() -> int:
+        def write_result() -> int:
             try:
-                with _erasing():  # A fork begins with the plain streams.
-                    found = {"value": work()}
+                with erase_on_output():  # A fork begins with the plain streams.
+                    outcome = {"value": function()}
             except (ValueError, OSError) as error:
-                found = {"error": str(error)}
-            file.write_text(json.dumps(found), encoding="utf-8")
+                outcome = {"error": str(error)}
+            file.write_text(json.dumps(outcome), encoding="utf-8")
             return 0
 
-        exit_code = Forked(write).wait() if can_fork() else write()
+        exit_code = ForkedProcess(write_result).wait() if can_fork() else write_result()
         if exit_code:
             raise ConfigError("the data could not be read")
-        found = json.loads(file.read_text(encoding="utf-8"))
-    if "error" in found:
-        raise ConfigError(found["error"])
-    return found["value"]
+        outcome = json.loads(file.read_text(encoding="utf-8"))
+    if "error" in outcome:
+        raise ConfigError(outcome["error"])
+    return outcome["value"]
 
 
-def start(
-    words: Sequence[str],
-    run: Callable[[], int] | None,
+def start_worker(
+    argv: Sequence[str],
+    target: Callable[[], int] | None,
     stderr: Path | None,
-    others: Iterable[IO[bytes]],
+    close_files: Iterable[IO[bytes]],
 ) -> Process:
     """Start a worker, as a fork if that is possible and otherwise as a new process.
 
     Args:
-        words: The arguments of ``thinwire`` for a new process.
-        run: The function that does the same in a fork. If None, a new process is always started,
+        argv: The arguments of ``thinwire`` for a new process.
+        target: The function that does the same in a fork. If None, a new process is always started,
             with unbuffered output, as torchrun starts a script.
-        stderr: The file for the worker's stderr, as for ``Forked``.
-        others: The files of this process that a fork must not hold open.
+        stderr: The file for the worker's stderr, as for ``ForkedProcess``.
+        close_files: The files of this process that a fork must not hold open.
     """
-    if run is not None and can_fork():
-        return Forked(run, stderr, others)
-    unbuffered = ["-u"] if run is None else []
-    command = [sys.executable, *unbuffered, "-m", "thinwire", *words]
+    if target is not None and can_fork():
+        return ForkedProcess(target, stderr, close_files)
+    unbuffered = ["-u"] if target is None else []
+    command = [sys.executable, *unbuffered, "-m", "thinwire", *argv]
     # Ctrl-C reaches all processes of a console on Windows, except those in a group of their own.
     flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
     if stderr is None:
         # Python's own descriptors are not inherited in either case.
-        closes = stdin.copy() is None
+        closes = stdin.shared_fd() is None
         return subprocess.Popen(
             command, stdin=subprocess.PIPE, creationflags=flags, close_fds=closes
         )

@@ -19,13 +19,13 @@ from thinwire.launch import preparing
 from thinwire.launch.job import Job
 from thinwire.launch.local import stdin, worker
 from thinwire.launch.local.workers import (
-    _ANSWERING,
+    ANSWERING,
     ARRANGED,
     SHOWN,
     TRAINING,
-    failure_writer,
-    note_printed,
-    phase_writer,
+    make_failure_writer,
+    make_phase_writer,
+    mark_printed,
 )
 from thinwire.launch.messages import resume_command
 from thinwire.launch.protocol.rank_client import RankClient
@@ -38,132 +38,142 @@ from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console
-from thinwire.utils.console.streams import _erasing, lasting
+from thinwire.utils.console.streams import erase_on_output, lasting
 
 #: In elastic training, these are done by the first replica alone.
-_OF_THE_FIRST = ("export_to", "push", "log")
+_FIRST_REPLICA_ONLY = ("export_to", "push", "log")
 
 
-def run(job: Job, own_folder: Path, local_rank: int, heed: Callable[[Stop], None]) -> int:
+def run_rank(
+    job: Job, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
+) -> int:
     """Run one rank of a job, and return its exit code.
 
     Args:
         job: The job of this machine's workers.
-        own_folder: The temporary folder in which they report to the starting process.
+        worker_dir: The temporary folder in which they report to the starting process.
         local_rank: The number of this worker on its machine.
-        heed: Lets the signals of the starting process reach a ``Stop``.
+        attach_stop: Lets the signals of the starting process reach a ``Stop``.
     """
     if local_rank == 0:
-        stdin.take()
+        stdin.use_shared()
     if job.offer is not None and job.offer.script:
         rank = job.first_rank + local_rank
-        return script.run(job, rank, heed, failure_writer(own_folder, rank))
+        return script.run_rank(job, rank, attach_stop, make_failure_writer(worker_dir, rank))
     request = from_json(job.request)
     is_chat = isinstance(request, GenerateRequest) and request.converses  # It needs its reader.
-    with _erasing(), contextlib.nullcontext() if is_chat else lasting():
-        return _run(job, own_folder, local_rank, heed)
+    with erase_on_output(), contextlib.nullcontext() if is_chat else lasting():
+        return _run_builtin_job(job, worker_dir, local_rank, attach_stop)
 
 
-def _run(job: Job, own_folder: Path, local_rank: int, heed: Callable[[Stop], None]) -> int:
+def _run_builtin_job(
+    job: Job, worker_dir: Path, local_rank: int, attach_stop: Callable[[Stop], None]
+) -> int:
     rank = job.first_rank + local_rank
     config = by_name.build(job.settings)
     size = config.processes // (config.parallel.data if config.parallel.elastic else 1)
     if rank >= size:
-        config = by_name.build({**job.settings, **dict.fromkeys(_OF_THE_FIRST)})
+        config = by_name.build({**job.settings, **dict.fromkeys(_FIRST_REPLICA_ONLY)})
     keeps_phase = local_rank == 0 or config.parallel.keep_going
 
-    def again(folder: Path) -> str:
+    def resume_line(folder: Path) -> str:
         return job.offer.again if job.offer else resume_command(folder, config.address)
 
-    start = worker.Start(
+    start = worker.WorkerContext(
         rank,
         size,
         local_rank,
         len(config.ranks_on(config.machine_of(rank))),
-        meet=partial(_meet_here, config, job, own_folder, rank),
-        fail=failure_writer(own_folder, rank),
-        resume_command=again,
-        on_result=partial(note_printed, own_folder),
-        stop=Stop(phase_writer(own_folder) if keeps_phase else None, speaks=local_rank == 0),
-        to_lower=task_of(config).to_lower,
+        init_group=partial(_init_local_group, config, job, worker_dir, rank),
+        report_failure=make_failure_writer(worker_dir, rank),
+        resume_command=resume_line,
+        on_result=partial(mark_printed, worker_dir),
+        stop=Stop(
+            make_phase_writer(worker_dir) if keeps_phase else None, reports_stop=local_rank == 0
+        ),
+        to_lower=task_of(config).memory_options,
         config=config if job.request is None else None,
         is_new=not job.resumed,
         leaves_summary=job.offer is not None and rank < size and job.request is None,
         mirrors=job.offer is not None and local_rank == 0 and rank % size > 0,
         interruption=job.interruption,
         opens=job.opens,
-        answering=own_folder / _ANSWERING,
+        answering=worker_dir / ANSWERING,
     )
-    heed(start.stop)
+    attach_stop(start.stop)
     # The starter passes an interrupt on. Some supervisors send SIGTERM to all processes at once.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda number, frame: start.stop.ask(number))
+    signal.signal(signal.SIGTERM, lambda number, frame: start.stop.request(number))
 
-    def work() -> None:
+    def connect_and_run() -> None:
         if job.contact is None:
-            _work(config, job, start, own_folder)
+            _dispatch_job(config, job, start, worker_dir)
             return
         client = RankClient(config, rank, size, **vars(job.contact))
-        hub = client if config.parallel.elastic else None
-        own = dataclasses.replace(start, rank=rank % size, meet=client.meet, hub=hub)
+        coordinator = client if config.parallel.elastic else None
+        connected = dataclasses.replace(
+            start, rank=rank % size, init_group=client.init_group, coordinator=coordinator
+        )
         try:
-            _work(config, job, own, own_folder)
+            _dispatch_job(config, job, connected, worker_dir)
         except Stopped:
             client.close()  # After any other error, the others are not waited for.
             raise
         client.close()
 
-    status_line.share(own_folder / SHOWN)
+    status_line.share(worker_dir / SHOWN)
     status_line.report("meeting the other processes")
-    is_shown = local_rank == 0 and (job.request is None or _arranges(job))
+    is_shown = local_rank == 0 and (job.request is None or _is_arrange_job(job))
     with status_line.pulsing(console(config.json)) if is_shown else contextlib.nullcontext():
-        return worker.guarded(start, work)
+        return worker.run_guarded(start, connect_and_run)
 
 
-def _arranges(job: Job) -> bool:
+def _is_arrange_job(job: Job) -> bool:
     return isinstance(from_json(job.request), ArrangeRequest)
 
 
-def stays(job: Job) -> bool:
+def should_stay_alive(job: Job) -> bool:
     """Return whether this worker waits for another job, having done this one."""
-    if not _arranges(job):
+    if not _is_arrange_job(job):
         return False
     # A process that has measured several GPUs holds memory on each of them until it ends.
-    return len(survey.own_devices(by_name.build(job.settings))) == 1
+    return len(survey.local_devices(by_name.build(job.settings))) == 1
 
 
-def _meet_here(config: Config, job: Job, own_folder: Path, rank: int) -> None:
+def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> None:
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
     name = TRAINING if job.request is None else "request"  # Each job needs a new file.
-    dist.init_process_group("gloo", f"file://{own_folder / name}", timeout, config.processes, rank)
+    dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)
 
 
-def _work(config: Config, job: Job, start: worker.Start, own_folder: Path) -> None:
+def _dispatch_job(config: Config, job: Job, start: worker.WorkerContext, worker_dir: Path) -> None:
     plugins.load_all(config.plugin, quiet=True)  # The starter has said what is not loaded.
     if job.offer is not None:
         _check_revision(config, job.offer.revision)
         if job.offer.has_own_head is not None:
             HAS_OWN_HEAD[Files(config.model.source).source] = job.offer.has_own_head
     resolved = ResolvedConfig.of(config)
-    scratch = Path(job.scratch or own_folder)
+    scratch = Path(job.scratch or worker_dir)
     request = from_json(job.request)
     if isinstance(request, ArrangeRequest):
-        chosen = worker.arrange(resolved, start, request, scratch)
+        chosen = worker.arrange_machines(resolved, start, request, scratch)
         if chosen is not None:
-            write_json(own_folder / ARRANGED, preparing.arranged(chosen, request, scratch))
+            write_json(
+                worker_dir / ARRANGED, preparing.finalize_arrangement(chosen, request, scratch)
+            )
         return
     folder = None if job.folder is None else Path(job.folder)
     # Under thinwire start, each machine has made its run folder beforehand.
     has_folder = job.resumed or job.offer is not None
-    worker.work(resolved, folder, has_folder, start, request, scratch)
+    worker.run_request(resolved, folder, has_folder, start, request, scratch)
 
 
 def _check_revision(config: Config, expected: str | None) -> None:
     source = config.model.path
     if expected and source and not Path(source).exists():
-        found = Files(config.model.source).need("config.json").parent.name
-        if found != expected:
+        actual = Files(config.model.source).need("config.json").parent.name
+        if actual != expected:
             raise ConfigError(
-                f"{source} is at commit {found[:8]} here and at {expected[:8]} on the starting "
+                f"{source} is at commit {actual[:8]} here and at {expected[:8]} on the starting "
                 "machine; start there with --send model"
             )

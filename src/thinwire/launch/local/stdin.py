@@ -11,26 +11,26 @@ _VARIABLE = "THINWIRE_STDIN"
 
 
 @contextlib.contextmanager
-def lent() -> Iterator[None]:
+def share_with_workers() -> Iterator[None]:
     """Let the workers that are started in this context inherit a copy of stdin."""
-    with contextlib.ExitStack() as afterwards:
+    with contextlib.ExitStack() as stack:
         is_closed = sys.__stdin__ is None
-        number = os.dup(os.open(os.devnull, os.O_RDONLY) if is_closed else 0)
-        afterwards.callback(os.close, number)
-        os.set_inheritable(number, True)
+        fd = os.dup(os.open(os.devnull, os.O_RDONLY) if is_closed else 0)
+        stack.callback(os.close, fd)
+        os.set_inheritable(fd, True)
         if sys.platform == "win32":
             import msvcrt
 
-            number = msvcrt.get_osfhandle(number)
+            fd = msvcrt.get_osfhandle(fd)
         else:
-            afterwards.enter_context(_modes_kept())
-        os.environ[_VARIABLE] = str(number)
-        afterwards.callback(os.environ.pop, _VARIABLE)
+            stack.enter_context(_preserve_terminal())
+        os.environ[_VARIABLE] = str(fd)
+        stack.callback(os.environ.pop, _VARIABLE)
         yield
 
 
 @contextlib.contextmanager
-def _modes_kept() -> Iterator[None]:
+def _preserve_terminal() -> Iterator[None]:
     """Restore the terminal, which a worker leaves without echo if it is ended at a prompt."""
     import termios
 
@@ -44,20 +44,20 @@ def _modes_kept() -> Iterator[None]:
                 termios.tcsetattr(0, termios.TCSANOW, modes)
 
 
-def copy() -> int | None:
+def shared_fd() -> int | None:
     """Return the descriptor that has been lent, or on Windows its handle."""
     return int(os.environ[_VARIABLE]) if _VARIABLE in os.environ else None
 
 
-def take() -> None:
+def use_shared() -> None:
     """Make the copy this worker's stdin, if there is one."""
-    number = copy()
-    if number is None:
+    fd = shared_fd()
+    if fd is None:
         return
     if sys.platform == "win32":
         import msvcrt
 
-        number = msvcrt.open_osfhandle(number, os.O_RDONLY)
-    os.dup2(number, 0)
+        fd = msvcrt.open_osfhandle(fd, os.O_RDONLY)
+    os.dup2(fd, 0)
     del os.environ[_VARIABLE]
     sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115  It lasts to the end.

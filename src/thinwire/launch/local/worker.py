@@ -22,80 +22,84 @@ from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, Request
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import Command, Phase, aborted_line, say_ending, stopped_line
+from thinwire.launch.messages import Command, Phase, format_aborted, format_stopped, say_ending
 from thinwire.network import TransportError
 from thinwire.planning import threads
-from thinwire.planning.resolve.device import chosen
-from thinwire.planning.widening import widening
+from thinwire.planning.resolve.device import select_device
+from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks.registry import task_of
 from thinwire.train import data_ranks, out_of_memory
-from thinwire.train.bad_steps import _NotFinite
+from thinwire.train.bad_steps import NotFinite
 from thinwire.train.checkpoint import run_folder
-from thinwire.train.checkpoint.metrics import _finite_or_none
+from thinwire.train.checkpoint.metrics import replace_non_finite
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs.arrange import Arrangement, choose_arrangement
-from thinwire.train.jobs.execute import execute
-from thinwire.train.jobs.start import _Process
+from thinwire.train.jobs.execute import execute_job
+from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import Coordinator, RankPlace
 from thinwire.utils import devices
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.errors import RunCompleteError
-from thinwire.utils.console.screen import _set_verbose, console
+from thinwire.utils.console.screen import console, set_verbose
 from thinwire.utils.console.words import full_disk_line, one_line
 
 
 @dataclass(frozen=True, kw_only=True)
-class Start(_Process):
+class WorkerContext(ProcessInfo):
     """How this process finds the others, and reports to the process that has started it.
 
     Attributes:
-        meet: Creates torch's default process group.
-        fail: Reports why this process fails.
+        init_group: Creates torch's default process group.
+        report_failure: Reports why this process fails.
         to_lower: The settings to lower when memory runs out.
         config: The settings of a run that trains, on which the advice for memory depends.
-        hub: The coordinator in elastic training, where ``rank`` counts within the replica.
+        coordinator: The coordinator in elastic training, where ``rank`` counts within the replica.
         on_result: Is called before this process prints the document of ``--json``.
     """
 
-    meet: Callable[[], None]
-    fail: Callable[[Failure], None]
+    init_group: Callable[[], None]
+    report_failure: Callable[[Failure], None]
     resume_command: Command
     to_lower: str
     config: Config | None = None
-    hub: Coordinator | None = None
+    coordinator: Coordinator | None = None
     on_result: Callable[[], None] = lambda: None
 
 
-def guarded(start: Start, run: Callable[[], None]) -> int:
-    """Call ``run``; on a failure, report it in one line and exit without waiting for peers."""
-    stop = start.stop
+def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
+    """Call ``function``; on a failure, report it in one line and exit without waiting for peers."""
+    stop = context.stop
     try:
-        run()
+        function()
         return 0
     except Stopped as stopped:
-        number = stop.number or signal.SIGINT  # another rank was asked
-        if stop.speaks and stop.folder is not None:
-            say_ending(stopped_line(number, stopped, start.resume_command(stop.folder)))
-        return 128 + number
+        signum = stop.signum or signal.SIGINT  # another rank was asked
+        if stop.reports_stop and stop.folder is not None:
+            say_ending(format_stopped(signum, stopped, context.resume_command(stop.folder)))
+        return 128 + signum
     except KeyboardInterrupt:
         phase = Phase(stop.phase, stop.folder) if stop.phase and stop.folder else None
         say_ending(
-            aborted_line(signal.SIGINT, phase if stop.speaks else None, start.resume_command)
+            format_aborted(
+                signal.SIGINT, phase if stop.reports_stop else None, context.resume_command
+            )
         )
         os._exit(130)
     except (Exception, SystemExit) as error:  # noqa: BLE001  every failure ends it, with a reason
-        failure = _failure(error, start.rank, start.to_lower, stop.folder, start.config)
-        if isinstance(error, _NotFinite):
-            failure = failure._replace(why=failure.why + error.remedy(start.resume_command))
+        failure = make_failure(error, context.rank, context.to_lower, stop.folder, context.config)
+        if isinstance(error, NotFinite):
+            failure = failure._replace(
+                why=failure.why + error.format_remedy(context.resume_command)
+            )
         if not failure.expected:
             traceback.print_exc()
-        start.fail(failure)
+        context.report_failure(failure)
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(failure.code)  # a process group with open messages may hang in its destructor
 
 
-def _failure(
+def make_failure(
     error: Exception | SystemExit,
     rank: int,
     to_lower: str,
@@ -108,36 +112,36 @@ def _failure(
         error, ValueError | tw.EngineError | OSError | torch.OutOfMemoryError
     )
     text = full_disk_line(error, folder) or one_line(error)
-    memory_line = out_of_memory.explanation(error, to_lower, config, _is_saved(folder))
-    memory = "" if config is None else out_of_memory.lacking(error)
+    memory_line = out_of_memory.explain_oom(error, to_lower, config, _has_checkpoint(folder))
+    memory = "" if config is None else out_of_memory.classify_oom(error)
     if memory_line is not None:
         expected = True
         text = memory_line
-    cause = out_of_memory.cause(error)
+    cause = out_of_memory.describe_cause(error)
     if isinstance(error, ConfigError):
         is_resumable = not isinstance(error, RunCompleteError)
         return Failure(
             2, text, time=time.time(), memory=memory, cause=cause, is_resumable=is_resumable
         )
     kind = "" if expected else f"{type(error).__name__}: "
-    why = f"rank {rank}: {kind}{text}"
+    reason = f"rank {rank}: {kind}{text}"
     if cause:
         cause = f"rank {rank}: {cause}"
-    return Failure(1, why, False, is_lost_link, expected, time.time(), memory, cause)
+    return Failure(1, reason, False, is_lost_link, expected, time.time(), memory, cause)
 
 
-def _is_saved(folder: Path | None) -> bool:
+def _has_checkpoint(folder: Path | None) -> bool:
     """Return whether the run in ``folder`` has a checkpoint."""
     with contextlib.suppress(ConfigError):
-        return folder is not None and bool(run_folder.read(folder).get("committed"))
+        return folder is not None and bool(run_folder.read_run_info(folder).get("committed"))
     return False
 
 
-def work(
+def run_request(
     config: ResolvedConfig,
     folder: Path | None,
     resumed: bool,
-    start: Start,
+    context: WorkerContext,
     request: Request,
     scratch: Path | None = None,
 ) -> None:
@@ -148,55 +152,55 @@ def work(
     """
     needs_data = not isinstance(request, GenerateRequest)
     if resumed:  # An error before the first step is then one of a run with checkpoints.
-        start.stop.folder = folder
-    config, data, place = _enter(config, start, scratch, needs_data)
+        context.stop.folder = folder
+    config, data, place = _set_up_rank(config, context, scratch, needs_data)
     # Generating a token at a time is bound by memory, where half precision is the faster one.
-    with widening(config) if needs_data else contextlib.nullcontext():
-        document = execute(config, data, place, folder, resumed, start, request)
+    with upcast_if_slow(config) if needs_data else contextlib.nullcontext():
+        document = execute_job(config, data, place, folder, resumed, context, request)
     if config.json and document is not None:
-        start.on_result()
-        outcome.print_result(_finite_or_none(document))
+        context.on_result()
+        outcome.print_result(replace_non_finite(document))
     dist.destroy_process_group()
 
 
-def arrange(
-    config: ResolvedConfig, start: Start, request: ArrangeRequest, scratch: Path
+def arrange_machines(
+    config: ResolvedConfig, context: WorkerContext, request: ArrangeRequest, scratch: Path
 ) -> Arrangement | None:
     """Measure the machines, and leave this process ready to train; rank 0 returns the choice."""
-    config, data, place = _enter(config, start, scratch, needs_data=True)
-    torch.set_num_threads(threads.beside_other_work(config, 1))
-    screen = console(to_stderr=config.json, quiet=start.rank != 0)
+    config, data, place = _set_up_rank(config, context, scratch, needs_data=True)
+    torch.set_num_threads(threads.share_idle_cores(config, 1))
+    screen = console(to_stderr=config.json, quiet=context.rank != 0)
     choice = choose_arrangement(config, data, place, request, screen)
     dist.destroy_process_group()
     ranks.count_anew()
-    devices._release(place.device)
+    devices.release_memory(place.device)
     return choice
 
 
-def _enter(
-    config: ResolvedConfig, start: Start, scratch: Path | None, needs_data: bool
+def _set_up_rank(
+    config: ResolvedConfig, context: WorkerContext, scratch: Path | None, needs_data: bool
 ) -> tuple[ResolvedConfig, Any, RankPlace]:
     """Take a device, read the data, and meet the other ranks (collective)."""
     # On any error torch logs the whole schedule, page after page. The error itself says more.
     logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
-    _set_verbose(config.verbose)
-    torch.set_num_threads(threads.default_threads(config, start.local_world_size))
+    set_verbose(config.verbose)
+    torch.set_num_threads(threads.default_threads(config, context.local_world_size))
     place = RankPlace(
-        start.rank,
-        start.world_size,
-        devices.activate(chosen(config.device, start.local_rank)),
-        start.local_world_size,
-        1 if start.hub else config.parallel.data,
+        context.rank,
+        context.world_size,
+        devices.activate(select_device(config.device, context.local_rank)),
+        context.local_world_size,
+        1 if context.coordinator else config.parallel.data,
         config.parallel.tensor,
-        start.hub,
+        context.coordinator,
     )
     data: Any = None
-    if needs_data and data_ranks.reads(config, start.rank, start.world_size):
+    if needs_data and data_ranks.needs_data(config, context.rank, context.world_size):
         with status_line.doing("reading the data …"):
-            data = task_of(config).load(config, scratch)
+            data = task_of(config).load_data(config, scratch)
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
-    start.meet()
+    context.init_group()
     if needs_data:
-        config, data = data_ranks.share(config, data, start.rank, start.world_size)
-    data_ranks.agree(config, data)
+        config, data = data_ranks.share_outline(config, data, context.rank, context.world_size)
+    data_ranks.check_ranks_agree(config, data)
     return config, data, place

@@ -22,17 +22,17 @@ from typing import Any, NamedTuple
 from thinwire.config.config import Config
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, say, say_ending
+from thinwire.launch.messages import Phase, notify, say_ending
 from thinwire.train.checkpoint.metrics import write_json
-from thinwire.train.checkpoint.stop import Stop, held
+from thinwire.train.checkpoint.stop import Stop, block_signals
 from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console
-from thinwire.utils.console.words import _Detail
+from thinwire.utils.console.words import Detail
 from thinwire.utils.disk import patiently
 from thinwire.utils.signals import SIGNALS
 
 #: Signals within so many seconds are one: timeout(1) signals a process and then its group.
-SAME_S = 0.25
+DEBOUNCE_S = 0.25
 _TAIL_LINES = 40
 _STOP_S = 3.0
 #: The files in the workers' temporary folder.
@@ -41,7 +41,7 @@ _PHASE = "phase.json"
 _FAILURE = "error-{}.json"
 _IDLE = "idle-{}"
 _PRINTED = "printed"
-_ANSWERING = "answering"
+ANSWERING = "answering"
 ARRANGED = "arranged.json"
 SHOWN = "shown"
 TRAINING = "training"  # at which the workers of one machine meet
@@ -75,7 +75,7 @@ class Failure(NamedTuple):
 
 
 class Workers(contextlib.AbstractContextManager["Workers"]):
-    """Starts this machine's workers, which import ``modules`` and then wait for ``begin``.
+    """Starts this machine's workers, which import ``modules`` and then wait for ``submit_job``.
 
     The stdin of each is a pipe that closes when this process ends for any reason. A byte of 0
     starts a job, and other bytes are signals. A worker that has arranged a run waits to train it,
@@ -97,9 +97,9 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self._modules = modules
         self._folder = tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True)
         self.scratch = Path(self._folder.name)
-        self._processes: list[processes.Process] = []
+        self.processes: list[processes.Process] = []
         self._first_rank = 0
-        self._asked_at = -math.inf
+        self.signaled_at = -math.inf
         self._give_up_at = math.inf
         self.signal: int | None = None  # that has asked the run to stop
         try:
@@ -112,12 +112,14 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         """Start the workers that these settings need, as far as none is waiting."""
         self._sync_every = config.parallel.sync_every
         self._may_lose = may_lose_replicas
-        self._processes = [process for process in self._processes if process.poll() is None]
+        self.processes = [process for process in self.processes if process.poll() is None]
         size = config.processes // config.parallel.data
-        with held():
-            for number in range(len(self._processes), len(config.ranks_on(machine))):
+        with block_signals():
+            for number in range(len(self.processes), len(config.ranks_on(machine))):
                 is_first = number % size == 0 if may_lose_replicas else number == 0
-                self._start(number, None if is_first or self._is_script else self._stderr(number))
+                self._spawn_worker(
+                    number, None if is_first or self._is_script else self._stderr_path(number)
+                )
 
     def restart(self, config: Config, may_lose_replicas: bool) -> None:
         """Replace workers that have failed and have been stopped."""
@@ -125,34 +127,36 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         self._give_up_at = math.inf
         self.start(config, may_lose_replicas)
 
-    def _start(self, number: int, stderr: Path | None) -> None:
-        arguments = [str(self.scratch), str(number), *self._modules]
-        pipes = [other.stdin for other in self._processes if other.stdin is not None]
-        run = None if self._is_script else partial(main, arguments)
-        self._processes.append(processes.start(["_worker", *arguments], run, stderr, pipes))
+    def _spawn_worker(self, local_rank: int, stderr: Path | None) -> None:
+        arguments = [str(self.scratch), str(local_rank), *self._modules]
+        pipes = [other.stdin for other in self.processes if other.stdin is not None]
+        target = None if self._is_script else partial(main, arguments)
+        self.processes.append(
+            processes.start_worker(["_worker", *arguments], target, stderr, pipes)
+        )
 
-    def _stderr(self, number: int) -> Path:
-        return self.scratch / f"stderr-{number}"
+    def _stderr_path(self, local_rank: int) -> Path:
+        return self.scratch / f"stderr-{local_rank}"
 
-    def begin(self, job: Job) -> None:
+    def submit_job(self, job: Job) -> None:
         """Give the workers their job."""
         self._first_rank = job.first_rank
         status_line.share(self.scratch / SHOWN)
         (self.scratch / _JOB).write_text(json.dumps(dataclasses.asdict(job)), encoding="utf-8")
-        for number, process in enumerate(self._processes):
-            (self.scratch / _IDLE.format(number)).unlink(missing_ok=True)
-            _tell(process, 0)
+        for index, process in enumerate(self.processes):
+            (self.scratch / _IDLE.format(index)).unlink(missing_ok=True)
+            send_byte(process, 0)
 
-    def _codes(self) -> list[int | None]:
+    def exit_codes(self) -> list[int | None]:
         """Return the exit code of each worker; 0 if it waits for another job, None if it works."""
         return [
-            0 if (self.scratch / _IDLE.format(number)).exists() else process.poll()
-            for number, process in enumerate(self._processes)
+            0 if (self.scratch / _IDLE.format(index)).exists() else process.poll()
+            for index, process in enumerate(self.processes)
         ]
 
     @property
-    def arranged(self) -> dict[str, Any]:
-        """The result of ``preparing.arranged``, if the first worker has arranged a run."""
+    def arrangement(self) -> dict[str, Any]:
+        """The result of ``preparing.finalize_arrangement``, if the first worker has arranged a run."""
         path = self.scratch / ARRANGED
         return json.loads(path.read_bytes()) if path.exists() else {}
 
@@ -160,72 +164,76 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
     def phase(self) -> Phase | None:
         """How far the run has come, or None before its first step."""
         try:
-            noted = json.loads(patiently((self.scratch / _PHASE).read_bytes))
+            record = json.loads(patiently((self.scratch / _PHASE).read_bytes))
         except FileNotFoundError:
             return None
-        return Phase(noted["phase"], Path(noted["folder"]))
+        return Phase(record["phase"], Path(record["folder"]))
 
-    def take(self, number: int) -> bool:
+    def handle_signal(self, signum: int) -> bool:
         """Handle a signal; returns False if it must end the run immediately.
 
         The first one during training asks a worker to stop. The other ranks learn of that with the
         result of the step, and other replicas at their next exchange.
         """
-        if time.monotonic() < self._asked_at + SAME_S:
+        if time.monotonic() < self.signaled_at + DEBOUNCE_S:
             return True  # A wrapper has passed on what the terminal has sent.
-        if number == signal.SIGINT and (self.scratch / _ANSWERING).exists():
-            (self.scratch / _ANSWERING).unlink(missing_ok=True)  # A chat ends only its answer.
-            self._asked_at = time.monotonic()
+        if signum == signal.SIGINT and (self.scratch / ANSWERING).exists():
+            (self.scratch / ANSWERING).unlink(missing_ok=True)  # A chat ends only its answer.
+            self.signaled_at = time.monotonic()
             return True
-        running = [process for process in self._processes if process.poll() is None]
+        running = [process for process in self.processes if process.poll() is None]
         phase = self.phase
         if self.signal or not running or phase is None or phase.name != "training":
             return False
-        self.signal = number
-        self._asked_at = time.monotonic()
+        self.signal = signum
+        self.signaled_at = time.monotonic()
         every = self._sync_every
         when = f"the replicas' next exchange, every {every} steps" if every else "this step"
-        say(_Detail(f"stopping after {when}, which will be saved; once more to stop at once"))
+        notify(Detail(f"stopping after {when}, which will be saved; once more to stop at once"))
         status_line.alert(f"saving and stopping after {when}; once more to stop at once")
         status_line.draw(console(to_stderr=True))
-        _tell(running[0], number)
+        send_byte(running[0], signum)
         return True
 
-    def have_ended(self, grace_s: float) -> bool:
+    def poll_ended(self, grace_s: float) -> bool:
         """Return whether all have ended, or ``grace_s`` seconds have passed since one failed."""
-        codes = self._codes()
+        codes = self.exit_codes()
         if any(map(_has_failed, codes)) and not (self._may_lose and self.phase):
             self._give_up_at = min(self._give_up_at, time.monotonic() + grace_s)
         return None not in codes or time.monotonic() >= self._give_up_at
 
-    def result(self) -> int | Failure:
+    def collect_result(self) -> int | Failure:
         """Return the exit code, or the first failure; a lost link only if there is no other."""
-        codes = self._codes()
-        good = [code for code in codes if code is not None and not _has_failed(code)]
-        failures = {n: self._failure(n, code) for n, code in enumerate(codes) if _has_failed(code)}
-        if not failures or (self._may_lose and good):
-            return max(good)
-        number = min(failures, key=lambda n: (failures[n].consequence, failures[n].time))
-        if not failures[number].expected and self._stderr(number).exists():
-            tail = self._stderr(number).read_text("utf-8", "replace").splitlines()[-_TAIL_LINES:]
+        codes = self.exit_codes()
+        clean_codes = [code for code in codes if code is not None and not _has_failed(code)]
+        failures = {
+            n: self._get_failure(n, code) for n, code in enumerate(codes) if _has_failed(code)
+        }
+        if not failures or (self._may_lose and clean_codes):
+            return max(clean_codes)
+        index = min(failures, key=lambda n: (failures[n].consequence, failures[n].time))
+        if not failures[index].expected and self._stderr_path(index).exists():
+            tail = (
+                self._stderr_path(index).read_text("utf-8", "replace").splitlines()[-_TAIL_LINES:]
+            )
             print("\n".join(tail), file=sys.stderr)
-        return failures[number]._replace(killed=any(one.killed for one in failures.values()))
+        return failures[index]._replace(killed=any(failure.killed for failure in failures.values()))
 
-    def _failure(self, number: int, code: Any) -> Failure:
+    def _get_failure(self, local_rank: int, code: Any) -> Failure:
         """Return a worker's report of its failure, or one made from its exit status."""
-        reported = self._reported(number)
+        reported = self.read_failure(local_rank)
         if reported is not None:
             return reported
-        rank = self._first_rank + number
-        how = f"exited with code {code}"
+        rank = self._first_rank + local_rank
+        cause = f"exited with code {code}"
         if code < 0:
-            how = f"was ended by {signal.Signals(-code).name}"
+            cause = f"was ended by {signal.Signals(-code).name}"
         is_killed = code < 0 or sys.platform == "win32"  # which has no exit code for that
-        return Failure(1, f"rank {rank} {how}", is_killed, False, False, time.time())
+        return Failure(1, f"rank {rank} {cause}", is_killed, False, False, time.time())
 
-    def _reported(self, number: int) -> Failure | None:
+    def read_failure(self, local_rank: int) -> Failure | None:
         """Return a worker's report of its failure, if it has written a complete one."""
-        path = self.scratch / _FAILURE.format(self._first_rank + number)
+        path = self.scratch / _FAILURE.format(self._first_rank + local_rank)
         try:
             return Failure(*json.loads(path.read_bytes()))
         except (OSError, ValueError):
@@ -237,16 +245,16 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
 
     def kill(self) -> None:
         """End all workers immediately."""
-        for process in self._processes:
+        for process in self.processes:
             process.kill()
 
     def stop(self) -> None:
         """End all workers: by SIGTERM and by closing their stdin, then by SIGKILL."""
-        for process in self._processes:
+        for process in self.processes:
             process.terminate()
             if process.stdin is not None:
                 process.stdin.close()
-        for process in self._processes:
+        for process in self.processes:
             try:
                 process.wait(_STOP_S)
             except subprocess.TimeoutExpired:
@@ -271,66 +279,66 @@ def _has_failed(code: int | None) -> bool:
     return code is not None and code != 0 and code - 128 not in SIGNALS
 
 
-def _tell(process: processes.Process, number: int) -> None:
+def send_byte(process: processes.Process, value: int) -> None:
     assert process.stdin is not None
     with contextlib.suppress(OSError, ValueError):  # it has just ended; on Windows that is EINVAL
-        os.write(process.stdin.fileno(), bytes([number]))
+        os.write(process.stdin.fileno(), bytes([value]))
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run ``thinwire _worker SCRATCH LOCAL_RANK MODULE…``, as ``Workers`` starts it."""
     scratch = Path(arguments[0])
     # Until there is a job, a signal ends the starting process without its cleanup.
-    processes.stand_by(arguments[2:], partial(shutil.rmtree, scratch, ignore_errors=True))
+    processes.preload_and_wait(arguments[2:], partial(shutil.rmtree, scratch, ignore_errors=True))
     from thinwire.launch.local import rank
 
     local_rank = int(arguments[1])
-    orders = _Orders()
+    orders = _PipeReader()
     while True:
-        job = Job.of(json.loads((scratch / _JOB).read_bytes()))
-        code = rank.run(job, scratch, local_rank, orders.heed)
-        if code or not rank.stays(job):
+        job = Job.from_dict(json.loads((scratch / _JOB).read_bytes()))
+        code = rank.run_rank(job, scratch, local_rank, orders.attach_stop)
+        if code or not rank.should_stay_alive(job):
             return code
         (scratch / _IDLE.format(local_rank)).touch()
         orders.jobs.acquire()
 
 
-class _Orders:
+class _PipeReader:
     """Reads the bytes that the starting process writes to stdin, and exits once that closes."""
 
     def __init__(self) -> None:
         self.jobs = threading.Semaphore(0)
         self._stop: Stop | None = None
-        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader = threading.Thread(target=self._read_commands, daemon=True)
 
-    def heed(self, stop: Stop) -> None:
+    def attach_stop(self, stop: Stop) -> None:
         """Pass the signals on to ``stop`` from now on."""
         is_first = self._stop is None
         self._stop = stop
         if is_first:
             self._reader.start()
 
-    def _read(self) -> None:
-        while byte := os.read(processes.starter_pipe(), 1):
+    def _read_commands(self) -> None:
+        while byte := os.read(processes.detach_stdin(), 1):
             if byte[0] == 0:
                 self.jobs.release()
             elif self._stop is not None:
-                self._stop.ask(byte[0])
+                self._stop.request(byte[0])
         os._exit(1)
 
 
-def phase_writer(scratch: Path) -> Callable[[str, Path], None]:
+def make_phase_writer(scratch: Path) -> Callable[[str, Path], None]:
     """Return the function by which a worker tells the starting process of a new phase."""
     return lambda name, folder: write_json(scratch / _PHASE, {"phase": name, "folder": str(folder)})
 
 
-def note_printed(scratch: Path) -> None:
+def mark_printed(scratch: Path) -> None:
     """Tell the starting process that a worker prints the one document of ``--json``."""
     with contextlib.suppress(OSError):
         (scratch / _PRINTED).touch()
 
 
-def failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
+def make_failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
     """Return the function by which a worker reports its failure.
 
     The disk space for that is taken now, since the failure may be a full disk.
@@ -339,11 +347,11 @@ def failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
     with contextlib.suppress(OSError):
         path.write_bytes(b" " * _FAILURE_BYTES)
 
-    def write(failure: Failure) -> None:
+    def write_failure(failure: Failure) -> None:
         try:
             with path.open("r+", encoding="utf-8") as file:
                 file.write(json.dumps(failure))
         except OSError:
             say_ending(f"error: {failure.why}")
 
-    return write
+    return write_failure

@@ -32,7 +32,7 @@ _WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
 _MESSAGE_BYTES = 1 << 28  # enough to list two million files
 
 
-class Wanted(NamedTuple):
+class FileRequest(NamedTuple):
     """A file to fetch: its path, its size limit, and an earlier version whose blocks are reused."""
 
     path: Path
@@ -45,7 +45,7 @@ class Order(NamedTuple):
 
     offset: int
     size: int
-    known: list[str]
+    digests: list[str]
 
 
 class Conversation:
@@ -56,7 +56,7 @@ class Conversation:
     """
 
     def __init__(self, name: bytes | None = None) -> None:
-        self.link = Link(name or secrets.token_bytes(16), self._hear)
+        self.link = Link(name or secrets.token_bytes(16), self._handle_message)
         self.link.most_bytes = _MESSAGE_BYTES
         self.offered: dict[str, Path] = {}
         self._numbers = itertools.count(1)  # A number may name a channel, and 0 is taken.
@@ -65,19 +65,19 @@ class Conversation:
         self._downloads: dict[int, Generator[None, bytearray, None]] = {}
         self._uploads: dict[int, asyncio.Task[None]] = {}
 
-    def tell(self, kind: str, **values: Any) -> None:
+    def send(self, kind: str, **values: Any) -> None:
         """Call a method of the other end, without waiting for it."""
         self.link.send(0, json.dumps([kind, values]).encode())
 
-    async def ask(self, kind: str, **values: Any) -> Any:
+    async def request(self, kind: str, **values: Any) -> Any:
         """Return the result of a method of the other end. Raises OSError if the link ends."""
         number = next(self._numbers)
-        self.tell("question", number=number, about=kind, values=values)
-        return await self._answer(number)
+        self.send("question", number=number, about=kind, values=values)
+        return await self._await_answer(number)
 
     async def fetch(
         self,
-        files: Mapping[str, Wanted],
+        files: Mapping[str, FileRequest],
         advance: Callable[[int], object] = int,
         resumes: bool = False,
         yields: bool = False,
@@ -101,27 +101,27 @@ class Conversation:
         number = next(self._numbers)
         orders = {}
         for name, (path, size, earlier) in files.items():
-            known = await blocks.digests(earlier) if earlier and earlier.is_file() else []
-            offset = arrived(path) if resumes else 0
-            orders[name] = [offset, size, known]
+            digests = await blocks.hash_blocks(earlier) if earlier and earlier.is_file() else []
+            offset = partial_size(path) if resumes else 0
+            orders[name] = [offset, size, digests]
 
-        def note(name: str, nbytes: int, sent: int) -> None:
-            self._note_block(name, nbytes, sent, is_received=True)
+        def count_block(name: str, nbytes: int, sent: int) -> None:
+            self.record_block(name, nbytes, sent, is_received=True)
             advance(nbytes)
 
-        with contextlib.closing(_writing(files, note, resumes)) as download:
+        with contextlib.closing(_write_received_blocks(files, count_block, resumes)) as download:
             next(download)  # The generator opens the first file, and waits for a block.
             self._downloads[number] = download
-            self.tell("fetch", number=number, orders=orders, yields=yields)
+            self.send("fetch", number=number, orders=orders, yields=yields)
             try:
-                problem = await self._answer(number)
+                problem = await self._await_answer(number)
             finally:
                 self._downloads.pop(number, None)
-                self.tell("fetched", number=number)
+                self.send("fetched", number=number)
             if problem:
                 raise problem if isinstance(problem, OSError) else OSError(problem)
 
-    async def _answer(self, number: int) -> Any:
+    async def _await_answer(self, number: int) -> Any:
         while number not in self._answers:
             if self.link.ended:
                 raise OSError(self.link.ended)
@@ -131,7 +131,7 @@ class Conversation:
                     await self._answered.wait()
         return self._answers.pop(number)
 
-    def _hear(self, channel: int, data: bytearray) -> None:
+    def _handle_message(self, channel: int, data: bytearray) -> None:
         if channel in self._downloads:
             try:
                 self._downloads[channel].send(data)
@@ -152,7 +152,7 @@ class Conversation:
                 raise ValueError(f"what it says is not understood ({error})") from None
 
     def on_question(self, number: int, about: str, values: dict[str, Any]) -> None:
-        self.tell("answer", number=number, value=getattr(self, f"on_{about}")(**values))
+        self.send("answer", number=number, value=getattr(self, f"on_{about}")(**values))
 
     def on_answer(self, number: int, value: Any) -> None:
         self._answers[number] = value
@@ -160,50 +160,52 @@ class Conversation:
 
     def on_fetch(self, number: int, orders: dict[str, list[Any]], yields: bool) -> None:
         checked = {
-            name: Order(max(0, int(offset)), int(size), [*map(str, known)])
-            for name, (offset, size, known) in orders.items()
+            name: Order(max(0, int(offset)), int(size), [*map(str, digests)])
+            for name, (offset, size, digests) in orders.items()
         }
         self.link.yielding = Yielding() if yields else None
-        self._uploads[number] = spawn(self._upload(int(number), self._served(checked), checked))
+        self._uploads[number] = spawn(
+            self._upload_files(int(number), self.files_to_send(checked), checked)
+        )
 
-    def _served(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
+    def files_to_send(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
         """Return the named files, each of which is sent before the next is asked for."""
         paths = [self.offered[name] for name in orders]
 
-        async def each() -> AsyncGenerator[Path, None]:
+        async def iter_paths() -> AsyncGenerator[Path, None]:
             for path in paths:
                 yield path
 
-        return each()
+        return iter_paths()
 
     def on_fetched(self, number: int) -> None:
         self._uploads.pop(number).cancel()
         self.link.yielding = None
 
-    async def _upload(
+    async def _upload_files(
         self, number: int, paths: AsyncGenerator[Path, None], orders: Mapping[str, Order]
     ) -> None:
         try:
-            for name, (offset, size, known) in orders.items():
-                digests = iter(known)
+            for name, (offset, size, peer_digests) in orders.items():
+                digests = iter(peer_digests)
                 path = await anext(paths)
                 with path.open("rb") as file:
                     file.seek(offset)
                     # A file of references may have grown since its size was told.
                     while block := file.read(max(0, min(blocks.BLOCK, size - file.tell()))):
-                        is_same = next(digests, None) == blocks.digest(block)
-                        data = blocks.SAME if is_same else blocks.pack(block, path)
+                        is_same = next(digests, None) == blocks.hash_block(block)
+                        data = blocks.SAME if is_same else blocks.compress_block(block, path)
                         self.link.send(number, data)
-                        self._note_block(name, len(block), len(data), is_received=False)
-                        if not await self._has_room():
+                        self.record_block(name, len(block), len(data), is_received=False)
+                        if not await self._wait_for_window():
                             return
                 self.link.send(number, b"")
         except (OSError, ValueError) as error:
-            self.tell("answer", number=number, value=f"the other machine: {error}")
+            self.send("answer", number=number, value=f"the other machine: {error}")
         finally:
             await paths.aclose()
 
-    async def _has_room(self) -> bool:
+    async def _wait_for_window(self) -> bool:
         """Wait until the link can take another block; returns False if it has ended."""
         link = self.link
         await asyncio.sleep(0)  # Other tasks get a turn even if the link always has room.
@@ -211,45 +213,45 @@ class Conversation:
             await asyncio.sleep(0.005)
         return not link.ended
 
-    def _note_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
+    def record_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
         """Take note that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
 
 
-def _beginning(path: Path) -> Path:
+def _partial_path(path: Path) -> Path:
     return path.with_name(f".{path.name}.part")
 
 
-def arrived(path: Path) -> int:
+def partial_size(path: Path) -> int:
     """Return how many bytes of a file an interrupted ``fetch`` has left for the next one."""
-    beginning = _beginning(path)
-    return beginning.stat().st_size if beginning.is_file() else 0
+    partial = _partial_path(path)
+    return partial.stat().st_size if partial.is_file() else 0
 
 
-def _writing(
-    files: Mapping[str, Wanted], note: Callable[[str, int, int], object], resumes: bool
+def _write_received_blocks(
+    files: Mapping[str, FileRequest], on_block: Callable[[str, int, int], object], resumes: bool
 ) -> Generator[None, bytearray, None]:
     """Write the blocks that are sent in; an empty message marks the end of a file."""
     for name, (path, size, earlier) in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = _beginning(path) if resumes else path.with_name(f".part-{os.getpid()}")
+        temporary = _partial_path(path) if resumes else path.with_name(f".part-{os.getpid()}")
         try:
             with temporary.open("ab" if resumes else "wb") as file:
                 while data := (yield):
                     if data == blocks.SAME:
-                        block = _block_of(earlier, file.tell())
+                        block = _read_block(earlier, file.tell())
                     else:
-                        block = blocks.unpack(data)
+                        block = blocks.decompress_block(data)
                     if file.tell() + len(block) > size:
                         raise OSError(f"{name} has more than the {size:,} bytes that it should")
                     written = file.write(block)
-                    note(name, written, len(data))
+                    on_block(name, written, len(data))
             patiently(temporary.replace, path)
         finally:
             if not resumes:
                 temporary.unlink(missing_ok=True)
 
 
-def _block_of(earlier: Path | None, offset: int) -> bytes:
+def _read_block(earlier: Path | None, offset: int) -> bytes:
     if earlier is None:
         raise OSError("the other machine has left out a block")
     with earlier.open("rb") as file:
@@ -257,7 +259,7 @@ def _block_of(earlier: Path | None, offset: int) -> bytes:
         return file.read(blocks.BLOCK)
 
 
-def below(folder: Path, name: str) -> Path:
+def safe_join(folder: Path, name: str) -> Path:
     """Return the path in ``folder`` of a file that another machine has named.
 
     Raises:

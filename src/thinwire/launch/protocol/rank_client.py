@@ -69,7 +69,7 @@ class RankClient:
         self.follows = follows
         self._uses_gloo = key is None
         self._key = Key(key) if key else Key.public()
-        self._deadline = config.pipeline.first_deadline
+        self._timeout = config.pipeline.first_deadline
         self._store: Any = None
         if self._uses_gloo:
             # torch's store warns of every machine whose own address has no name.
@@ -82,133 +82,133 @@ class RankClient:
             self._key, (relay[0], relay[1]), host, link_ports(config.link) or [0], source
         )
 
-        async def connect() -> _Line:
-            line = _Line(self.node, connects=not self._uses_gloo)
-            dialling.Caller(line.link, (address[0], address[1]), self._key, source)
+        async def dial_coordinator() -> _CoordinatorLink:
+            conn = _CoordinatorLink(self.node, connects=not self._uses_gloo)
+            dialling.Caller(conn.link, (address[0], address[1]), self._key, source)
             store = self._store.port if self._store else 0
-            line.tell("rank", attempt=attempt, rank=rank, card=self.node.card, store=store)
-            return line
+            conn.send("rank", attempt=attempt, rank=rank, card=self.node.card, store=store)
+            return conn
 
-        self._line: _Line = self.node.run(connect())
+        self._conn: _CoordinatorLink = self.node.run(dial_coordinator())
 
     def _connect_store(self, host: str, port: int) -> Any:
         """Connect to torch's store, or serve it at a free port if ``port`` is 0."""
-        timeout = datetime.timedelta(seconds=self._deadline)
+        timeout = datetime.timedelta(seconds=self._timeout)
         return dist.TCPStore(  # type: ignore[attr-defined]  # public, but not exported
             host, port, is_master=not port, timeout=timeout, wait_for_workers=False
         )
 
-    def names(self) -> list[str]:
+    def wait_for_group(self) -> list[str]:
         """Wait for the ranks of this one's process group, and return the names of their nodes."""
-        self._wait(lambda: self._line.cards, self._deadline)
+        self._wait_until(lambda: self._conn.cards, self._timeout)
         # The node's thread stores the cards before it creates their links, so let it finish.
         self.node.run(asyncio.sleep(0))
-        return [card.name for card in self._line.cards]
+        return [card.name for card in self._conn.cards]
 
-    def names_in(self, roster: Roster) -> dict[int, str]:
+    def roster_names(self, roster: Roster) -> dict[int, str]:
         """Return the names of the nodes in a roster of whole models, by rank."""
         assert isinstance(roster.transport, SealedTransport)
         ranks = (slot * self._size + k for slot in roster.members for k in range(self._size))
         return dict(zip(ranks, roster.transport.names, strict=True))
 
-    def report_kinds(self, kinds: dict[str, list[int]]) -> None:
+    def report_traffic(self, kinds: dict[str, list[int]]) -> None:
         """Tell the coordinator the bytes that were sent, and those before compression, by kind."""
-        self._tell("kinds", kinds=kinds)
+        self._send("kinds", kinds=kinds)
 
-    def meet(self) -> None:
+    def init_group(self) -> None:
         """Wait for the other ranks of this one's process group, and create that."""
-        line = self._line
-        names = self.names()
+        conn = self._conn
+        names = self.wait_for_group()
         if not self._uses_gloo:
-            group.init_process_group(self.node, names, self._deadline)
+            group.init_process_group(self.node, names, self._timeout)
             return
-        if not self.node.run(self._reaches_all()):
+        if not self.node.run(self._can_reach_all()):
             # The coordinator has been told, and ends the run with the reason.
-            self._wait(lambda: False, self._deadline)
+            self._wait_until(lambda: False, self._timeout)
         dist.init_process_group(
             "gloo",
-            timeout=datetime.timedelta(seconds=self._deadline),
-            world_size=len(line.cards),
+            timeout=datetime.timedelta(seconds=self._timeout),
+            world_size=len(conn.cards),
             rank=self._position,
-            store=self._store or self._connect_store(line.cards[0].host, line.store),
+            store=self._store or self._connect_store(conn.cards[0].host, conn.store),
         )
 
-    async def _reaches_all(self) -> bool:
+    async def _can_reach_all(self) -> bool:
         """Dial each rank at an address and a port like gloo's, which would wait in silence."""
 
-        async def reaches(card: Card) -> bool:
+        async def can_reach(card: Card) -> bool:
             try:
                 connection = await dialling.dial(
                     (card.host, card.port), self._key, b"", Way.DIRECT, wanted=card.name.encode()
                 )
                 connection.close()
             except OSError as error:
-                self._line.tell("unreachable", name=card.name, why=sockets.reason(error))
+                self._conn.send("unreachable", name=card.name, why=sockets.reason(error))
                 return False
             return True
 
-        return all(await asyncio.gather(*map(reaches, self._line.cards)))
+        return all(await asyncio.gather(*map(can_reach, self._conn.cards)))
 
-    def _wait(self, has_come: Callable[[], object], seconds: float) -> None:
-        end = time.monotonic() + seconds
-        while not has_come():
-            if self._line.link.ended or time.monotonic() > end:
-                raise LinkError(f"the other ranks have not come within {seconds:g} s")
+    def _wait_until(self, condition: Callable[[], object], timeout: float) -> None:
+        end = time.monotonic() + timeout
+        while not condition():
+            if self._conn.link.ended or time.monotonic() > end:
+                raise LinkError(f"the other ranks have not come within {timeout:g} s")
             time.sleep(TICK_S / 5)
 
-    def _tell(self, kind: str, **values: Any) -> None:
-        self.node.call(lambda: self._line.tell(kind, **values))
+    def _send(self, kind: str, **values: Any) -> None:
+        self.node.call(lambda: self._conn.send(kind, **values))
 
-    def _ask(self, kind: str, **values: Any) -> Any:
+    def request(self, kind: str, **values: Any) -> Any:
         """Return the coordinator's answer to a question. Raises LinkError."""
         try:
-            return self.node.run(self._line.ask(kind, **values))
+            return self.node.run(self._conn.request(kind, **values))
         except OSError as error:
             raise LinkError(f"the starting machine does not answer: {error}") from None
 
-    def _cut_links(self) -> None:
+    def cut_links(self) -> None:
         """End all links at once, so that whatever waits for another machine raises an error."""
 
-        def cut() -> None:
+        def end_links() -> None:
             for link in self.node.links.values():
                 link.end("the run has ended")
 
         with contextlib.suppress(RuntimeError):  # They have been closed already.
-            self.node.call(cut)
+            self.node.call(end_links)
 
     def join(self, step: int) -> Roster:
         """Ask to be admitted with the model of ``step``, and wait for the roster."""
-        self._tell("knock", step=step)
-        self._wait(lambda: self._line.admission, math.inf)
-        return self._roster(**self._line.admission)
+        self._send("knock", step=step)
+        self._wait_until(lambda: self._conn.admission, math.inf)
+        return self._make_roster(**self._conn.admission)
 
     def roster(self, step: int) -> Roster | None:
         """Return the new roster if replicas join after ``step``, or else None."""
         try:
-            answer = self.node.run(self._line.ask("roster", step=step))
+            answer = self.node.run(self._conn.request("roster", step=step))
         except OSError:
             raise LinkError("the other replicas have gone on without this one") from None
-        return self._roster(**answer) if answer else None
+        return self._make_roster(**answer) if answer else None
 
     def finish(self) -> None:
         """Tell the coordinator that this rank has taken its last step."""
-        self._tell("finish")
+        self._send("finish")
 
-    def _roster(self, members: list[Any], generation: int, is_first: bool) -> Roster:
+    def _make_roster(self, members: list[Any], generation: int, is_first: bool) -> Roster:
         # A rank with a shard of the model averages with the rank at its position in each replica.
-        own = slice(None) if self._is_whole else slice(self._position, self._position + 1)
-        names = [name for _, replica in members for name in replica[own]]
-        transport = _Reporting(self.node, names, f"roster {generation}")
-        transport.report = lambda name: self._tell("overdue", name=name)
+        shard = slice(None) if self._is_whole else slice(self._position, self._position + 1)
+        names = [name for _, replica in members for name in replica[shard]]
+        transport = _ReportingTransport(self.node, names, f"roster {generation}")
+        transport.report = lambda name: self._send("overdue", name=name)
         return Roster(transport, [slot for slot, _ in members], generation, is_first)
 
     def close(self) -> None:
         """Leave all links, once everything that was sent has arrived."""
-        self.node.call(self._line.report)
+        self.node.call(self._conn.report_links)
         self.node.close()
 
 
-class _Line(Conversation):
+class _CoordinatorLink(Conversation):
     """Receives the coordinator's messages in the thread of ``node``.
 
     Attributes:
@@ -225,27 +225,27 @@ class _Line(Conversation):
         self.store = 0
         self.admission: dict[str, Any] = {}
         node.links["hub"] = self.link
-        node.on_waiting = lambda name: node.call(lambda: self._tell_waiting(name))
+        node.on_waiting = lambda name: node.call(lambda: self._report_waiting(name))
         if connects:
-            sockets.spawn(self._keep_reporting())
+            sockets.spawn(self._report_periodically())
 
-    def _tell_waiting(self, name: str) -> None:
-        self.tell("waiting", name=name, is_connected=bool(self._node.links[name].connections))
+    def _report_waiting(self, name: str) -> None:
+        self.send("waiting", name=name, is_connected=bool(self._node.links[name].connections))
 
-    def report(self) -> None:
+    def report_links(self) -> None:
         """Tell the coordinator how many bytes this rank has sent, and over which paths."""
         links = {name: link for name, link in self._node.links.items() if link is not self.link}
-        self.tell(
+        self.send(
             "links",
             sent=sum(link.sent_bytes for link in links.values()),
             resent=sum(link.resent_bytes for link in links.values()),
             paths={name: link.is_relayed for name, link in links.items() if link.connections},
         )
 
-    async def _keep_reporting(self) -> None:
+    async def _report_periodically(self) -> None:
         for pause in itertools.chain([0.5] * 10, itertools.repeat(_REPORT_S)):
             await asyncio.sleep(pause)
-            self.report()
+            self.report_links()
 
     def on_cards(self, own: list[list[Any]], others: list[list[Any]], store: int) -> None:
         # The port is set first, since the rank's main thread continues once there are cards.
@@ -262,7 +262,7 @@ class _Line(Conversation):
             self._node.links[name].end("it was left out")
 
 
-class _Reporting(SealedTransport):
+class _ReportingTransport(SealedTransport):
     """Reports a rank whose message times out to the coordinator, which then drops its replica."""
 
     report: Callable[[str], None]

@@ -13,7 +13,7 @@ from pathlib import Path
 from thinwire.config import by_name
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.planning.resolve import replication
-from thinwire.planning.resolve.resolve import checked_nprocs
+from thinwire.planning.resolve.resolve import parse_nprocs
 
 #: The settings that have an effect on a script.
 _USED = (
@@ -42,32 +42,34 @@ _OWN_CONNECTIONS = ("horovod", "mpi4py", "torch.distributed.rpc")
 _OWN_AVERAGING = ("compress_ddp", "compress_trainer", "GradientReducer", "LocalSteps")
 
 
-def compresses(config: Config) -> bool:
+def needs_ddp_hooks(config: Config) -> bool:
     """Return whether the settings apply to the script's DDP model."""
     return config.plan.gradients != BY_REPLICAS or config.parallel.sync_every is not None
 
 
-def resolved(config: Config, nodes: int, say: Callable[[str], None]) -> Config:
+def resolve_config(config: Config, nodes: int, report: Callable[[str], None]) -> Config:
     """Return the complete settings of a script on ``nodes`` machines. Raises ConfigError."""
     from thinwire.config import plugins
 
     plugins.load_all(config.plugin)
-    config = replication.expanded(config)
+    config = replication.expand_local_steps(config)
     parallel = config.parallel
     defaults = by_name.values_of(by_name.build({"address": "any"}))
-    given = [name for name, value in by_name.values_of(config).items() if value != defaults[name]]
+    changed = [name for name, value in by_name.values_of(config).items() if value != defaults[name]]
     if "gradients" in config.plan.auto.split():
         raise ConfigError("--gradients auto is for thinwire's own training; name one, such as int4")
-    unused = [name for name in given if name not in _USED] + replication.unused_settings(config)
+    unused = [name for name in changed if name not in _USED] + replication.unused_sync_settings(
+        config
+    )
     if unused:
-        say(f"note: --{unused[0]} has no effect on a script, whose own options follow after --")
+        report(f"note: --{unused[0]} has no effect on a script, whose own options follow after --")
     if config.nprocs is not None:
-        checked_nprocs(config, nodes)
+        parse_nprocs(config, nodes)
     may_be_elastic = parallel.sync_every is not None and config.nprocs is None
     if parallel.elastic and not may_be_elastic:
         raise ConfigError("a script is elastic only with --parallel.sync-every, without --nprocs")
     if parallel.sync_every and config.nprocs and parallel.elastic is None:
-        say("training is not elastic, because of --nprocs: it ends if a machine is lost")
+        report("training is not elastic, because of --nprocs: it ends if a machine is lost")
     is_elastic = may_be_elastic and parallel.elastic is not False
     machines = max(nodes, parallel.data) if is_elastic else nodes
     parallel = dataclasses.replace(parallel, elastic=is_elastic, data=machines if is_elastic else 1)
@@ -90,10 +92,10 @@ def _check_exchange(config: Config) -> None:
             raise SpecError(f"{spec} can't average a script's local steps; leave it out")
         exchange(spec).check_ranks(config.processes)
     except SpecError as error:
-        raise replication.refused("gradients", spec, error) from None
+        raise replication.build_spec_error("gradients", spec, error) from None
 
 
-def check(script: Path, config: Config) -> list[str]:
+def check_script(script: Path, config: Config) -> list[str]:
     """Raise ConfigError if this machine can't run a script, as far as its source shows that.
 
     Returns:
@@ -106,7 +108,7 @@ def check(script: Path, config: Config) -> list[str]:
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(f"can't read {script}: {error}") from None
     # Only imports at the top level count, since the others may never run.
-    imports = [name for node in tree.body for name in _imported(node)]
+    imports = [name for node in tree.body for name in _imported_names(node)]
     local_modules = []
     for name in dict.fromkeys(name.partition(".")[0] for name in imports):
         if importlib.machinery.PathFinder.find_spec(name, [str(script.resolve().parent)]):
@@ -125,24 +127,24 @@ def check(script: Path, config: Config) -> list[str]:
             f"{script.name} starts its own processes with spawn; let it read RANK and WORLD_SIZE, "
             "as under torchrun"
         )
-    if compresses(config):
+    if needs_ddp_hooks(config):
         _check_averaging(script, {call.rpartition(".")[2] for call in calls})
     return local_modules
 
 
 def _check_averaging(script: Path, calls: set[str]) -> None:
     advice = "leave --gradients and --parallel.sync-every out"
-    own_calls = calls & {*_OWN_AVERAGING, "register_comm_hook"}
-    if own_calls:
+    conflicts = calls & {*_OWN_AVERAGING, "register_comm_hook"}
+    if conflicts:
         raise ConfigError(
-            f"{script.name} calls {min(own_calls)}, and so averages by itself; {advice}"
+            f"{script.name} calls {min(conflicts)}, and so averages by itself; {advice}"
         )
     is_sharded = calls & {"fully_shard", "FSDP", "FullyShardedDataParallel"}
     if is_sharded and not calls & {"DDP", "DistributedDataParallel"}:
         raise ConfigError(f"{script.name} uses FSDP, but only DDP can be compressed; {advice}")
 
 
-def _imported(node: ast.stmt) -> list[str]:
+def _imported_names(node: ast.stmt) -> list[str]:
     if isinstance(node, ast.ImportFrom) and node.module and not node.level:
         return [f"{node.module}.{alias.name}" for alias in node.names]
     return [alias.name for alias in node.names] if isinstance(node, ast.Import) else []

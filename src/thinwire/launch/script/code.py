@@ -12,91 +12,93 @@ from collections.abc import Callable, Iterable
 from pathlib import Path, PurePath
 
 from thinwire.config.config import ConfigError
-from thinwire.launch.messages import say
+from thinwire.launch.messages import notify
 from thinwire.utils.console.words import counted, printable
 from thinwire.utils.units import bytes_text
 
-_MOST_FILES = 20_000
-_MOST_BYTES = 10**9
+_MAX_FILES = 20_000
+_MAX_BYTES = 10**9
 #: These can be made again, so nobody is told that they stay.
-_REMADE = ("thinwire-received", "__pycache__", ".venv", "venv", ".git")
-_NAMED = 3  # files and folders of those that stay
+_GENERATED = ("thinwire-received", "__pycache__", ".venv", "venv", ".git")
+_MAX_SHOWN = 3  # files and folders of those that stay
 
 
-def files_of(script: Path, asked: Iterable[Path] = ()) -> list[Path]:
+def list_code_files(script: Path, requested: Iterable[Path] = ()) -> list[Path]:
     """Return the files in the folder of ``script`` that are sent, and say which ones stay.
 
-    Ignored files, hidden files and run folders stay, unless they are ``asked`` for. A folder that
+    Ignored files, hidden files and run folders stay, unless they are ``requested`` for. A folder that
     is asked for is listed by the same rules. Raises ConfigError.
     """
     folder = script.parent
-    named = [_inside(folder, path) for path in asked]
-    files = {script, *filter(Path.is_file, named)}
-    listed, private = _listed_and_private([folder, *filter(Path.is_dir, named)])
-    private -= {script, *named}
+    explicit = [_resolve_inside(folder, path) for path in requested]
+    files = {script, *filter(Path.is_file, explicit)}
+    listed, private = _classify_files([folder, *filter(Path.is_dir, explicit)])
+    private -= {script, *explicit}
     if private:
         names = sorted(path.relative_to(folder).as_posix() for path in private)
-        more = f" and {len(names) - _NAMED:,} more" if len(names) > _NAMED else ""
-        say(
+        suffix = f" and {len(names) - _MAX_SHOWN:,} more" if len(names) > _MAX_SHOWN else ""
+        notify(
             "note: --send code leaves out hidden files and run folders: "
-            f"{printable(', '.join(names[:_NAMED]))}{more}; --send code,PATH sends one"
+            f"{printable(', '.join(names[:_MAX_SHOWN]))}{suffix}; --send code,PATH sends one"
         )
     # A link may lead to a private file, so it stays unless it is named or its target is sent.
     targets = {path.resolve() for path in listed | files if path in files or not path.is_symlink()}
-    links = {path for path in listed - {*named} if path.resolve() not in targets}
+    links = {path for path in listed - {*explicit} if path.resolve() not in targets}
     if links:
         count = counted(len(links), "symbolic link")
         first = min(links).relative_to(folder)
-        say(f"note: --send code leaves out {count}, such as {first}; copy the files in instead")
+        notify(f"note: --send code leaves out {count}, such as {first}; copy the files in instead")
     sizes = {path: path.stat().st_size for path in (files | listed) - links if path.is_file()}
-    if len(sizes) > _MOST_FILES or sum(sizes.values()) > _MOST_BYTES:
+    if len(sizes) > _MAX_FILES or sum(sizes.values()) > _MAX_BYTES:
         raise ConfigError(
             f"--send code: {folder.absolute()} has {len(sizes):,} files with "
-            f"{bytes_text(sum(sizes.values()))}, but the limits are {_MOST_FILES:,} and 1 GB; name "
+            f"{bytes_text(sum(sizes.values()))}, but the limits are {_MAX_FILES:,} and 1 GB; name "
             f"those that are no code in .gitignore, such as {max(sizes, key=sizes.__getitem__)}"
         )
     return sorted(sizes)
 
 
-def _listed_and_private(roots: Iterable[Path]) -> tuple[set[Path], set[Path]]:
+def _classify_files(roots: Iterable[Path]) -> tuple[set[Path], set[Path]]:
     """Return the files below ``roots`` that may be sent, and the private files and folders."""
     listed: set[Path] = set()
     private: set[Path] = set()
     is_run = functools.cache(_is_run_folder)
     for root in roots:
-        paths = _listed_by_git(root) if shutil.which("git") else _all_in(root)
+        paths = _list_git_files(root) if shutil.which("git") else _list_all_files(root)
         for path in paths:
-            if any(part in _REMADE for part in path.relative_to(root).parts):
+            if any(part in _GENERATED for part in path.relative_to(root).parts):
                 continue
-            if above := _private_above(path, root, is_run):
-                private.add(above)
+            if ancestor := _find_private_ancestor(path, root, is_run):
+                private.add(ancestor)
             else:
                 listed.add(path)
     return listed, private
 
 
-def _inside(folder: Path, asked: Path) -> Path:
+def _resolve_inside(folder: Path, requested: Path) -> Path:
     """Return a path that ``--send`` names as one below ``folder``. Raises ConfigError."""
-    path = Path(os.path.abspath(asked.expanduser()))  # noqa: PTH100  a link keeps its name
+    path = Path(os.path.abspath(requested.expanduser()))  # noqa: PTH100  a link keeps its name
     if not os.path.exists(path):  # noqa: PTH110  the word may be too long for a name
-        raise ConfigError(f"--send: there is no {asked}; write code, and paths beside the script")
-    for above in reversed((path, *path.parents)):
-        if above.is_dir() and above.samefile(folder):
-            return folder / path.relative_to(above)
-    raise ConfigError(f"--send: {asked} is outside the script's folder, {folder}; copy it in")
+        raise ConfigError(
+            f"--send: there is no {requested}; write code, and paths beside the script"
+        )
+    for parent in reversed((path, *path.parents)):
+        if parent.is_dir() and parent.samefile(folder):
+            return folder / path.relative_to(parent)
+    raise ConfigError(f"--send: {requested} is outside the script's folder, {folder}; copy it in")
 
 
-def _private_above(path: Path, root: Path, is_run: Callable[[Path], bool]) -> Path | None:
+def _find_private_ancestor(path: Path, root: Path, is_run: Callable[[Path], bool]) -> Path | None:
     """Return the hidden file or folder, the run folder or the key that ``path`` is or lies in."""
     if path == root / "key" and is_run(root):
         return path
-    place = root
+    current = root
     for part in path.relative_to(root).parts:
-        place /= part
+        current /= part
         if part.startswith("."):
-            return place
-        if place != path and (place == root / "runs" or is_run(place)):
-            return place
+            return current
+        if current != path and (current == root / "runs" or is_run(current)):
+            return current
     return None
 
 
@@ -104,46 +106,46 @@ def _is_run_folder(folder: Path) -> bool:
     from thinwire.train.checkpoint import run_folder
 
     with contextlib.suppress(ConfigError):
-        return bool(run_folder.read(folder))
+        return bool(run_folder.read_run_info(folder))
     # Other programs write a run.json too, but a damaged run still has its key.
     return (folder / "run.json").exists() and (folder / "key").exists()
 
 
-def _listed_by_git(folder: Path) -> list[Path]:
-    def git(*words: str) -> subprocess.CompletedProcess[bytes]:
-        return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False)
+def _list_git_files(folder: Path) -> list[Path]:
+    def run_git(*args: str) -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run(["git", *args], cwd=folder, capture_output=True, check=False)
 
-    words = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    words += [f"--exclude={name}/" for name in _REMADE]
-    done = git(*words)
+    args = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    args += [f"--exclude={name}/" for name in _GENERATED]
+    result = run_git(*args)
     # Outside a repository, or in an ignored folder of one, the folder's own .gitignore applies.
-    if done.returncode or not git("check-ignore", "-q", ".").returncode:
+    if result.returncode or not run_git("check-ignore", "-q", ".").returncode:
         with tempfile.TemporaryDirectory(prefix="thinwire-") as empty:
-            git("init", "--bare", empty)
-            done = git(f"--git-dir={empty}", "--work-tree=.", *words)
-    if done.returncode:
+            run_git("init", "--bare", empty)
+            result = run_git(f"--git-dir={empty}", "--work-tree=.", *args)
+    if result.returncode:
         raise ConfigError(
-            f"--send code: git can't list {folder}: {os.fsdecode(done.stderr).strip()}"
+            f"--send code: git can't list {folder}: {os.fsdecode(result.stderr).strip()}"
         )
-    return [folder / os.fsdecode(name) for name in done.stdout.split(b"\0") if name]
+    return [folder / os.fsdecode(name) for name in result.stdout.split(b"\0") if name]
 
 
-def _all_in(folder: Path) -> list[Path]:
+def _list_all_files(folder: Path) -> list[Path]:
     if any(folder.rglob(".gitignore")):
         raise ConfigError("--send code needs git to read .gitignore; install git")
     return [path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()]
 
 
-def localized(word: str, folders: Iterable[str], received: Path) -> str:
+def localize_argument(argument: str, folders: Iterable[str], received: Path) -> str:
     """Return an argument of the script, with the ``received`` copy of a file that is missing here.
 
     ``folders`` are the names of the script's folder on the starting machine.
     """
-    option, equals, text = word.rpartition("=")
+    option, equals, text = argument.rpartition("=")
     path = PurePath(text)
     for folder in filter(path.is_relative_to, folders):
         with contextlib.suppress(OSError):  # The word may be too long for a name.
             copy = received / path.relative_to(folder)
             if text and not Path(text).exists() and copy.exists():
                 return f"{option}{equals}{copy}"
-    return word
+    return argument

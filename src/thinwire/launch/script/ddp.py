@@ -16,33 +16,33 @@ from thinwire.launch.script import checks
 from thinwire.launch.script.local_steps import ScriptSteps
 from thinwire.launch.script.trainer import TrainerView
 from thinwire.launch.script.weighting import Weighting
-from thinwire.launch.script.wrapping import wrap
+from thinwire.launch.script.wrapping import patch
 from thinwire.network.tls.group import SealedGroup
 from thinwire.utils._torch_internals import counts_joined_ranks, forget_comm_hooks
 
 
-def watch(
+def patch_ddp(
     config: Config, steps: ScriptSteps | None, on_model: Callable[[Any], None] = lambda ddp: None
 ) -> None:
     """Pass each DDP model from now on to ``on_model``, and compress it if the settings say so."""
     # Nothing of ours is kept in a model, which the script may copy or pickle.
-    followed = weakref.WeakKeyDictionary[DistributedDataParallel, tuple[Weighting, TrainerView]]()
+    tracked = weakref.WeakKeyDictionary[DistributedDataParallel, tuple[Weighting, TrainerView]]()
 
-    def create(
-        init: Callable[..., None], ddp: DistributedDataParallel, *args: Any, **named: Any
+    def init_and_track(
+        init: Callable[..., None], ddp: DistributedDataParallel, *args: Any, **kwargs: Any
     ) -> None:
-        init(ddp, *args, **named)
+        init(ddp, *args, **kwargs)
         on_model(ddp)
         if steps is not None:
-            steps.follow(ddp.module)
-            followed[ddp] = steps.weighting, steps.trainer
-        elif checks.compresses(config):
-            followed[ddp] = _compress(ddp, config), TrainerView()
+            steps.attach_model(ddp.module)
+            tracked[ddp] = steps.weighting, steps.trainer
+        elif checks.needs_ddp_hooks(config):
+            tracked[ddp] = _compress_gradients(ddp, config), TrainerView()
 
-    def before_forward(ddp: DistributedDataParallel, args: Any, named: Any) -> None:
-        if torch.is_grad_enabled() and ddp in followed:
-            weighting, trainer = followed[ddp]
-            weighting.count(args, named, trainer)
+    def before_forward(ddp: DistributedDataParallel, args: Any, kwargs: Any) -> None:
+        if torch.is_grad_enabled() and ddp in tracked:
+            weighting, trainer = tracked[ddp]
+            weighting.count_samples(args, kwargs, trainer)
         if steps is not None:
             # These are set in every pass, since DDP and its ``no_sync`` set them too.
             ddp.require_backward_grad_sync = False
@@ -50,19 +50,23 @@ def watch(
 
     untraced = torch.compiler.disable(before_forward)
 
-    def forward(
-        compute: Callable[..., Any], ddp: DistributedDataParallel, *args: Any, **named: Any
+    def hooked_forward(
+        original: Callable[..., Any], ddp: DistributedDataParallel, *args: Any, **kwargs: Any
     ) -> Any:
-        untraced(ddp, args, named)
-        return compute(ddp, *args, **named)
+        untraced(ddp, args, kwargs)
+        return original(ddp, *args, **kwargs)
 
-    wrap(DistributedDataParallel, "__init__", create)
-    if checks.compresses(config):
+    patch(DistributedDataParallel, "__init__", init_and_track)
+    if checks.needs_ddp_hooks(config):
         # As without our function, dynamo begins only at the model inside.
-        wrap(DistributedDataParallel, "forward", torch.compiler.disable(forward, recursive=False))
+        patch(
+            DistributedDataParallel,
+            "forward",
+            torch.compiler.disable(hooked_forward, recursive=False),
+        )
 
 
-def _compress(ddp: DistributedDataParallel, config: Config) -> Weighting:
+def _compress_gradients(ddp: DistributedDataParallel, config: Config) -> Weighting:
     """Let a model average its gradients by the run's exchange, with the timeout of its group."""
     if any(getattr(module, "sparse", False) is True for module in ddp.modules()):
         raise ConfigError(
@@ -71,14 +75,18 @@ def _compress(ddp: DistributedDataParallel, config: Config) -> Weighting:
         )
     group = ddp.process_group
     timeout = (
-        group._timeout if isinstance(group, SealedGroup) else default_pg_timeout.total_seconds()
+        group.default_timeout
+        if isinstance(group, SealedGroup)
+        else default_pg_timeout.total_seconds()
     )
     state = compress_ddp(ddp, config.plan.gradients, deadline=timeout)
     forget_comm_hooks(ddp)
     weighting = Weighting(config.parallel.weight_by_samples)
     model: Any = weakref.proxy(ddp)
     state.samples = 0
-    state._weigh = lambda _: weighting.factor(state._averager.peers, counts_joined_ranks(model))
+    state.weigh_samples = lambda _: weighting.gather_weight(
+        state.averager.peers, counts_joined_ranks(model)
+    )
     # The backward pass may be a part of a compiled function.
-    vars(state)["_take"] = torch.compiler.disable(state._take)
+    vars(state)["take_bucket"] = torch.compiler.disable(state.take_bucket)
     return weighting

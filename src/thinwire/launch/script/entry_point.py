@@ -25,44 +25,44 @@ _LAUNCHING = ("torch.distributed.run", "torch.distributed.launch", "accelerate.c
 _MAINS: list[types.ModuleType] = []
 
 
-def of_command(operands: Sequence[str], passed: Sequence[str]) -> list[str]:
+def parse_command(operands: Sequence[str], extra_args: Sequence[str]) -> list[str]:
     """Return the program and its arguments, or nothing if the ``operands`` name none.
 
     Raises ConfigError if they name a launcher.
     """
     if not operands:
         return []
-    first, *words = *operands, *passed
+    first, *args = *operands, *extra_args
     path = Path(first)
     if first.startswith(MODULE):
-        is_launcher = name_of(first) in _LAUNCHING
+        is_launcher = display_name(first) in _LAUNCHING
     elif first.endswith(".py"):
-        return [first, *words]
+        return [first, *args]
     elif path.name.removesuffix(".exe") in _LAUNCHERS:
         is_launcher = True
-    elif _is_command(path):
+    elif _is_console_script(path):
         first = _ENTRY + path.stem
         is_launcher = False
     else:
-        return [first, *words] if _is_python(path) else []
+        return [first, *args] if _has_python_shebang(path) else []
     if is_launcher:
         raise ConfigError(
-            f"thinwire start takes the place of {name_of(first)}; name the script itself, or write "
+            f"thinwire start takes the place of {display_name(first)}; name the script itself, or write "
             "-m MODULE"
         )
-    if first == f"{_ENTRY}trl" and words and not words[0].startswith("-"):
-        return [f"{MODULE}trl.scripts.{words[0]}", *words[1:]]  # which trl would give to torchrun
-    return [first, *words]
+    if first == f"{_ENTRY}trl" and args and not args[0].startswith("-"):
+        return [f"{MODULE}trl.scripts.{args[0]}", *args[1:]]  # which trl would give to torchrun
+    return [first, *args]
 
 
-def _is_command(path: Path) -> bool:
+def _is_console_script(path: Path) -> bool:
     if path.suffix not in ("", ".exe") or not _entry_points(path.stem):
         return False
     # A file of settings may have the name of a command.
     return not path.is_file() or path.parent.name in ("bin", "Scripts")
 
 
-def _is_python(path: Path) -> bool:
+def _has_python_shebang(path: Path) -> bool:
     if path.suffix or not path.is_file():
         return False
     with path.open("rb") as file:
@@ -79,18 +79,18 @@ def is_file(program: str) -> bool:
     return not program.startswith((MODULE, _ENTRY))
 
 
-def name_of(program: str) -> str:
+def display_name(program: str) -> str:
     """Return the name of a program for messages."""
     return Path(program).name if is_file(program) else program.partition(" ")[2]
 
 
-def check(program: str, config: Config) -> list[str]:
-    """Do what ``checks.check`` does for a file; another program only has to be there."""
+def check_program(program: str, config: Config) -> list[str]:
+    """Do what ``checks.check_script`` does for a file; another program only has to be there."""
     from thinwire.launch.script import checks
 
     if is_file(program):
-        return checks.check(Path(program), config)
-    name = name_of(program)
+        return checks.check_script(Path(program), config)
+    name = display_name(program)
     if program.startswith(_ENTRY) and not _entry_points(name):
         raise ConfigError(f"the command {name} is not installed here; install its package")
     if program.startswith(MODULE) and not _is_runnable(name):
@@ -119,12 +119,12 @@ def _is_runnable(module: str) -> bool:
     return False
 
 
-def run(program: str, arguments: Sequence[str]) -> None:
+def run_as_main(program: str, arguments: Sequence[str]) -> None:
     """Run a program as ``__main__``, which it stays until the process ends.
 
     ``runpy`` would take the module away again, though exit handlers may still pickle its classes.
     """
-    name = name_of(program)
+    name = display_name(program)
     sys.argv = [name, *arguments]
     if program.startswith(_ENTRY):
         sys.exit(_entry_points(name)[0].load()())

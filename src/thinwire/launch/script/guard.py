@@ -34,13 +34,13 @@ from thinwire.utils.errors import LinkError
 _GROUPED = "grouped"
 _ALONE = "alone"
 _ENDED = "ended"
-_PATIENCE_S = 60.0  # for which a rank without a process group waits to hear of the others
+_TIMEOUT_S = 60.0  # for which a rank without a process group waits to hear of the others
 _SHARDED = ("ZeroRedundancyOptimizer", "OSS")  # of torch and of fairscale
 _TENSORS = 64  # that are compared
 _VALUES = 8  # of each
-_LATER = 4  # the step before which the weights are compared again
-_APART = 0.01  # of the way that the weights have moved; unlike devices differ by far less
-_COPY = "if only rank 0 saves checkpoints, copy its checkpoint to the other machines"
+_RECHECK_STEP = 4  # the step before which the weights are compared again
+_MAX_DRIFT = 0.01  # of the way that the weights have moved; unlike devices differ by far less
+_COPY_HINT = "if only rank 0 saves checkpoints, copy its checkpoint to the other machines"
 
 
 @dataclasses.dataclass
@@ -64,7 +64,7 @@ class Guard:
         self._world = world
         self._store = store
         self._client = client
-        self._who = f"rank {world.rank} on {socket.gethostname()}"
+        self._label = f"rank {world.rank} on {socket.gethostname()}"
         # A late rank of elastic training has none, and so compares nothing.
         self._others = [
             rank
@@ -76,7 +76,7 @@ class Guard:
         self._replicas = weakref.WeakKeyDictionary[DistributedDataParallel, _Replica]()
         self._groups: list[list[int]] = []  # the ranks of each DDP model so far
         self._pid = os.getpid()
-        untraced = torch.compiler.disable(self._before_step)
+        untraced = torch.compiler.disable(self._check_before_step)
 
         def before_step(optimizer: Optimizer, *_: Any) -> None:
             if not torch.compiler.is_compiling():  # A script may forbid breaks in its graph.
@@ -84,88 +84,88 @@ class Guard:
 
         register_optimizer_step_pre_hook(before_step)
 
-    def _remark(self, line: str) -> None:
-        self._client._ask("remark", line=line, is_refusal=False)
+    def _announce(self, line: str) -> None:
+        self._client.request("remark", line=line, is_refusal=False)
 
-    def _refuse(self, line: str) -> NoReturn:
+    def _abort_run(self, line: str) -> NoReturn:
         # The coordinator ends the run, even if the script catches the error.
-        self._client._ask("remark", line=line, is_refusal=True)
+        self._client.request("remark", line=line, is_refusal=True)
         raise ConfigError(line)
 
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def _check_before_step(self, optimizer: Optimizer) -> None:
         if os.getpid() != self._pid:
             return
         if self._config.parallel.sync_every:
-            self._check_whole(optimizer)
+            self._check_unsharded(optimizer)
         if not self._has_stepped:
             self._has_stepped = True
-            self._declare(_ALONE)
-            self._note_unused()
+            self._declare_state(_ALONE)
+            self._warn_if_unused()
         for ddp, replica in [*self._replicas.items()]:
-            self._compare(ddp, replica, optimizer)
+            self._compare_replicas(ddp, replica, optimizer)
 
     # Whether all ranks have a process group.
 
-    def has_group(self) -> None:
+    def record_group(self) -> None:
         """Note that the script creates a process group."""
-        self._declare(_GROUPED)
+        self._declare_state(_GROUPED)
 
-    def _declare(self, state: str) -> None:
+    def _declare_state(self, state: str) -> None:
         """Say what this rank has done first, and refuse a run in which only some train alone."""
         if self._state:
             return
         self._state = state
-        self._store.set(f"thinwire/began/{self._world.rank}", f"{state} {self._who}")
+        self._store.set(f"thinwire/began/{self._world.rank}", f"{state} {self._label}")
         # A rank that trained on alone could save a model before the others have loaded theirs.
-        end = time.monotonic() + (_PATIENCE_S if state == _ALONE else 0)
+        end = time.monotonic() + (_TIMEOUT_S if state == _ALONE else 0)
         for rank in self._others:
             key = f"thinwire/began/{rank}"
             while time.monotonic() < end and not self._store.check([key]):
                 time.sleep(0.1)
             theirs, _, other = (self._store.peek(key) or b"").decode().partition(" ")
-            who = {state: self._who, theirs: other}
-            if who.keys() == {_ALONE, _GROUPED}:
-                self._refuse(
-                    f"{who[_ALONE]} trains alone, without a process group, while {who[_GROUPED]} "
+            labels = {state: self._label, theirs: other}
+            if labels.keys() == {_ALONE, _GROUPED}:
+                self._abort_run(
+                    f"{labels[_ALONE]} trains alone, without a process group, while {labels[_GROUPED]} "
                     "has one. Accelerate and Trainer create none on an Apple GPU, nor on a CPU "
                     "unless they are told to use it: set use_cpu or ACCELERATE_USE_CPU=true there, "
                     "or use thinwire finetune. A loop of your own has to call init_process_group "
                     "before its first optimizer step"
                 )
 
-    def _note_unused(self) -> None:
+    def _warn_if_unused(self) -> None:
         if not self._world.groups:
-            self._remark(
+            self._announce(
                 f"note: {self._name} has not used torch.distributed so far, so each process has "
                 "run alone"
             )
-        elif not self._groups and checks.compresses(self._config):
-            self._remark(
+        elif not self._groups and checks.needs_ddp_hooks(self._config):
+            self._announce(
                 f"note: {self._name} has made no DDP model so far, so nothing was compressed"
             )
 
     # Whether the replicas of a model are alike.
 
-    def follow(self, ddp: DistributedDataParallel) -> None:
+    def watch_model(self, ddp: DistributedDataParallel) -> None:
         """Watch a model that the script has wrapped in DDP."""
         ranks = dist.get_process_group_ranks(ddp.process_group)
         self._groups.append(ranks)
         if self._others:
             self._replicas[ddp] = _Replica(f"thinwire/model/{ranks}/{self._groups.count(ranks)}")
 
-    def _check_whole(self, optimizer: Optimizer) -> None:
+    def _check_unsharded(self, optimizer: Optimizer) -> None:
         for kind in type(optimizer).__mro__:
             if kind.__name__ in _SHARDED:
-                self._refuse_shards(kind.__name__)
+                self._reject_sharded(kind.__name__)
 
-    def _refuse_shards(self, name: str) -> NoReturn:
-        self._refuse(
+    def _reject_sharded(self, name: str) -> NoReturn:
+        self._abort_run(
             f"{name} is sharded: each rank updates only some of the weights, so with local steps "
             "no weight would learn from the other machines' data; use --gradients "
             "int4:symmetric,round=stochastic instead of --parallel.sync-every"
         )
 
-    def _compare(self, ddp: Any, replica: _Replica, optimizer: Optimizer) -> None:
+    def _compare_replicas(self, ddp: Any, replica: _Replica, optimizer: Optimizer) -> None:
         updated = {id(x) for group in optimizer.param_groups for x in group["params"]}
         parameters = {
             name: x
@@ -176,74 +176,78 @@ class Guard:
             return
         replica.optimizer = id(optimizer)
         replica.steps += 1
-        if replica.steps not in (1, _LATER):
+        if replica.steps not in (1, _RECHECK_STEP):
             return
-        own = _facts(parameters, optimizer)
-        own["who"] = self._who
+        ours = _summarize_state(parameters, optimizer)
+        ours["who"] = self._label
         key = f"{replica.name}/{replica.steps}"
-        theirs = json.loads(self._store.compare_set(key, "", json.dumps(own)))
+        theirs = json.loads(self._store.compare_set(key, "", json.dumps(ours)))
         is_local = self._config.parallel.sync_every is not None
         # With local steps, or a hook of the script's own, replicas may differ on purpose.
         may_differ = is_local or has_comm_hook(ddp)
-        if replica.steps == _LATER or may_differ:
+        if replica.steps == _RECHECK_STEP or may_differ:
             del self._replicas[ddp]
-        if own["names"] != theirs["names"]:
+        if ours["names"] != theirs["names"]:
             if is_local:
-                self._refuse_shards(f"the script's {type(optimizer).__name__}")
+                self._reject_sharded(f"the script's {type(optimizer).__name__}")
         elif replica.steps == 1:
-            replica.first = own["weights"]
-            self._compare_beginnings(own, theirs, may_differ)
+            replica.first = ours["weights"]
+            self._check_same_start(ours, theirs, may_differ)
         else:
-            self._compare_progress(own, theirs, replica.first)
+            self._warn_on_drift(ours, theirs, replica.first)
 
-    def _compare_beginnings(self, own: Any, theirs: Any, may_differ: bool) -> None:
-        if own["state"] != theirs["state"]:
-            cause = f"the optimizer of {own['who']} {own['state']}, but that of {theirs['who']} "
+    def _check_same_start(self, ours: Any, theirs: Any, may_differ: bool) -> None:
+        if ours["state"] != theirs["state"]:
+            cause = f"the optimizer of {ours['who']} {ours['state']}, but that of {theirs['who']} "
             cause += theirs["state"]
-        elif _distance(own["weights"], theirs["weights"]) > _rounding(own):
-            cause = f"{own['who']} begins with other weights than {theirs['who']}"
+        elif _distance(ours["weights"], theirs["weights"]) > _rounding_tolerance(ours):
+            cause = f"{ours['who']} begins with other weights than {theirs['who']}"
         else:
             return
-        line = f"the replicas seem to have resumed from different checkpoints: {cause}; {_COPY}"
+        line = (
+            f"the replicas seem to have resumed from different checkpoints: {cause}; {_COPY_HINT}"
+        )
         if not may_differ:
-            self._refuse(line)
-        self._remark(f"warning: {line}")
+            self._abort_run(line)
+        self._announce(f"warning: {line}")
 
-    def _compare_progress(self, own: Any, theirs: Any, first: list[float]) -> None:
-        moved = _distance(own["weights"], first)
-        if _distance(own["weights"], theirs["weights"]) <= _APART * moved + _rounding(own):
+    def _warn_on_drift(self, ours: Any, theirs: Any, initial: list[float]) -> None:
+        moved = _distance(ours["weights"], initial)
+        if _distance(
+            ours["weights"], theirs["weights"]
+        ) <= _MAX_DRIFT * moved + _rounding_tolerance(ours):
             return
         cause = "their optimizers' settings or states differ"
-        if own["lr"] != theirs["lr"]:
-            cause = f"their learning rates are {own['lr']:g} and {theirs['lr']:g}"
-        self._remark(
-            f"warning: the weights of {own['who']} and {theirs['who']} are drifting apart, since "
-            f"{cause}, as after resuming from different checkpoints; {_COPY}"
+        if ours["lr"] != theirs["lr"]:
+            cause = f"their learning rates are {ours['lr']:g} and {theirs['lr']:g}"
+        self._announce(
+            f"warning: the weights of {ours['who']} and {theirs['who']} are drifting apart, since "
+            f"{cause}, as after resuming from different checkpoints; {_COPY_HINT}"
         )
 
     # The end.
 
-    def end(self) -> None:
+    def record_end(self) -> None:
         """Note that the script has ended without an error."""
-        self._declare(_ENDED)
-        self._store.set(f"thinwire/ended/{self._world.rank}", self._who)
+        self._declare_state(_ENDED)
+        self._store.set(f"thinwire/ended/{self._world.rank}", self._label)
         if not self._has_stepped and self._world.rank == 0:
-            self._note_unused()
+            self._warn_if_unused()
 
-    def early_end(self) -> str | None:
+    def explain_broken_link(self) -> str | None:
         """Return the cause of a broken link, if the script has simply ended on another rank."""
         with contextlib.suppress(LinkError):
             for rank in self._others:
-                who = self._store.peek(f"thinwire/ended/{rank}")
-                if who is not None:
+                label = self._store.peek(f"thinwire/ended/{rank}")
+                if label is not None:
                     return (
-                        f"the script has ended on {who.decode()} while this rank still needed it, "
+                        f"the script has ended on {label.decode()} while this rank still needed it, "
                         "as happens with different checkpoints or amounts of data"
                     )
         return None
 
 
-def _facts(parameters: dict[str, Tensor], optimizer: Optimizer) -> dict[str, Any]:
+def _summarize_state(parameters: dict[str, Tensor], optimizer: Optimizer) -> dict[str, Any]:
     """Describe some of the weights, and the optimizer that is about to update them."""
     weights = []
     for x in [*parameters.values()][:: max(1, len(parameters) // _TENSORS)]:
@@ -260,9 +264,9 @@ def _facts(parameters: dict[str, Tensor], optimizer: Optimizer) -> dict[str, Any
     }
 
 
-def _distance(one: list[float], other: list[float]) -> float:
-    return math.dist(one, other) if len(one) == len(other) else 0.0
+def _distance(first: list[float], second: list[float]) -> float:
+    return math.dist(first, second) if len(first) == len(second) else 0.0
 
 
-def _rounding(facts: dict[str, Any]) -> float:
-    return 1e-6 * math.hypot(*facts["weights"])
+def _rounding_tolerance(summary: dict[str, Any]) -> float:
+    return 1e-6 * math.hypot(*summary["weights"])

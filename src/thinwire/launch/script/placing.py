@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from thinwire.launch.messages import say
-from thinwire.launch.protocol.conversation import below
+from thinwire.launch.messages import notify
+from thinwire.launch.protocol.conversation import safe_join
 from thinwire.launch.transfer.inputs import RECEIVED, fingerprint
 from thinwire.train.checkpoint.metrics import write_json
 from thinwire.utils.console.words import counted, printable
@@ -21,7 +21,7 @@ from thinwire.utils.console.words import counted, printable
 _PLACED = RECEIVED / "placed.json"
 
 
-def placed(files: Mapping[str, list[Any]], received: Path, relative: str) -> Path:
+def install_files(files: Mapping[str, list[Any]], received: Path, relative: str) -> Path:
     """Copy received files below the working folder, and return the folder to run the script from.
 
     A file of this machine is never replaced, unless an earlier run has placed it just so.
@@ -32,50 +32,52 @@ def placed(files: Mapping[str, list[Any]], received: Path, relative: str) -> Pat
         relative: The path from the starting machine's working folder to the script's.
     """
     try:
-        folder = below(Path(), relative)
+        folder = safe_join(Path(), relative)
     except OSError:  # The script is outside the working folder there.
-        say(f"note: the script's folder is {received} here")
+        notify(f"note: the script's folder is {received} here")
         return received
-    earlier: dict[str, Any] = {}
+    previous: dict[str, Any] = {}
     with contextlib.suppress(OSError, ValueError, TypeError):
-        earlier = dict(json.loads(_PLACED.read_bytes()))
+        previous = dict(json.loads(_PLACED.read_bytes()))
     # Python could import a file that has been deleted on the starting machine since.
-    for name in earlier.keys() - {str(folder / name) for name in files}:
-        if Path(name).is_relative_to(folder) and fingerprint(Path(name)) == earlier[name]:
-            below(Path(), name).unlink()
+    for name in previous.keys() - {str(folder / name) for name in files}:
+        if Path(name).is_relative_to(folder) and fingerprint(Path(name)) == previous[name]:
+            safe_join(Path(), name).unlink()
     copied = {}
-    kept = []
+    conflicts = []
     for name, expected in files.items():
-        target = below(folder, name)
-        found = fingerprint(target)
-        if found == expected:
+        target = safe_join(folder, name)
+        actual = fingerprint(target)
+        if actual == expected:
             continue
-        is_ours = found is not None and found == earlier.get(str(target))
-        if is_ours or _is_free(target):
+        is_ours = actual is not None and actual == previous.get(str(target))
+        if is_ours or _can_create(target):
             target.parent.mkdir(parents=True, exist_ok=True)
-            part = target.with_name(f".part-{os.getpid()}")
-            shutil.copyfile(below(received, name), part)
-            with part.open("rb") as file:
+            temporary = target.with_name(f".part-{os.getpid()}")
+            shutil.copyfile(safe_join(received, name), temporary)
+            with temporary.open("rb") as file:
                 if file.read(2) == b"#!":  # Modes are not sent.
-                    part.chmod(part.stat().st_mode | stat.S_IXUSR)
-            part.replace(target)
+                    temporary.chmod(temporary.stat().st_mode | stat.S_IXUSR)
+            temporary.replace(target)
             copied[str(target)] = expected
         else:
-            kept.append(str(target))
+            conflicts.append(str(target))
     if copied:
         RECEIVED.mkdir(exist_ok=True)
-        write_json(_PLACED, earlier | copied)
-        say(f"copied {counted(len(copied), 'file')} of the script's folder to {folder.absolute()}")
-    if kept:
-        say(
-            f"note: this machine keeps {counted(len(kept), 'file')} of its own, such as "
-            f"{printable(kept[0])}; the starting machine's versions are in {received}"
+        write_json(_PLACED, previous | copied)
+        notify(
+            f"copied {counted(len(copied), 'file')} of the script's folder to {folder.absolute()}"
+        )
+    if conflicts:
+        notify(
+            f"note: this machine keeps {counted(len(conflicts), 'file')} of its own, such as "
+            f"{printable(conflicts[0])}; the starting machine's versions are in {received}"
         )
     # The code that runs is always that of the starting machine.
-    return received if any(name.endswith(".py") for name in kept) else folder
+    return received if any(name.endswith(".py") for name in conflicts) else folder
 
 
-def _is_free(path: Path) -> bool:
+def _can_create(path: Path) -> bool:
     """Return whether a new file can be written here, and not through a link to another folder."""
-    is_blocked = any(above.is_symlink() or above.is_file() for above in path.parents)
+    is_blocked = any(parent.is_symlink() or parent.is_file() for parent in path.parents)
     return not (is_blocked or os.path.lexists(path))

@@ -21,7 +21,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from thinwire.config import by_name, plugins
 from thinwire.config.config import Config, ConfigError
-from thinwire.counters import LinkCounters, _collecting_counters
+from thinwire.counters import LinkCounters, collect_counters
 from thinwire.launch.job import Job
 from thinwire.launch.local import worker
 from thinwire.launch.local.workers import Failure
@@ -31,13 +31,13 @@ from thinwire.launch.script.guard import Guard
 from thinwire.launch.script.local_steps import ScriptSteps
 from thinwire.launch.script.signals import ScriptStop
 from thinwire.launch.script.store import SharedStore
-from thinwire.launch.script.wrapping import wrap
+from thinwire.launch.script.wrapping import patch
 from thinwire.network import TransportError
-from thinwire.network.tls.group import BACKEND, World, _hide_from_dynamo
+from thinwire.network.tls.group import BACKEND, World, hide_from_dynamo
 from thinwire.planning import threads
 from thinwire.train.checkpoint.stop import Stop
 from thinwire.train.place import Roster
-from thinwire.train.report.traffic import total_of
+from thinwire.train.report.traffic import sum_traffic
 from thinwire.utils._torch_internals import NEW_GROUP
 from thinwire.utils.errors import LinkError
 from thinwire.utils.signals import SIGNALS
@@ -47,26 +47,31 @@ class ScriptError(ValueError):
     """The script has failed, and has shown why."""
 
 
-def run(job: Job, rank: int, heed: Callable[[Stop], None], fail: Callable[[Failure], None]) -> int:
+def run_rank(
+    job: Job,
+    rank: int,
+    attach_stop: Callable[[Stop], None],
+    report_failure: Callable[[Failure], None],
+) -> int:
     """Run the script of a job as this ``rank``, and return its exit code.
 
     The process then ends as any Python process does, so the script's exit handlers run, and its
-    files are flushed. ``heed`` and ``fail`` connect it to the starting process.
+    files are flushed. ``attach_stop`` and ``report_failure`` connect it to the starting process.
     """
     stop = ScriptStop()
-    heed(stop)
+    attach_stop(stop)
     try:
-        _run(job, rank, stop)
+        _run_script(job, rank, stop)
     except Exception as error:  # noqa: BLE001  Every failure ends it, with a reason.
-        failure = worker._failure(error, rank, "the script's batch size")
+        failure = worker.make_failure(error, rank, "the script's batch size")
         if not failure.expected:
             traceback.print_exc()
-        fail(failure)
+        report_failure(failure)
         return failure.code
     return 0
 
 
-def _run(job: Job, rank: int, stop: ScriptStop) -> None:
+def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
     assert job.offer is not None
     assert job.contact is not None
     config = by_name.build(job.settings)
@@ -77,48 +82,48 @@ def _run(job: Job, rank: int, stop: ScriptStop) -> None:
     _set_environment(config, rank, Path(job.scratch or ""))
     if config.json:  # The summary is all that stdout has.
         os.dup2(2, 1)
-    world, roster = _meet(config, rank, client)
-    store = SharedStore(client._ask)
-    guard = Guard(config, entry_point.name_of(program), world, store, client)
+    world, roster = _join_world(config, rank, client)
+    store = SharedStore(client.request)
+    guard = Guard(config, entry_point.display_name(program), world, store, client)
     _redirect_groups(world, store, guard)
-    with _collecting_counters() as counters:
+    with collect_counters() as counters:
         steps = ScriptSteps(config, world, client, roster) if config.parallel.sync_every else None
-        ddp.watch(config, steps, guard.follow)
+        ddp.patch_ddp(config, steps, guard.watch_model)
         # torch would turn what a handler raises during DDP's all-reduce into a RuntimeError.
-        wrap(
-            torch.autograd, "backward", torch.compiler.disable(stop.uninterrupted, recursive=False)
+        patch(
+            torch.autograd, "backward", torch.compiler.disable(stop.call_shielded, recursive=False)
         )
         if steps is not None:
-            steps.shield = stop.uninterrupted
+            steps.shield = stop.call_shielded
         # Exit handlers run in reverse order, so those of the script still have the links.
-        atexit.register(_leave, os.getpid(), world, client, counters, steps)
+        atexit.register(_shut_down, os.getpid(), world, client, counters, steps)
         try:
             with (
-                _showing_errors(program, world),
-                stop.running(client._cut_links, lambda: world._has_failed),
+                _translate_errors(program, world),
+                stop.script_signals(client.cut_links, lambda: world.has_failed),
             ):
-                entry_point.run(program, arguments)
+                entry_point.run_as_main(program, arguments)
             if steps is not None:
                 steps.finish()
         except (LinkError, TransportError) as error:
-            raise LinkError(guard.early_end() or str(error)) from None
-    guard.end()
+            raise LinkError(guard.explain_broken_link() or str(error)) from None
+    guard.record_end()
 
 
-def _meet(config: Config, rank: int, client: RankClient) -> tuple[World, Roster | None]:
+def _join_world(config: Config, rank: int, client: RankClient) -> tuple[World, Roster | None]:
     """Wait for the other ranks. In elastic training, also return the roster of this one, if any."""
     if not config.parallel.elastic:
-        return World(client.node, client.names()), None
+        return World(client.node, client.wait_for_group()), None
     # A rank that follows others joins them only before its first optimizer step.
     roster = None if client.follows else client.join(0)
     # The script sees a rank for each replica slot, whether or not a machine fills it.
-    present = client.names_in(roster) if roster and roster.is_first else {}
+    present = client.roster_names(roster) if roster and roster.is_first else {}
     present[rank] = client.node.card.name
     names = [present.get(other, f"absent-{other}") for other in range(config.processes)]
     return World(client.node, names, is_tolerant=True), roster
 
 
-def _leave(
+def _shut_down(
     pid: int,
     world: World,
     client: RankClient,
@@ -130,7 +135,7 @@ def _leave(
         return
     for group in world.groups:
         group.shutdown()
-    client.report_kinds(_kinds(world, counters, steps))
+    client.report_traffic(_traffic_by_kind(world, counters, steps))
     client.close()
 
 
@@ -168,29 +173,29 @@ def _set_environment(config: Config, rank: int, scratch: Path) -> None:
 def _redirect_groups(world: World, store: SharedStore, guard: Guard) -> None:
     """Give every process group our backend, whichever the script asks for."""
 
-    def rendezvous(_: Any, url: str, *args: Any, **named: Any) -> Iterator[tuple[Any, int, int]]:
+    def rendezvous(_: Any, url: str, *args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
         yield store, world.rank, len(world.names)
 
-    def new_group(create: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        guard.has_group()
-        bound = inspect.signature(create).bind(*args, **named)
+    def new_group(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        guard.record_group()
+        bound = inspect.signature(create).bind(*args, **kwargs)
         bound.arguments.update(backend=BACKEND, backend_options=None, device_id=None)
         return create(*bound.args, **bound.kwargs)
 
-    def broadcast_objects(broadcast: Callable[..., None], *args: Any, **named: Any) -> None:
-        source = inspect.signature(broadcast).bind(*args, **named).arguments.get("src") or 0
+    def broadcast_objects(broadcast: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        source = inspect.signature(broadcast).bind(*args, **kwargs).arguments.get("src") or 0
         # From an absent rank, torch would unpickle a buffer that nobody has filled.
         is_absent = source != world.rank and world.node.gone(world.names[source])
         if world.absences is None or not is_absent:
-            broadcast(*args, **named)
+            broadcast(*args, **kwargs)
 
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
-    _hide_from_dynamo()
+    hide_from_dynamo()
     for module in (dist, c10d):
-        wrap(module, "rendezvous", rendezvous)
-        wrap(module, "monitored_barrier", _monitored_barrier)
-    wrap(c10d, NEW_GROUP, new_group)
-    wrap(dist, "broadcast_object_list", broadcast_objects)
+        patch(module, "rendezvous", rendezvous)
+        patch(module, "monitored_barrier", _monitored_barrier)
+    patch(c10d, NEW_GROUP, new_group)
+    patch(dist, "broadcast_object_list", broadcast_objects)
 
 
 def _monitored_barrier(
@@ -207,23 +212,23 @@ def _monitored_barrier(
         group.monitored_barrier(timeout, wait_all_ranks)
 
 
-def _kinds(
+def _traffic_by_kind(
     world: World, counters: Sequence[LinkCounters], steps: ScriptSteps | None
 ) -> dict[str, list[int]]:
     """Return the bytes that this rank has sent, and those without compression, by kind."""
-    rows = total_of([one.report() for one in counters])["kinds"]
+    rows = sum_traffic([counter.report() for counter in counters])["kinds"]
     kinds = {row["kind"]: [row["sent_bytes"], row["uncompressed_bytes"]] for row in rows}
     if steps is not None and "between replicas" in kinds:
         # Without thinwire the script would have averaged in every step, not once in a round.
-        kinds["between replicas"][1] = steps.bytes_of_ddp
+        kinds["between replicas"][1] = steps.ddp_bytes
     collective_bytes = sum(group.transport.sent_bytes for group in world.groups)
     return kinds | {"torch.distributed": [collective_bytes, collective_bytes]}
 
 
 @contextlib.contextmanager
-def _showing_errors(program: str, world: World) -> Iterator[None]:
+def _translate_errors(program: str, world: World) -> Iterator[None]:
     """Show the traceback of a script as Python would, and raise an error of one line."""
-    name = entry_point.name_of(program)
+    name = entry_point.display_name(program)
     try:
         yield
     except KeyboardInterrupt:
@@ -233,7 +238,7 @@ def _showing_errors(program: str, world: World) -> Iterator[None]:
             return
         reason = f"exit code {end.code}" if isinstance(end.code, int) else end.code
         line = f"{name} has ended with: {reason}"
-        if world._has_failed:  # hydra, for one, catches an error and exits.
+        if world.has_failed:  # hydra, for one, catches an error and exits.
             raise LinkError(f"{line}, after a collective had failed") from None
         # Code 2 means a mistake in the arguments, both to argparse and to thinwire.
         raise (ConfigError if end.code == 2 else ScriptError)(line) from None

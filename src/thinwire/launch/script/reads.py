@@ -26,36 +26,36 @@ WRITERS = (
 )
 
 
-class Reads:
+class ReadTracker:
     """Remembers when each place has read the weights, with rounds of ``every`` steps."""
 
     def __init__(self, every: int) -> None:
         self._every = every
         self._steps: dict[Hashable, int] = {}
         self._last = (-1, 0)  # the step and the thread of the last read
-        self._place: Hashable = None  # of the last read
+        self._call_site: Hashable = None  # of the last read
         self._saved: dict[int, int] = {}  # the step of each thread's last save
 
-    def is_frequent(self, step: int) -> bool:
+    def record_read(self, step: int) -> bool:
         """Note a read; returns whether its place has read within a round, and has not saved."""
         # The callers count too, since one function of a script may serve both purposes.
-        place = tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(None))
-        before = self._steps.get(place)
-        self._place = place
+        call_site = tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(None))
+        before = self._steps.get(call_site)
+        self._call_site = call_site
         thread = threading.get_ident()
         self._last = step, thread
         # torch.save of a whole model reads it only after it has begun.
         if step == self._saved.get(thread):
             return False
-        self._steps[place] = step
+        self._steps[call_site] = step
         return before is not None and step - before < self._every
 
-    def is_saved(self, step: int) -> bool:
+    def record_save(self, step: int) -> bool:
         """Note a call of a writer; returns whether it may be writing weights that were read."""
         thread = threading.get_ident()
         self._saved[thread] = step
         if self._last != (step, thread):
             return False
         # The next time, that place may copy the weights before it saves them.
-        self._steps.pop(self._place, None)
+        self._steps.pop(self._call_site, None)
         return True

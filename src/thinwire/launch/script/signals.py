@@ -35,10 +35,10 @@ class ScriptStop(Stop):
         self._is_running = False
         self._is_abandoned = False
         self._is_due = False
-        self._depth = 0  # of the calls of ``uninterrupted``
+        self._depth = 0  # of the calls of ``call_shielded``
 
     @contextlib.contextmanager
-    def running(
+    def script_signals(
         self, cut_links: Callable[[], None], has_failed: Callable[[], bool]
     ) -> Iterator[None]:
         """Give the script inside this context the signals of a new Python process.
@@ -48,12 +48,12 @@ class ScriptStop(Stop):
         if sys.platform != "win32":
             # Out of the terminal's process group, it gets Ctrl-C once, and so do its children.
             os.setsid()
-            for number in signal.sigpending() & {*SIGNALS}:
-                signal.sigwait([number])  # The starting process has got it too.
+            for signum in signal.sigpending() & {*SIGNALS}:
+                signal.sigwait([signum])  # The starting process has got it too.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        signal.signal(_WAKE, self._deliver)
+        signal.signal(_WAKE, self._deliver_signal)
         self._is_running = True
         self._has_failed = has_failed
         self._cut_links = cut_links
@@ -62,16 +62,16 @@ class ScriptStop(Stop):
         finally:
             self._is_running = False
 
-    def ask(self, number: int) -> None:
-        self.number = signal.SIGTERM if number == ABANDONED else number
+    def request(self, signum: int) -> None:
+        self.signum = signal.SIGTERM if signum == ABANDONED else signum
         if self._cut_links is None:  # The script has not begun, so nothing is lost.
             os._exit(1)
-        if number == ABANDONED:
+        if signum == ABANDONED:
             self._cut_links()
-        self._is_abandoned = number == ABANDONED
-        threading.Thread(target=self._wake, daemon=True).start()
+        self._is_abandoned = signum == ABANDONED
+        threading.Thread(target=self._wake_main_thread, daemon=True).start()
 
-    def _wake(self) -> None:
+    def _wake_main_thread(self) -> None:
         """Interrupt the main thread, until that has come at a good moment."""
         if self._is_abandoned:
             time.sleep(_NOTICE_S)
@@ -83,32 +83,32 @@ class ScriptStop(Stop):
                 signal.pthread_kill(threading.main_thread().ident or 0, _WAKE)
             time.sleep(_NOTICE_S)
 
-    def uninterrupted(self, work: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        """Call ``work``, and hold a signal back until it returns, as a call of gloo does."""
+    def call_shielded(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call ``function``, and hold a signal back until it returns, as a call of gloo does."""
         if threading.current_thread() is not threading.main_thread():
-            return work(*args, **named)
+            return function(*args, **kwargs)
         self._depth += 1
         try:
-            return work(*args, **named)
+            return function(*args, **kwargs)
         finally:
             self._depth -= 1
-            self._deliver()
+            self._deliver_signal()
 
-    def _deliver(self, *_: object) -> None:
+    def _deliver_signal(self, *_: object) -> None:
         """In the main thread, give the script and its children the signal that is due."""
-        number = self.number
-        if number is None or not (self._is_due and self._is_running) or self._depth:
+        signum = self.signum
+        if signum is None or not (self._is_due and self._is_running) or self._depth:
             return
-        is_fatal = signal.getsignal(number) == signal.SIG_DFL
+        is_fatal = signal.getsignal(signum) == signal.SIG_DFL
         # A script that has met an error may be ending already, and saving.
         is_ending = sys.exception() is not None or (self._is_abandoned and self._has_failed())
         if is_ending and (is_fatal or self._is_abandoned):
             return
         self._is_due = False
-        handler = signal.signal(number, signal.SIG_IGN)
+        handler = signal.signal(signum, signal.SIG_IGN)
         if sys.platform != "win32":
-            os.killpg(0, number)
-        signal.signal(number, handler or signal.SIG_DFL)
+            os.killpg(0, signum)
+        signal.signal(signum, handler or signal.SIG_DFL)
         if is_fatal:
-            raise SystemExit(128 + number)
-        signal.raise_signal(number)
+            raise SystemExit(128 + signum)
+        signal.raise_signal(signum)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from thinwire.config.config import ConfigError
-from thinwire.launch.script.wrapping import wrap
+from thinwire.launch.script.wrapping import patch
 
 
 class TrainerView:
@@ -26,30 +26,30 @@ class TrainerView:
             return
         try:
             # Every Trainer has this callback, and so gives it all events.
-            wrap(module.DefaultFlowCallback, "on_step_begin", self._on_step_begin)
-            wrap(module.Trainer, "get_batch_samples", self._get_batch_samples)
+            patch(module.DefaultFlowCallback, "on_step_begin", self._capture_state)
+            patch(module.Trainer, "get_batch_samples", self._detect_weighting)
         except AttributeError as error:
             raise ConfigError(
                 f"thinwire does not know this release of transformers ({error}); update both, or "
                 "leave --gradients and --parallel.sync-every out"
             ) from None
 
-    def _on_step_begin(
+    def _capture_state(
         self,
-        event: Callable[..., Any],
+        original: Callable[..., Any],
         callback: Any,
         args: Any,
         state: Any,
-        *more: Any,
-        **named: Any,
+        *rest: Any,
+        **kwargs: Any,
     ) -> Any:
         self.state = state
-        return event(callback, args, state, *more, **named)
+        return original(callback, args, state, *rest, **kwargs)
 
-    def _get_batch_samples(
-        self, get: Callable[..., Any], trainer: Any, *args: Any, **named: Any
+    def _detect_weighting(
+        self, original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        batches, items = get(trainer, *args, **named)
+        batches, items = original(trainer, *args, **kwargs)
         # It counts the items only for a model or a loss function that divides by them.
         self.weights_by_itself = items is not None and trainer.args.average_tokens_across_devices
         return batches, items

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from thinwire.data_parallel.exchanges import Peers
-from thinwire.launch.messages import say
+from thinwire.launch.messages import notify
 from thinwire.launch.script.trainer import TrainerView
 from thinwire.utils._torch_internals import tree_leaves
 from thinwire.utils.console.words import listed
@@ -23,23 +23,25 @@ class Weighting:
     """
 
     def __init__(self, is_by_samples: bool) -> None:
-        self._is_wanted = is_by_samples
+        self._is_enabled = is_by_samples
         self.is_by_samples = is_by_samples
         self.samples = 0
         self._passes = 0
-        self._has_said = False
+        self._has_reported = False
 
-    def count(self, args: Sequence[Any], named: Mapping[str, Any], trainer: TrainerView) -> None:
+    def count_samples(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], trainer: TrainerView
+    ) -> None:
         """Count a forward pass with these arguments."""
         by_itself = trainer.weights_by_itself
         if by_itself is None:  # Other loops pass the items of all ranks as a Trainer does.
-            by_itself = named.get("num_items_in_batch") is not None
-        self.is_by_samples = self._is_wanted and not by_itself
-        tensors = (x for x in tree_leaves((args, named)) if torch.is_tensor(x) and x.dim())
+            by_itself = kwargs.get("num_items_in_batch") is not None
+        self.is_by_samples = self._is_enabled and not by_itself
+        tensors = (x for x in tree_leaves((args, kwargs)) if torch.is_tensor(x) and x.dim())
         self.samples += next(map(len, tensors), 1)
         self._passes += 1
 
-    def factor(self, peers: Peers, counts_idle: bool) -> float:
+    def gather_weight(self, peers: Peers, counts_idle: bool) -> float:
         """Return this rank's factor in the mean of a step's gradients (collective).
 
         With ``counts_idle``, a rank without a forward pass adds zeros, as in DDP's ``join``.
@@ -53,21 +55,21 @@ class Weighting:
         if len({count / passes for count, passes, _ in active}) <= 1:  # as torchrun has it
             return scale
         counts = [count for count, _, _ in active]
-        self.say_once(counts, peers.rank)
+        self.report_imbalance(counts, peers.rank)
         if not all(is_by_samples for _, _, is_by_samples in active):
             return scale
         return float(scale * samples * len(active) / sum(counts))
 
-    def say_once(self, counts: Sequence[int], rank: int) -> None:
+    def report_imbalance(self, counts: Sequence[int], rank: int) -> None:
         """Say how ranks are weighted, when their ``counts`` of samples first differ."""
-        if self._has_said or rank or not self._is_wanted or len({*counts} - {0}) < 2:
+        if self._has_reported or rank or not self._is_enabled or len({*counts} - {0}) < 2:
             return
-        self._has_said = True
+        self._has_reported = True
         line = f"note: the ranks have {listed([f'{count:,}' for count in counts])} samples"
         if not self.is_by_samples:
-            say(f"{line}; the script weights them by itself, so thinwire does not")
+            notify(f"{line}; the script weights them by itself, so thinwire does not")
             return
-        say(
+        notify(
             f"{line}, and are weighted by them; set --parallel.weight-by-samples false if the "
             "input's first dimension is not the batch, or if the script weights by itself"
         )

@@ -12,8 +12,8 @@ import time
 
 from thinwire.config.config import Config
 from thinwire.launch.local import stdin
-from thinwire.launch.local.workers import SAME_S, Failure, Workers, _tell
-from thinwire.launch.messages import say
+from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers, send_byte
+from thinwire.launch.messages import notify
 from thinwire.launch.protocol.conversation import TICK_S
 from thinwire.launch.script.signals import ABANDONED
 
@@ -25,64 +25,64 @@ class ScriptWorkers(Workers):
 
     def __init__(self, config: Config, machine: int) -> None:
         self._kill_at = math.inf
-        with stdin.lent():
+        with stdin.share_with_workers():
             super().__init__(config, machine=machine, is_script=True)
 
     @property
     def _are_running(self) -> bool:
-        return any(process.poll() is None for process in self._processes)
+        return any(process.poll() is None for process in self.processes)
 
-    def take(self, number: int) -> bool:
+    def handle_signal(self, signum: int) -> bool:
         """Pass a first signal on to the scripts; after a second one, kill them and return False."""
-        if time.monotonic() < self._asked_at + SAME_S:
+        if time.monotonic() < self.signaled_at + DEBOUNCE_S:
             return True
         if self._kill_at < math.inf or not self._are_running:
             self.kill()
             return False
-        self.signal = number
-        self._asked_at = time.monotonic()
-        name = signal.Signals(number).name
-        say(f"the script gets {name}, and {GRACE_S:g} s to end; once more to stop at once")
-        self._order(number)
+        self.signal = signum
+        self.signaled_at = time.monotonic()
+        name = signal.Signals(signum).name
+        notify(f"the script gets {name}, and {GRACE_S:g} s to end; once more to stop at once")
+        self._signal_scripts(signum)
         return True
 
     def abandon(self) -> None:
-        self._order(ABANDONED)
+        self._signal_scripts(ABANDONED)
 
-    def _order(self, number: int) -> None:
+    def _signal_scripts(self, signum: int) -> None:
         if self._kill_at == math.inf:
             self._kill_at = time.monotonic() + GRACE_S
-            for process in self._processes:
-                _tell(process, number)
+            for process in self.processes:
+                send_byte(process, signum)
 
-    def _codes(self) -> list[int | None]:
-        codes = super()._codes()
+    def exit_codes(self) -> list[int | None]:
+        codes = super().exit_codes()
         for number, code in enumerate(codes):
             # A rank reports its failure before its exit handlers run, which may wait for others.
-            if code is None and self._reported(number) is not None:
+            if code is None and self.read_failure(number) is not None:
                 codes[number] = 1
         return codes
 
-    def have_ended(self, grace_s: float) -> bool:
+    def poll_ended(self, grace_s: float) -> bool:
         if self.signal:
             return not self._are_running or time.monotonic() > self._kill_at
-        return super().have_ended(grace_s)
+        return super().poll_ended(grace_s)
 
-    def result(self) -> int | Failure:
-        return 128 + self.signal if self.signal else super().result()
+    def collect_result(self) -> int | Failure:
+        return 128 + self.signal if self.signal else super().collect_result()
 
-    async def wind_down(self) -> None:
+    async def wait_or_kill(self) -> None:
         """Wait until the scripts have ended or their time is up, also if the run ends meanwhile."""
         self.abandon()
         while self._are_running and time.monotonic() < self._kill_at:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(TICK_S)
         if self._are_running:
-            say(f"the script has not ended within {GRACE_S:g} s, and is killed")
+            notify(f"the script has not ended within {GRACE_S:g} s, and is killed")
             self.kill()
 
     def kill(self) -> None:
-        for process in self._processes:
+        for process in self.processes:
             if sys.platform != "win32" and process.poll() is None:
                 with contextlib.suppress(OSError):  # It leads a group only once its script runs.
                     os.killpg(process.pid, signal.SIGKILL)

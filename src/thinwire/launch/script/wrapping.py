@@ -9,24 +9,24 @@ from typing import Any
 import torch
 
 
-def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+def patch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Replace a function or a method for good by ``wrapper``, which is given the original first."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
-    def replacement(*args: Any, **named: Any) -> Any:
-        return wrapper(original, *args, **named)
+    def call_wrapper(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
 
-    setattr(owner, name, replacement)
+    setattr(owner, name, call_wrapper)
 
 
-def outside_graphs(wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a wrapper for ``wrap`` in whose place ``torch.compile`` sees the original."""
+def skip_when_compiling(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a wrapper for ``patch`` in whose place ``torch.compile`` sees the original."""
     untraced = torch.compiler.disable(wrapper)
 
-    def choose(original: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    def call_unless_compiling(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
-            return original(*args, **named)
-        return untraced(original, *args, **named)
+            return original(*args, **kwargs)
+        return untraced(original, *args, **kwargs)
 
-    return choose
+    return call_unless_compiling

@@ -15,32 +15,32 @@ _PLAIN = b"\x00"
 _PACKED = b"\x01"  # compressed with zstd
 _PLANES = b"\x02"  # split into byte planes, and then compressed
 SAME = b"\x03"  # left out, since the receiver has it
-_OF_NUMBERS = (".safetensors", ".rows")
+_TENSOR_SUFFIXES = (".safetensors", ".rows")
 _WIDTH = 4  # bytes of a number; planes of four suit those of two as well
 
 
-def digest(block: bytes) -> str:
+def hash_block(block: bytes) -> str:
     """Return the digest by which a block is known to be unchanged."""
     return xxhash.xxh3_64_hexdigest(block)
 
 
-async def digests(path: Path) -> list[str]:
+async def hash_blocks(path: Path) -> list[str]:
     """Return the digest of each block of a file, without blocking the event loop for long."""
-    found = []
+    digests = []
     with path.open("rb") as file:
         while block := file.read(BLOCK):
-            found.append(digest(block))
+            digests.append(hash_block(block))
             await asyncio.sleep(0)
-    return found
+    return digests
 
 
-def pack(block: bytes, path: Path) -> bytes:
+def compress_block(block: bytes, path: Path) -> bytes:
     """Return the message for a block of the file at ``path``.
 
     The first, second, third and fourth bytes of numbers are compressed apart, since only those that
     hold the exponent are alike.
     """
-    if path.suffix in _OF_NUMBERS and len(block) % _WIDTH == 0:
+    if path.suffix in _TENSOR_SUFFIXES and len(block) % _WIDTH == 0:
         kind = _PLANES
         content = np.frombuffer(block, np.uint8).reshape(-1, _WIDTH).T.tobytes()
         plane_size = len(content) // _WIDTH
@@ -58,8 +58,8 @@ def pack(block: bytes, path: Path) -> bytes:
     return kind + packed if len(packed) < len(block) else _PLAIN + block
 
 
-def unpack(message: bytes | bytearray) -> bytes:
-    """Return the block that ``pack`` has packed; raises OSError if the message is no block."""
+def decompress_block(message: bytes | bytearray) -> bytes:
+    """Return the block that ``compress_block`` has packed; raises OSError if the message is no block."""
     kind = bytes(message[:1])
     content = bytes(message[1:])
     try:

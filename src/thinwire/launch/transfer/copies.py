@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config
-from thinwire.launch.protocol.conversation import TICK_S, Conversation, Wanted, below
+from thinwire.launch.protocol.conversation import TICK_S, Conversation, FileRequest, safe_join
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import Content
 from thinwire.utils.console.bar import Bar
@@ -23,14 +23,14 @@ from thinwire.utils.units import bytes_text
 
 #: The pause after a copy is this many times as long as the copy took, so that training has the
 #: links to itself for nineteen twentieths of the time.
-_REST = 19
+_PAUSE_FACTOR = 19
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
 _GRACE_S = 5.0  # for a transfer to get under way, before its pace is judged
 
 Sizes = Mapping[Conversation, Mapping[str, int]]  # of files, by machine and name
 
 
-class Copies:
+class CheckpointCopy:
     """Keeps one copy of a checkpoint in ``folder/copy``.
 
     Attributes:
@@ -43,16 +43,16 @@ class Copies:
         self._ranks = config.ranks_on
         self._references = config.checkpoint.copy_references
         self._replica_size = config.processes // config.parallel.data
-        self._whole = folder / checkpoint_part.COPY
-        self._coming = folder / ".copy"  # It replaces the last copy only once it is complete.
-        self.step = max(checkpoint_part.step_folders(self._whole / "rank-0"), default=0)
+        self._copy_dir = folder / checkpoint_part.COPY
+        self._staging = folder / ".copy"  # It replaces the last copy only once it is complete.
+        self.step = max(checkpoint_part.step_folders(self._copy_dir / "rank-0"), default=0)
         self.due = 0.0
 
-    async def renew(
+    async def refresh(
         self,
         step: int,
         machines: Sequence[Conversation],
-        shown: bool = False,
+        foreground: bool = False,
         is_result: bool = False,
     ) -> None:
         """Copy a checkpoint unless it has been deleted.
@@ -60,7 +60,7 @@ class Copies:
         Args:
             step: The step of the checkpoint.
             machines: All machines in the order of their ranks, this one first.
-            shown: Whether training is over, so that the copy takes the whole line and shows a bar.
+            foreground: Whether training is over, so that the copy takes the whole line and shows a bar.
             is_result: Whether the run is complete, so that the weights of one replica suffice.
 
         Raises:
@@ -70,30 +70,30 @@ class Copies:
         began = time.monotonic()
         self.due = math.inf
         try:
-            shutil.rmtree(self._coming, ignore_errors=True)
-            asked = (
-                machine.ask("files", step=step, ranks=[*self._ranks(slot)])
+            shutil.rmtree(self._staging, ignore_errors=True)
+            requests = (
+                machine.request("files", step=step, ranks=[*self._ranks(slot)])
                 for slot, machine in enumerate(machines)
             )
-            answers = await asyncio.gather(*asked)
+            answers = await asyncio.gather(*requests)
             if not all(answers):  # A machine has deleted this checkpoint.
                 return
-            sizes = dict(zip(machines, map(_checked, answers), strict=True))
-            own = machines[0]
-            self._link_own_files(sizes[own])
-            contents = await self._contents(sizes, own, is_result, shown)
-            await self._fetch(_selected(sizes, contents), shown)
-            self._reduce_to(contents)
-            shutil.rmtree(self._whole, ignore_errors=True)
-            patiently(self._coming.rename, self._whole)
+            sizes = dict(zip(machines, map(_validate_sizes, answers), strict=True))
+            local = machines[0]
+            self._link_local_files(sizes[local])
+            contents = await self._choose_contents(sizes, local, is_result, foreground)
+            await self._fetch_missing(_select_files(sizes, contents), foreground)
+            self._trim_shards(contents)
+            shutil.rmtree(self._copy_dir, ignore_errors=True)
+            patiently(self._staging.rename, self._copy_dir)
             self.step = step
         finally:
             for machine in machines:
-                machine.tell("release")
-            shutil.rmtree(self._coming, ignore_errors=True)
-            self.due = time.monotonic() + _REST * (time.monotonic() - began)
+                machine.send("release")
+            shutil.rmtree(self._staging, ignore_errors=True)
+            self.due = time.monotonic() + _PAUSE_FACTOR * (time.monotonic() - began)
 
-    def _link_own_files(self, sizes: dict[str, int]) -> None:
+    def _link_local_files(self, sizes: dict[str, int]) -> None:
         """Add this machine's files to the next copy as hard links, and drop them from ``sizes``.
 
         References are not linked, because training changes them. They stay in ``sizes`` to be
@@ -102,23 +102,23 @@ class Copies:
         for name in [*sizes]:
             if checkpoint_part.REFERENCES in name:
                 continue
-            path = below(self._coming, name)
+            path = safe_join(self._staging, name)
             path.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(OSError):
                 path.hardlink_to(self._folder / name)
                 del sizes[name]
 
-    def _reduce_to(self, contents: Mapping[int, Content]) -> None:
+    def _trim_shards(self, contents: Mapping[int, Content]) -> None:
         """Reduce each rank's shard in the next copy to the content that was chosen for it."""
         for rank, content in contents.items():
-            folder = checkpoint_part.rank_folder(self._coming, rank)
-            for part in checkpoint_part.step_folders(folder).values():
-                checkpoint_part.reduce_to(part, content)
+            folder = checkpoint_part.rank_folder(self._staging, rank)
+            for shard in checkpoint_part.step_folders(folder).values():
+                checkpoint_part.trim_copy(shard, content)
             if content < Content.WHOLE:
                 shutil.rmtree(folder / checkpoint_part.REFERENCES, ignore_errors=True)
 
-    async def _contents(
-        self, sizes: Sizes, own: Conversation, is_result: bool, shown: bool
+    async def _choose_contents(
+        self, sizes: Sizes, local: Conversation, is_result: bool, foreground: bool
     ) -> dict[int, Content]:
         """Decide how much of each rank's shard is copied.
 
@@ -132,20 +132,26 @@ class Copies:
             size = self._replica_size
             return {rank: Content.WEIGHTS if rank < size else Content.COUNTERS for rank in ranks}
         references = {
-            machine: {name: n for name, n in files.items() if Content.of(name) is Content.WHOLE}
+            machine: {
+                name: n
+                for name, n in files.items()
+                if Content.from_file_name(name) is Content.WHOLE
+            }
             for machine, files in sizes.items()
-            if machine is not own
+            if machine is not local
         }
-        has_come = self._references == "auto" and await self._fetch(references, shown, timed=True)
-        return dict.fromkeys(ranks, Content.WHOLE if has_come else Content.TRAINING)
+        fetched = self._references == "auto" and await self._fetch_missing(
+            references, foreground, timed=True
+        )
+        return dict.fromkeys(ranks, Content.WHOLE if fetched else Content.TRAINING)
 
-    async def _fetch(self, sizes: Sizes, shown: bool, timed: bool = False) -> bool:
+    async def _fetch_missing(self, sizes: Sizes, foreground: bool, timed: bool = False) -> bool:
         """Fetch those files that are not here yet, and return whether all have come.
 
         A ``timed`` transfer is given up as soon as it falls behind a pace that ends in a minute.
         """
-        wanted = {machine: self._missing(files) for machine, files in sizes.items()}
-        total = sum(file.size for files in wanted.values() for file in files.values())
+        missing = {machine: self._missing_files(files) for machine, files in sizes.items()}
+        total = sum(file.size for files in missing.values() for file in files.values())
         free = shutil.disk_usage(self._folder).free
         if total > free:
             raise OSError(
@@ -154,21 +160,21 @@ class Copies:
         began = time.monotonic()
         done = 0
 
-        def advance(count: int) -> None:
+        def count_bytes(count: int) -> None:
             nonlocal done
             done += count
             bar.advance(count)
 
-        with Bar("fetching the others' checkpoint", total, console(True, not shown)) as bar:
+        with Bar("fetching the others' checkpoint", total, console(True, not foreground)) as bar:
             fetches = [
-                asyncio.create_task(machine.fetch(files, advance, yields=not shown))
-                for machine, files in wanted.items()
+                asyncio.create_task(machine.fetch(files, count_bytes, yields=not foreground))
+                for machine, files in missing.items()
             ]
             try:
                 pending = {*fetches}
                 while pending:
-                    earned = (_REFERENCES_S - _GRACE_S) * min(1, done / max(1, total))
-                    if timed and time.monotonic() > began + _GRACE_S + earned:
+                    allowance = (_REFERENCES_S - _GRACE_S) * min(1, done / max(1, total))
+                    if timed and time.monotonic() > began + _GRACE_S + allowance:
                         return False
                     ended, pending = await asyncio.wait(pending, timeout=TICK_S)
                     await asyncio.gather(*ended)  # This raises the error of a failed fetch.
@@ -178,68 +184,70 @@ class Copies:
                     fetch.cancel()
                 await asyncio.gather(*fetches, return_exceptions=True)
 
-    def _missing(self, sizes: Mapping[str, int]) -> dict[str, Wanted]:
+    def _missing_files(self, sizes: Mapping[str, int]) -> dict[str, FileRequest]:
         """Return those of a machine's files that the next copy does not have yet."""
         missing = {}
         for name, size in sizes.items():
-            path = below(self._coming, name)
+            path = safe_join(self._staging, name)
             if not path.exists():
-                missing[name] = Wanted(path, size, self._earlier(name))
+                missing[name] = FileRequest(path, size, self._previous_path(name))
         return missing
 
-    def _earlier(self, name: str) -> Path:
+    def _previous_path(self, name: str) -> Path:
         """Return the file of the last copy that corresponds to one of the next."""
-        return below(self._whole, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
+        return safe_join(self._copy_dir, re.sub(r"/step-\d+/", f"/step-{self.step:08d}/", name))
 
-    def files(self, slot: int) -> dict[str, Path]:
+    def slot_files(self, slot: int) -> dict[str, Path]:
         """Return the files of a machine by name, in the order in which to send them."""
         paths = [
             path
             for rank in self._ranks(slot)
-            for path in (self._whole / f"rank-{rank}").rglob("*")
+            for path in (self._copy_dir / f"rank-{rank}").rglob("*")
             if path.is_file()
         ]
         # Manifests come last, since a shard counts as complete once it has one.
         paths.sort(key=lambda path: path.name == checkpoint_part.MANIFEST)
-        return {path.relative_to(self._whole).as_posix(): path for path in paths}
+        return {path.relative_to(self._copy_dir).as_posix(): path for path in paths}
 
-    def settle(self) -> None:
+    def move_into_place(self) -> None:
         """Put the copy among this machine's own shards, as a run on one machine has them."""
-        for part in [*self._whole.glob("rank-*/*")]:
-            place = self._folder / part.relative_to(self._whole)
-            if (part / checkpoint_part.MANIFEST).exists() and not _is_sound(place, part):
-                shutil.rmtree(place, ignore_errors=True)
-            if not place.exists():
-                place.parent.mkdir(exist_ok=True)
-                patiently(part.rename, place)
-        shutil.rmtree(self._whole, ignore_errors=True)
+        for shard in [*self._copy_dir.glob("rank-*/*")]:
+            target = self._folder / shard.relative_to(self._copy_dir)
+            if (shard / checkpoint_part.MANIFEST).exists() and not _is_intact_shard(target, shard):
+                shutil.rmtree(target, ignore_errors=True)
+            if not target.exists():
+                target.parent.mkdir(exist_ok=True)
+                patiently(shard.rename, target)
+        shutil.rmtree(self._copy_dir, ignore_errors=True)
 
 
-def _is_sound(place: Path, copy: Path) -> bool:
-    """Return whether ``place`` has an intact shard of the same checkpoint as ``copy``."""
+def _is_intact_shard(folder: Path, copy: Path) -> bool:
+    """Return whether ``folder`` has an intact shard of the same checkpoint as ``copy``."""
     try:
-        part = checkpoint_part.read(place)
-        checkpoint_part.verify(part)
-        return bool(part.manifest["attempt"] == checkpoint_part.read(copy).manifest["attempt"])
+        shard = checkpoint_part.read_shard(folder)
+        checkpoint_part.verify_files(shard)
+        return bool(
+            shard.manifest["attempt"] == checkpoint_part.read_shard(copy).manifest["attempt"]
+        )
     except checkpoint_part.DamagedError:
         return False
 
 
-def _checked(sizes: Any) -> dict[str, int]:
+def _validate_sizes(sizes: Any) -> dict[str, int]:
     """Return the sizes of files that a machine has declared; raises OSError if they are none."""
     if not isinstance(sizes, dict) or not all(type(n) is int and n >= 0 for n in sizes.values()):
         raise OSError("a machine has not told the sizes of its files")
     return sizes
 
 
-def _selected(sizes: Sizes, contents: Mapping[int, Content]) -> Sizes:
+def _select_files(sizes: Sizes, contents: Mapping[int, Content]) -> Sizes:
     """Return the files that belong to the ``contents`` of their ranks."""
     return {
         machine: {
             name: size
             for rank, content in contents.items()
             for name, size in files.items()
-            if name.startswith(f"rank-{rank}/") and Content.of(name) <= content
+            if name.startswith(f"rank-{rank}/") and Content.from_file_name(name) <= content
         }
         for machine, files in sizes.items()
     }

@@ -37,7 +37,7 @@ from thinwire.models.files import Files, NoWeights, Partial, opened, read, tenso
 from thinwire.models.holding import Holding
 from thinwire.models.quantized import GROUPS, empty_parts, encode
 from thinwire.models.stored_weights import StoredWeights, plain_name, untie_as_stored
-from thinwire.tasks.pretrained.model import Pretrained, bare, quantization
+from thinwire.tasks.pretrained.model import Pretrained, build_meta_model, quantization_args
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.words import one_line
@@ -57,18 +57,18 @@ class Item(NamedTuple):
     is_transposed: bool = False
 
 
-def has_own_head(config: Config) -> bool:
+def has_untied_head(config: Config) -> bool:
     """Return whether a run unties the head of its model, which only all shards together tell."""
     may_untie = switches(config.data.rules).unties_stored_head
     if not may_untie or is_kept(config.model.source):
         return False
     try:
-        return untie_as_stored(bare(config), Files(config.model.source))
+        return untie_as_stored(build_meta_model(config), Files(config.model.source))
     except NoWeights:  # That is reported after the memory verdict.
         return False
 
 
-def plan(
+def plan_stage_files(
     config: Config, folder: str, is_untied: bool, scratch: Path, trained: Path | None = None
 ) -> dict[str, Any]:
     """Return the ``folder`` of a run's model, its ``Partial``, and each slot's items by file.
@@ -82,12 +82,12 @@ def plan(
         return {"folder": folder, "partial": Partial([], False), "slots": slots}
     task = task_of(config)
     if trained is None:
-        model = task.model(config, task.load(config, scratch))
+        model = task.build_model(config, task.load_data(config, scratch))
     else:
-        model = task.generation(config, trained).model
+        model = task.build_generation(config, trained).model
     assert isinstance(model, Pretrained)
-    base = base_of(model.whole)
-    sizes = _sizes(files)
+    base = base_of(model.module)
+    sizes = _read_tensor_sizes(files)
     stored = StoredWeights(base, files)
     parallel = config.parallel
     cpu = torch.device("cpu")
@@ -95,10 +95,10 @@ def plan(
     for rank in range(config.ranks_on(0).stop, config.processes):
         place = RankPlace(rank, config.processes, cpu, 1, parallel.data, parallel.tensor)
         indices = tw.stages_of_rank(
-            config.pipeline.schedule, place.position, config.ranks, config.num_stages
+            config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
         )
-        holding = Holding([model._stages[i] for i in indices], base, *quantization(config))
-        for item in _items(holding, stored, sizes, config.model.dtype):
+        holding = Holding([model.stages[i] for i in indices], base, *quantization_args(config))
+        for item in _iter_held_tensors(holding, stored, sizes, config.model.dtype):
             slots[config.machine_of(rank)][tensor_file(item.name, item.form)] = item
     return {"folder": folder, "partial": Partial([*files.weights()], is_untied), "slots": slots}
 
@@ -111,7 +111,7 @@ def _has_weights(files: Files) -> bool:
     return True
 
 
-def _sizes(files: Files) -> dict[str, tuple[int, int]]:
+def _read_tensor_sizes(files: Files) -> dict[str, tuple[int, int]]:
     """Return the number of values of each stored tensor, and the bits of a value."""
     sizes = {}
     for shard in {*files.weights().values()}:
@@ -128,7 +128,7 @@ def _sizes(files: Files) -> dict[str, tuple[int, int]]:
     return sizes
 
 
-def _items(
+def _iter_held_tensors(
     holding: Holding, stored: StoredWeights, sizes: Mapping[str, tuple[int, int]], form: str
 ) -> Iterator[Item]:
     """Yield an item for each stored tensor that a rank holds."""
@@ -146,7 +146,7 @@ def _items(
             yield Item(name, "", count * bits // 8)
 
 
-def packed(
+def pack_tensors(
     config: Config, folder: str, items: Mapping[str, Item]
 ) -> Iterator[tuple[str, dict[str, Tensor]]]:
     """Yield each file of ``items`` with its tensors, which are read from the model's ``folder``."""
@@ -160,7 +160,9 @@ def packed(
             continue
         if stored is None:
             local = dataclasses.replace(config.model, path=folder)
-            stored = StoredWeights(bare(dataclasses.replace(config.draft(), model=local)), files)
+            stored = StoredWeights(
+                build_meta_model(dataclasses.replace(config.draft(), model=local)), files
+            )
         ((_, x),) = stored.read([name])
         if is_transposed:
             x = x.mT
@@ -171,23 +173,23 @@ def packed(
             yield file, {part: torch.stack([e[part] for e in experts]) for part in experts[0]}
 
 
-def run(spool: Path) -> int:
+def write_stage_files(spool: Path) -> int:
     """Write the files of the job in ``spool``, while a ``Sender`` takes them away."""
 
-    def end_with_starter() -> None:
+    def exit_with_parent() -> None:
         os.read(pipe, 1)  # Nothing is written to the pipe, so this returns when it closes.
         shutil.rmtree(spool, ignore_errors=True)
         os._exit(1)
 
-    pipe = processes.starter_pipe()
-    threading.Thread(target=end_with_starter, daemon=True).start()
+    pipe = processes.detach_stdin()
+    threading.Thread(target=exit_with_parent, daemon=True).start()
     job = json.loads((spool / JOB).read_bytes())
     config = by_name.build(job["settings"])
     items = {file: Item(*fields) for file, fields in job["items"].items()}
     waiting: dict[Path, int] = {}  # the sizes of the files that have not been sent yet
     try:
         plugins.load_all(config.plugin, quiet=True)
-        for file, tensors in packed(config, job["folder"], items):
+        for file, tensors in pack_tensors(config, job["folder"], items):
             while sum(waiting.values()) > _AHEAD:
                 time.sleep(0.01)
                 waiting = {path: size for path, size in waiting.items() if path.exists()}
@@ -206,4 +208,4 @@ def run(spool: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run(Path(sys.argv[1])))
+    sys.exit(write_stage_files(Path(sys.argv[1])))

@@ -16,7 +16,7 @@ import xxhash
 from rich.console import Console
 
 from thinwire.config.config import ConfigError
-from thinwire.launch.protocol.conversation import TICK_S, Conversation, Wanted, arrived
+from thinwire.launch.protocol.conversation import TICK_S, Conversation, FileRequest, partial_size
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import counted
@@ -37,8 +37,8 @@ class Expected(NamedTuple):
     digest: str | None = None
 
 
-async def receive(
-    what: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
+async def receive_files(
+    label: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
 ) -> None:
     """Fetch those of the offered ``files`` that are not intact in ``folder``.
 
@@ -46,19 +46,19 @@ async def receive(
         ConfigError: They can't be fetched or written, or they arrive damaged twice.
     """
     try:
-        async with _locked(folder):
-            files = await _lacking(what, files, screen)
+        async with _lock_folder(folder):
+            files = await _missing_or_damaged(label, files, screen)
             for _ in range(2):
-                await _fetch(what, files, folder, starter, screen)
-                files = await _lacking(what, files, screen)
+                await _fetch_files(label, files, folder, starter, screen)
+                files = await _missing_or_damaged(label, files, screen)
         if files:
             raise OSError(f"{min(files)} has arrived damaged twice; has it changed there?")
     except OSError as error:
-        raise ConfigError(f"can't fetch {what} into {folder.absolute()}: {error}") from None
+        raise ConfigError(f"can't fetch {label} into {folder.absolute()}: {error}") from None
 
 
 @contextlib.asynccontextmanager
-async def _locked(folder: Path) -> AsyncIterator[None]:
+async def _lock_folder(folder: Path) -> AsyncIterator[None]:
     """Let machines that share a disk take turns in ``folder``."""
     from thinwire.utils.lock import FolderInUseError, FolderLock, is_held
 
@@ -75,55 +75,55 @@ async def _locked(folder: Path) -> AsyncIterator[None]:
         lock.release()
 
 
-async def _fetch(
-    what: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
+async def _fetch_files(
+    label: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
 ) -> None:
     damaged = [file.path for file in files.values() if file.path.exists()]
     if damaged:
         count = counted(len(damaged), "damaged file")
         say(screen, f"thinwire: note: fetching {count} again, such as {damaged[0]}")
-    wanted = {}
+    requests = {}
     for name, file in files.items():
         if file.digest is None:
             # A tensor's file is written on demand, so only the size of its values is known.
-            wanted[name + DIGEST] = Wanted(_digest_file(file.path), 64)
-            wanted[name] = Wanted(file.path, file.size + _HEADER)
+            requests[name + DIGEST] = FileRequest(_digest_path(file.path), 64)
+            requests[name] = FileRequest(file.path, file.size + _HEADER)
         else:
-            wanted[name] = Wanted(file.path, file.size)
-    total = sum(file.size - arrived(file.path) for file in files.values())
+            requests[name] = FileRequest(file.path, file.size)
+    total = sum(file.size - partial_size(file.path) for file in files.values())
     if files:
         free = shutil.disk_usage(folder).free
         if total > free:
             raise OSError(
                 f"it has {bytes_text(total)}, and the disk has room for {bytes_text(free)}"
             )
-    with Bar(f"fetching {what}", total, screen) as bar:
-        await starter.fetch(wanted, bar.advance, resumes=True)
+    with Bar(f"fetching {label}", total, screen) as bar:
+        await starter.fetch(requests, bar.advance, resumes=True)
 
 
-def _digest_file(path: Path) -> Path:
+def _digest_path(path: Path) -> Path:
     return path.with_name(path.name + DIGEST)
 
 
-async def _lacking(
-    what: str, files: Mapping[str, Expected], screen: Console
+async def _missing_or_damaged(
+    label: str, files: Mapping[str, Expected], screen: Console
 ) -> dict[str, Expected]:
     """Return the files that are missing or damaged."""
     lacking = dict(files)
     present = {name: file for name, file in files.items() if file.path.is_file()}
-    with Bar(f"checking {what}", sum(file.size for file in present.values()), screen) as bar:
+    with Bar(f"checking {label}", sum(file.size for file in present.values()), screen) as bar:
         for name, (path, _, expected) in present.items():
-            found = xxhash.xxh3_128()
+            hasher = xxhash.xxh3_128()
             with path.open("rb") as file:
                 while data := file.read(_BLOCK):
-                    found.update(data)
+                    hasher.update(data)
                     bar.advance(len(data))
                     await asyncio.sleep(0)
-            digest_file = _digest_file(path)
+            digest_file = _digest_path(path)
             if expected is None and digest_file.is_file():
-                is_intact = digest_file.read_bytes() == found.hexdigest().encode()
+                is_intact = digest_file.read_bytes() == hasher.hexdigest().encode()
             else:
-                is_intact = expected == found.hexdigest()
+                is_intact = expected == hasher.hexdigest()
             if is_intact:
                 del lacking[name]
     return lacking
@@ -148,10 +148,10 @@ async def receive_stages(
         temporary.write_text(json.dumps(value), "utf-8")
         patiently(temporary.replace, folder / name)
     files = {name: Expected(folder / name, size) for name, size in sizes.items()}
-    await receive("this machine's stages", files, folder, starter, screen)
+    await receive_files("this machine's stages", files, folder, starter, screen)
 
 
-def last_slot(folder: Path) -> int:
+def read_last_slot(folder: Path) -> int:
     """Return the slot whose stages were fetched into ``folder`` most recently, or 0."""
     with contextlib.suppress(OSError, ValueError):
         return int((folder / _SLOT).read_bytes())

@@ -17,11 +17,11 @@ from thinwire.launch.local import processes
 from thinwire.launch.transfer.receiving import DIGEST
 
 
-class Sender:
+class StageSender:
     """Provides the files of one machine's stages.
 
     Args:
-        plan: The result of ``packing.plan``.
+        plan: The result of ``packing.plan_stage_files``.
         slot: The machine's slot.
         settings: The run's settings by name.
     """
@@ -31,7 +31,7 @@ class Sender:
         self._job = {"folder": plan["folder"], "settings": settings}
         self.sizes = {file: size for file, (_, _, size, _) in self._items.items()}
 
-    async def packed(self, names: Collection[str]) -> AsyncGenerator[Path, None]:
+    async def produce_files(self, names: Collection[str]) -> AsyncGenerator[Path, None]:
         """Yield the named files and digests; each is deleted when the next is asked for.
 
         Raises:
@@ -40,13 +40,13 @@ class Sender:
         from thinwire.launch.transfer.packing import ERROR, JOB
 
         files = dict.fromkeys(name.removesuffix(DIGEST) for name in names)
-        if others := files.keys() - self._items.keys():
-            raise OSError(f"{min(others)!r} is no file of this machine's stages")
+        if unknown := files.keys() - self._items.keys():
+            raise OSError(f"{min(unknown)!r} is no file of this machine's stages")
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
             spool = Path(folder)
             items = {file: self._items[file] for file in files}
             (spool / JOB).write_text(json.dumps(self._job | {"items": items}), encoding="utf-8")
-            with _packer(spool) as process:
+            with _spawn_packer(spool) as process:
                 for name in names:
                     # A digest is complete once its tensor's file exists, which is written last.
                     tensor_file = spool / name.removesuffix(DIGEST)
@@ -61,16 +61,18 @@ class Sender:
 
 
 @contextlib.contextmanager
-def _packer(spool: Path) -> Iterator[processes.Process]:
-    """Run ``packing.run`` in a process, since a thread would keep this one from forking ranks."""
+def _spawn_packer(spool: Path) -> Iterator[processes.Process]:
+    """Run ``packing.write_stage_files`` in a process, since a thread would keep this one from forking ranks."""
     from thinwire.launch.transfer import packing
 
     process: processes.Process
     if processes.can_fork():
-        process = processes.Forked(functools.partial(packing.run, spool), spool / "stderr")
+        process = processes.ForkedProcess(
+            functools.partial(packing.write_stage_files, spool), spool / "stderr"
+        )
     else:
-        words = [sys.executable, "-m", packing.__name__, str(spool)]
-        process = subprocess.Popen(words, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        argv = [sys.executable, "-m", packing.__name__, str(spool)]
+        process = subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
     try:
         yield process
     finally:

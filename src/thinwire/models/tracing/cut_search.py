@@ -140,13 +140,13 @@ class Probe(Run):
         self._drawn = drawn
         self._derived, self._cut = recomputed, cut
         self.read_after: list[str] = []  # modules after which Python read unknown values
-        self.opposite = Opposite(lambda: self.read_after.append(calls[max(self._at - 1, 0)]))
+        self.opposite = Opposite(lambda: self.read_after.append(calls[max(self.position - 1, 0)]))
         self.given: list[list[Tensor]] = []  # to each call
 
-    def _returned(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
+    def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         self.given.append([x for x in tree_leaves((args, named)) if isinstance(x, Tensor)])
         self.opposite.is_active = False
-        leaves, tree = tree_flatten(super()._returned(gate, call, args, named))
+        leaves, tree = tree_flatten(super().on_return(gate, call, args, named))
         for place, x in enumerate(leaves):
             if isinstance(x, Tensor) and x.is_floating_point():
                 seed, is_other = self._seed(gate, Crossing(call, place), args, named)

@@ -220,7 +220,7 @@ class Run:
         self._recomputed = frozenset[Crossing]() if begin is None else begin.recomputed
         self._given = {} if end is None else end.crossings
         self._busy = {crossing.call for crossing in (*self._taken, *self._given, *self._recomputed)}
-        self._at, self._is_running = 0, False
+        self.position, self._is_running = 0, False
         self.device = torch.device("cpu")
         self._zeros = Zeros()
         self._received: dict[Crossing, Tensor] = {}
@@ -232,13 +232,13 @@ class Run:
             crossing: _as_returned(x, form.order)
             for (crossing, form), x in zip(self._taken.items(), received, strict=True)
         }
-        self._noted, self._at, self._is_running = {}, 0, True
+        self._noted, self.position, self._is_running = {}, 0, True
         self.device = received[0].device if received else self.device
         self._zeros.begin((self.device, *(x.shape for x in received)))
         try:
             output = forward()
-            if self._at != len(self._calls):
-                raise ValueError(f"{self._calls[self._at]} is not called: {_CHANGING}")
+            if self.position != len(self._calls):
+                raise ValueError(f"{self._calls[self.position]} is not called: {_CHANGING}")
             return output
         except _Left:
             return tuple(self._noted[crossing] for crossing in self._given)
@@ -249,13 +249,13 @@ class Run:
         """Return the output of a module in this stage."""
         if not self._is_running:  # computed again in the backward pass
             return gate.computed(args, named)
-        call, self._at = self._at, self._at + 1
+        call, self.position = self.position, self.position + 1
         end = self._section.end
         if end is not None and call == end.call:
             raise _Left
         if call >= len(self._calls) or self._calls[call] != gate.name:
             raise ValueError(f"{gate.name} is called at another place: {_CHANGING}")
-        output = self._returned(gate, call, args, named)
+        output = self.on_return(gate, call, args, named)
         return self._exchanged(gate, call, args, named, output) if call in self._busy else output
 
     def _exchanged(self, gate: Gate, call: int, args: Any, named: Any, output: Any) -> Any:
@@ -271,7 +271,7 @@ class Run:
                 self._noted[crossing] = leaves[leaf].permute(self._given[crossing].order).clone()
         return tree_unflatten(leaves, tree)
 
-    def _returned(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
+    def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         if call >= self._section.first and not self._is_hollow:
             return gate.computed(args, named)
         return self._zeros.returned(call, lambda: gate.shapes(args, named), self.device)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter, Part, _own
+from thinwire.models.adapter import Adapter, Part, without_view
 from thinwire.models.metering import Cost, Meter
 from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
 from thinwire.models.packing import masks_by_positions
@@ -219,7 +219,7 @@ def _alone(outputs: Sequence[Tensor], cache: Any = None, new: Sequence[int] = ()
     """
     if cache is not None:
         return torch.cat([x[:, -new[0] :].flatten(2) for x in outputs], dim=2)
-    tensors = tuple(map(_own, outputs))
+    tensors = tuple(map(without_view, outputs))
     return tensors if len(tensors) > 1 else tensors[0]
 
 

@@ -31,7 +31,7 @@ struct EntropyStreams {
   int64_t block_tokens;
 };
 
-// The fields of Prediction and of Factors in native/_weighting.py.
+// The fields of Prediction and of Factors in native/weighting.py.
 struct Weighting {
   const int64_t *places, *slots;
   const float *table, *mean, *tokens, *channels;

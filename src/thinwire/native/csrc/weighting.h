@@ -1,4 +1,4 @@
-// The kernels of weighted schemes, as native/_weighting.py defines them. The width is a multiple of 32.
+// The kernels of weighted schemes, as native/weighting.py defines them. The width is a multiple of 32.
 #pragma once
 
 #include "tokens.h"

@@ -42,7 +42,7 @@ class Port(ABC):
         spawn(self._listen(listener))
 
     @abstractmethod
-    async def _serve(self, plain: Socket, claim: Claim) -> None:
+    async def serve_caller(self, plain: Socket, claim: Claim) -> None:
         """Answer a caller. Its socket is closed afterwards, unless it has been taken."""
 
     async def _listen(self, listener: socket.socket) -> None:
@@ -74,9 +74,9 @@ class Port(ABC):
             if claim is None:
                 plain.send(Reply.NO)
             else:
-                await self._serve(plain, claim)
+                await self.serve_caller(plain, claim)
 
-    async def _join(self, plain: Socket, ticket: Ticket) -> None:
+    async def join_callers(self, plain: Socket, ticket: Ticket) -> None:
         """Join a caller to the one that comes the opposite way, and copy their bytes."""
         if self.counts.total() >= self._most:
             plain.send(Reply.FULL)
@@ -127,12 +127,12 @@ class Door(Port):
         super().__init__(listener)
         self._key, self._enter, self._name = key, enter, name
 
-    async def _serve(self, plain: Socket, claim: Claim) -> None:
+    async def serve_caller(self, plain: Socket, claim: Claim) -> None:
         ticket = claim.ticket
         if not claim.is_proven(self._key.secret):
             plain.send(Reply.NO)
         elif ticket.way in (Way.CALLING, Way.ANSWERING):
-            await self._join(plain, ticket)
+            await self.join_callers(plain, ticket)
         elif ticket.way == Way.DIRECT and ticket.wanted == self._name:
             plain.send(Reply.YES)
             self._enter(Socket.taking(plain), ticket.name)

@@ -54,7 +54,7 @@ class World:
         self.before_collective: Callable[[], None] = lambda: None
         self.most_s, self.groups = math.inf, list[SealedGroup]()
         #: Whether an operation has failed on a link. A script may have caught the error.
-        self._has_failed = False
+        self.has_failed = False
         devices = ["cpu", "cuda", "mps", "xpu"]
         dist.Backend.register_backend(BACKEND, self._create, extended_api=True, devices=devices)
 
@@ -170,7 +170,7 @@ class SealedGroup(dist.ProcessGroup):
     def __init__(self, world: World, members: Sequence[str], name: str, timeout: float) -> None:
         self.transport = transport = SealedTransport(world.node, members, "torch")
         super().__init__(transport.address, transport.size)  # type: ignore[call-arg]
-        self._world, self._name, self._timeout = world, name, timeout
+        self._world, self._name, self.default_timeout = world, name, timeout
         self._all, self._own = range(transport.size), transport.address
         self._collectives = Collectives(transport, timeout, world.absences)
         self._store: Any = None
@@ -217,7 +217,7 @@ class SealedGroup(dist.ProcessGroup):
             try:
                 run(sources, targets)
             except TransportError:
-                self._world._has_failed = True
+                self._world.has_failed = True
                 raise
             for x, values in zip(outputs, targets, strict=True):
                 _write(x, values)
@@ -352,7 +352,7 @@ class SealedGroup(dist.ProcessGroup):
 
     def barrier(self, opts: Any = None) -> dist.Work:
         seconds = opts.timeout.total_seconds() if opts else 0  # It is negative if none is given.
-        timeout = seconds if seconds > 0 else self._timeout
+        timeout = seconds if seconds > 0 else self.default_timeout
         timed = Collectives(self.transport, timeout, self._world.absences)
         nothing = torch.empty(0, device="cpu")
         return self._start(lambda _, xs: timed.all_reduce(xs[0], torch.add), [], [nothing])
@@ -366,10 +366,10 @@ class SealedGroup(dist.ProcessGroup):
             return
         if len(self._all) == len(self._world.names):
             self._world.before_collective()
-        seconds = self._timeout if timeout is None else timeout.total_seconds()
+        seconds = self.default_timeout if timeout is None else timeout.total_seconds()
         if self._own:  # As in gloo, only rank 0 keeps the time.
             self.transport.send_bytes(0, _BARRIER, b"")
-            self.transport.wait(self.transport.post_receive(0, _BARRIER, 0), self._timeout)
+            self.transport.wait(self.transport.post_receive(0, _BARRIER, 0), self.default_timeout)
             return
         end = time.monotonic() + seconds
         late = []
@@ -395,24 +395,26 @@ class SealedGroup(dist.ProcessGroup):
         handle = self.transport.post_receive(srcRank, tag, x.nbytes)
 
         def run() -> None:
-            data = from_bytes(self.transport.wait(handle, self._timeout), x.nbytes, srcRank)
+            data = from_bytes(self.transport.wait(handle, self.default_timeout), x.nbytes, srcRank)
             if len(data):
                 _write(x, data.view(x.dtype))
 
         return _Receive(run, x, srcRank, lambda: handle.slot)
 
     def recv_anysource(self, tensors: list[Tensor], tag: int) -> dist.Work:
-        end = time.monotonic() + self._timeout
+        end = time.monotonic() + self.default_timeout
         for source in itertools.cycle(self._all):
             if self.transport.has_message(source, tag):
                 break
             if time.monotonic() > end:
-                raise TransportError(f"nothing arrived from any rank within {self._timeout:g} s")
+                raise TransportError(
+                    f"nothing arrived from any rank within {self.default_timeout:g} s"
+                )
             time.sleep(0.001)
         return self.recv(tensors, source, tag)
 
 
-def _hide_from_dynamo() -> None:
+def hide_from_dynamo() -> None:
     """Keep ``torch.compile`` from tracing the backend, which DDP's forward pass calls.
 
     This is no decorator, since it imports dynamo, which takes seconds.

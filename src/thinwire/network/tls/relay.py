@@ -49,7 +49,7 @@ class Relay(Port):
         self._runs: dict[bytes, _Run] = {}
         self._ended: list[bytes] = []
 
-    async def _serve(self, plain: Socket, claim: Claim) -> None:
+    async def serve_caller(self, plain: Socket, claim: Claim) -> None:
         ticket, run = claim.ticket, self._runs.get(claim.ticket.wanted)
         if ticket.way in (Way.REGISTER, Way.TRIAL) and claim.is_proven(self._token):
             await self._register(plain, ticket)
@@ -61,9 +61,9 @@ class Relay(Port):
             plain.send(Reply.NO)
         elif ticket.way == Way.HUB:
             run.hub.send(ticket.name)
-            await self._join(plain, ticket._replace(way=Way.CALLING))
+            await self.join_callers(plain, ticket._replace(way=Way.CALLING))
         else:
-            await self._join(plain, ticket)
+            await self.join_callers(plain, ticket)
 
     async def _register(self, hub: Socket, ticket: Ticket) -> None:
         """Announce a run's callers to its hub, for as long as that sends heartbeats."""

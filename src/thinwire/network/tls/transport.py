@@ -25,7 +25,7 @@ class SealedTransport(Transport):
     """
 
     overhead_bytes = HEAD.size + TLS_BYTES
-    _waits_in_threads = True
+    waits_in_threads = True
 
     def __init__(self, node: Node, names: Sequence[str], purpose: str = "") -> None:
         super().__init__()

@@ -35,7 +35,7 @@ class EdgeEnd:
         """
         forward, backward = sorted(self.links, key=lambda link: link.place.direction)
         if backward is self.incoming:
-            self.incoming._listeners = self.outgoing.states
+            self.incoming.listeners = self.outgoing.states
         for index, state in backward.states.items():
             if isinstance(state, MaskEnd):
                 forward.states[index].supports = state.masks

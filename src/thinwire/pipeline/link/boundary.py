@@ -110,11 +110,11 @@ class StepPlan:
         """Return the largest shape of a tensor in a micro-batch of ``rows`` rows."""
         return _shape(boundary, rows, self.positions_of or (self.seq_len,))
 
-    def _shape_in(self, boundary: Boundary, microbatch: int) -> tuple[int, ...]:
+    def max_shape(self, boundary: Boundary, microbatch: int) -> tuple[int, ...]:
         """Return the largest shape of a tensor in one of the step's micro-batches."""
-        return _shape(boundary, self.microbatches[microbatch].rows, self._widths_in(microbatch))
+        return _shape(boundary, self.microbatches[microbatch].rows, self.input_widths(microbatch))
 
-    def _widths_in(self, microbatch: int) -> tuple[int | None, ...]:
+    def input_widths(self, microbatch: int) -> tuple[int | None, ...]:
         """Return the positions of each of the model's inputs in a micro-batch."""
         return self.microbatches[microbatch].widths or self.positions_of or (self.seq_len,)
 

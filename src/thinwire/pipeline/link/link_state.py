@@ -21,7 +21,7 @@ from thinwire.frame import Direction, Place
 from thinwire.network import Transport
 from thinwire.pipeline.link.boundary import Boundary, StepPlan
 from thinwire.schemes import FastMessage, Receiver, Scheme, Sender, Value, Visit
-from thinwire.schemes.base import RAW, _limit
+from thinwire.schemes.base import RAW, limit_cache
 from thinwire.schemes.prediction import FrozenExpectations
 from thinwire.store import ReferenceStore
 from thinwire.store.references import PARTS
@@ -120,7 +120,7 @@ class LinkEnd(ABC):
         """Set the step's plan; in training, pass the visits to the schemes' states."""
         self.plan = plan
         self._visits.clear()
-        _limit(self._most)
+        limit_cache(self._most)
         self.resting = frozenset()
         if not plan.train:
             self._informed = all(self._evaluated.takes <= set(m.context) for m in plan.microbatches)
@@ -128,7 +128,7 @@ class LinkEnd(ABC):
         for boundary in self.boundaries:
             if boundary.index in self.states:
                 state = self.states[boundary.index]
-                shapes = [plan._shape_in(boundary, k) for k in range(len(plan.microbatches))]
+                shapes = [plan.max_shape(boundary, k) for k in range(len(plan.microbatches))]
                 visits = [self.visit(boundary, k, shape) for k, shape in enumerate(shapes)]
                 state.begin_step(visits, plan.dense)
                 if len(self.boundaries) == 1:
@@ -141,7 +141,7 @@ class LinkEnd(ABC):
         start = time.thread_time()
         for state in self.states.values():
             state.end_step()
-        self._spent(time.thread_time() - start)
+        self.add_cpu_time(time.thread_time() - start)
 
     def recode(self, scheme: Scheme) -> None:
         """Change the scheme, from the next step on, and keep the references of samples.
@@ -162,7 +162,7 @@ class LinkEnd(ABC):
             self.__dict__.pop(derived, None)
 
     @abstractmethod
-    def _spent(self, seconds: float) -> None:
+    def add_cpu_time(self, seconds: float) -> None:
         """Count CPU time of encoding or decoding."""
 
     def _skipped_microbatches(self, state: Sender | Receiver) -> frozenset[int]:
@@ -185,10 +185,10 @@ class LinkEnd(ABC):
             fast_message = None if k in self.resting else state.foresee(k, visit, shape, dtype)
             if fast_message is not None:
                 head = frame.head(self.place_of(k), 1, fast_message.entry, fast_message.form.nbytes)
-                self._prepare(k, fast_message, head)
+                self.prepare_message(k, fast_message, head)
 
     @abstractmethod
-    def _prepare(self, microbatch: int, foreseen: FastMessage, head: bytes) -> None:
+    def prepare_message(self, microbatch: int, foreseen: FastMessage, head: bytes) -> None:
         """Prepare a micro-batch's message, which begins with ``head``."""
 
     def check_context(self, context: Mapping[str, Tensor], rows: int, seq_len: int | None) -> None:
@@ -302,7 +302,7 @@ class LinkEnd(ABC):
         """Return the maximum size of a micro-batch's message."""
         plan = self.plan
         rows = plan.microbatches[microbatch].rows
-        widths = plan._widths_in(microbatch)
+        widths = plan.input_widths(microbatch)
         key = (rows, widths, plan.train, plan.codec, plan.dense, self._informed)
         if key not in self._most:
             self._most[key] = self._max_bytes(microbatch)
@@ -327,14 +327,14 @@ class LinkEnd(ABC):
         rows = self.plan.microbatches[microbatch].rows
         total = self.head_bytes(rows) + frame.CHECKSUM_BYTES
         for boundary in filter(self.travels, self.boundaries):
-            total += self._max_payload(boundary, self.plan._shape_in(boundary, microbatch))
+            total += self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
         return max(total, _MIN_RECEIVE)
 
     def max_payload(self, boundary: Boundary, rows: int) -> int:
         """Return the maximum size of a tensor's payloads for a micro-batch of ``rows`` rows."""
-        return self._max_payload(boundary, self.plan.shape(boundary, rows))
+        return self.payload_limit(boundary, self.plan.shape(boundary, rows))
 
-    def _max_payload(self, boundary: Boundary, shape: tuple[int, ...]) -> int:
+    def payload_limit(self, boundary: Boundary, shape: tuple[int, ...]) -> int:
         scheme = self.active_scheme()
         if boundary.coded and scheme != Value(RAW) and not self.plan.dense:
             most = scheme.told_nbytes(shape)

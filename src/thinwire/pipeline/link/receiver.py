@@ -50,11 +50,11 @@ class LinkReceiver(LinkEnd):
         self._handles: dict[int, Handle] = {}
         self._standing: dict[int, Handle] = {}  # by channel
         self._next = 0
-        self._decodes_ahead = False
+        self.decodes_ahead = False
         self._ahead: dict[int, futures.Future[list[Tensor | None]]] = {}
         self._expected: dict[int, tuple[FastMessage, bytes, Tensor]] = {}
         #: The ends that have sent the tensors whose gradients arrive here.
-        self._listeners: dict[int, Sender] = {}
+        self.listeners: dict[int, Sender] = {}
 
     def begin_step(self, plan: StepPlan) -> None:
         """Start a step like the sender, and post the first ``window`` receives."""
@@ -65,7 +65,7 @@ class LinkReceiver(LinkEnd):
         self.timers.decode_s += time.thread_time() - start
         self.post(self.window - 1)
 
-    def _spent(self, seconds: float) -> None:
+    def add_cpu_time(self, seconds: float) -> None:
         self.timers.decode_s += seconds
 
     def post(self, until: int) -> None:
@@ -114,7 +114,7 @@ class LinkReceiver(LinkEnd):
         if handle.channel < self.channel + self.window:
             self._stand(handle.channel)
         # A schedule that goes backwards has taken that one already, so the order of decoding stays.
-        if self._decodes_ahead and microbatch + 1 in self._handles:
+        if self.decodes_ahead and microbatch + 1 in self._handles:
             self._decode_ahead(microbatch + 1)
         return tensors
 
@@ -130,8 +130,8 @@ class LinkReceiver(LinkEnd):
             with self.coding:
                 tensors = self._fast_path(microbatch, data) or self._decode_all(microbatch, data)
                 for boundary, gradient in zip(self.boundaries, tensors, strict=True):
-                    if gradient is not None and boundary.index in self._listeners:
-                        self._listeners[boundary.index]._note_gradient(microbatch, gradient)
+                    if gradient is not None and boundary.index in self.listeners:
+                        self.listeners[boundary.index].observe_gradient(microbatch, gradient)
         except (FrameError, ValueError) as error:
             raise self.error(microbatch, "from", error) from error
         self.timers.decode_s += time.thread_time() - start
@@ -161,14 +161,14 @@ class LinkReceiver(LinkEnd):
     def _recall(self, boundary: Boundary, microbatch: int) -> Tensor:
         """Return the stored values of a micro-batch that was not sent."""
         start = time.thread_time()
-        shape = self.plan._shape_in(boundary, microbatch)
+        shape = self.plan.max_shape(boundary, microbatch)
         visit = self.visit(boundary, microbatch, shape)
         with self.coding:
             x = self.states[boundary.index].recall(visit, shape, boundary.dtype)
         self.timers.decode_s += time.thread_time() - start
         return x.to(self.device)
 
-    def _prepare(self, microbatch: int, fast_message: FastMessage, head: bytes) -> None:
+    def prepare_message(self, microbatch: int, fast_message: FastMessage, head: bytes) -> None:
         # allocating all tensors at once is much cheaper than each one between two computations
         y = torch.empty(fast_message.form.shape, dtype=fast_message.form.dtype)
         self._expected[microbatch] = fast_message, head, y
@@ -206,7 +206,7 @@ class LinkReceiver(LinkEnd):
         if head.kind == Kind.ABSENT:
             return None
         shape = head.shape
-        most = self.plan._shape_in(boundary, microbatch)
+        most = self.plan.max_shape(boundary, microbatch)
         if len(shape) != len(most) or any(d > m for d, m in zip(shape, most, strict=True)):
             raise FrameError(
                 f"boundary tensor {boundary.index} has shape {shape}; at most {most} was declared"

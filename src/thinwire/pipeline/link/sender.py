@@ -52,7 +52,7 @@ class _Draft:
         self.payload = native.address(self.hashed, head_nbytes)
 
 
-class _Deferred:
+class _DeferredMessage:
     """A micro-batch on its way to the host, as the sender thread takes it: event and message."""
 
     def __init__(self, link: LinkSender, microbatch: int, tensors: Sequence[Tensor | None]) -> None:
@@ -62,23 +62,23 @@ class _Deferred:
         self.encoded = threading.Event()
 
     def synchronize(self) -> None:
-        """Do nothing: ``message`` waits for the copy, so that it can report an error of it."""
+        """Do nothing: ``encode`` waits for the copy, so that it can report an error of it."""
 
-    def message(self) -> Any:
+    def encode(self) -> Any:
         """Return the message or, after an error, the frame that tells the receiver about it."""
         link, tensors, self._tensors = self._link, self._tensors, []
         try:
-            if link.error_in_thread is None:
+            if link.thread_error is None:
                 if self._copied is not None:
                     self._copied.synchronize()
                 with torch.inference_mode(self._is_inference), torch.no_grad():
-                    return link.encoded(self._microbatch, tensors)[0]
+                    return link.encode_message(self._microbatch, tensors)[0]
         except Exception as error:  # noqa: BLE001  raised again in the thread that trains
-            link.error_in_thread = error
+            link.thread_error = error
         finally:
             self.encoded.set()
-        reason = reason_of(link.error_in_thread, link.transport.address)
-        return link.abort_frame(self._microbatch, *reason)
+        reason = reason_of(link.thread_error, link.transport.address)
+        return link.build_abort_frame(self._microbatch, *reason)
 
 
 class LinkSender(LinkEnd):
@@ -96,19 +96,19 @@ class LinkSender(LinkEnd):
             self.place.direction.name.lower(),
             str(self.scheme),
             overhead=self.transport.bytes_a_message,
-            value_bytes=_value_bytes([b for b in self.boundaries if self.travels(b)]),
+            value_bytes=_mean_value_bytes([b for b in self.boundaries if self.travels(b)]),
         )
         self._unsent: set[int] = set()
         self._drafts: dict[int, _Draft] = {}
-        self._last: _Deferred | None = None
+        self._pending: _DeferredMessage | None = None
         #: The exception that the sender thread has raised while encoding.
-        self.error_in_thread: Exception | None = None
+        self.thread_error: Exception | None = None
         #: Where the first non-finite gradient of this step occurred.
-        self.flagged = ""
+        self.nonfinite_at = ""
         #: Whether an activation that can't be coded is replaced by zeros, instead of an error.
-        self._substitutes = False
+        self.zeroes_nonfinite = False
         #: The micro-batches of this step with a tensor that could not be coded.
-        self._unfit: set[int] = set()
+        self.nonfinite: set[int] = set()
         #: The coding error of this step, if measured.
         self.fidelity: Fidelity | None = None
 
@@ -119,12 +119,12 @@ class LinkSender(LinkEnd):
         for state in self.states.values():
             state.measuring = plan.measure
         super().begin_step(plan)
-        self.flagged = ""
-        self._unfit = set()
+        self.nonfinite_at = ""
+        self.nonfinite = set()
         self._unsent = set() if self.silent else set(range(len(plan.microbatches))) - self.resting
         self.timers.encode_s += time.thread_time() - start
 
-    def _spent(self, seconds: float) -> None:
+    def add_cpu_time(self, seconds: float) -> None:
         self.timers.encode_s += seconds
 
     def send(self, microbatch: int, tensors: Sequence[Tensor | None]) -> None:
@@ -132,7 +132,7 @@ class LinkSender(LinkEnd):
         if self.silent:
             return
         if microbatch in self.resting:
-            self._count_rest(microbatch)
+            self._count_skipped(microbatch)
             return
         if len(tensors) != len(self.boundaries):
             raise ValueError(
@@ -141,44 +141,44 @@ class LinkSender(LinkEnd):
             )
         message: Any
         if self.device.type != "cpu" or all(x is None or x.is_cpu for x in tensors):
-            self.finish()
-            message, ready = self.encoded(microbatch, tensors)
+            self.wait_for_encoding()
+            message, ready = self.encode_message(microbatch, tensors)
         elif self.transport.in_process:  # its receiver is next in this thread anyway
-            message, ready = _Deferred(self, microbatch, tensors).message(), None
+            message, ready = _DeferredMessage(self, microbatch, tensors).encode(), None
         else:
-            ready = self._last = _Deferred(self, microbatch, tensors)
-            message = ready.message
+            ready = self._pending = _DeferredMessage(self, microbatch, tensors)
+            message = ready.encode
         try:
             self.transport.send(self.peer, self.channel_of(microbatch), message, ready)
         except TransportError as error:
             raise self.error(microbatch, "to", error) from error
         self._unsent.discard(microbatch)
 
-    def finish(self) -> None:
+    def wait_for_encoding(self) -> None:
         """Wait until the sender thread has encoded all that was sent, and raise its error."""
-        if self._last is not None:
-            self._last.encoded.wait()
-            self._last = None
-        if self.error_in_thread is not None:
-            raise self.error_in_thread
+        if self._pending is not None:
+            self._pending.encoded.wait()
+            self._pending = None
+        if self.thread_error is not None:
+            raise self.thread_error
 
-    def encoded(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
+    def encode_message(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
         """Return a micro-batch's message, and the device event after which it is complete."""
         with self.coding:
             start = time.thread_time()
-            fast = self._fast_path(microbatch, tensors[0])
-            result = self._message(microbatch, tensors) if fast is None else (fast, None)
+            fast = self._encode_fast(microbatch, tensors[0])
+            result = self._encode_general(microbatch, tensors) if fast is None else (fast, None)
             self.timers.encode_s += time.thread_time() - start
         return result
 
-    def _count_rest(self, microbatch: int) -> None:
+    def _count_skipped(self, microbatch: int) -> None:
         """Count a micro-batch that is not sent, as the receiver has its values."""
         self.counters.rested += 1
         for boundary in self.boundaries:
-            visit = self.visit(boundary, microbatch, self.plan._shape_in(boundary, microbatch))
+            visit = self.visit(boundary, microbatch, self.plan.max_shape(boundary, microbatch))
             self.counters.rested_values += sum(visit.lengths)
 
-    def _prepare(self, microbatch: int, fast_message: FastMessage, head: bytes) -> None:
+    def prepare_message(self, microbatch: int, fast_message: FastMessage, head: bytes) -> None:
         size = len(head) + fast_message.form.nbytes
         message = self.transport.room(size + frame.CHECKSUM_BYTES)
         message.start = self.transport.headroom
@@ -187,7 +187,7 @@ class LinkSender(LinkEnd):
         tallies = self.counters.tallies(fast_message.form.kind)
         self._drafts[microbatch] = _Draft(fast_message, message, len(head), tallies)
 
-    def _fast_path(self, microbatch: int, x: Tensor | None) -> Message | None:
+    def _encode_fast(self, microbatch: int, x: Tensor | None) -> Message | None:
         """Encode a message on the fast path; None if it has to take the general one."""
         draft = self._drafts.pop(microbatch, None)
         if draft is None or x is None:
@@ -201,86 +201,86 @@ class LinkSender(LinkEnd):
             tally.add(form.nbytes, end - message.start, draft.values)
         return message
 
-    def _message(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
+    def _encode_general(self, microbatch: int, tensors: Sequence[Tensor | None]) -> tuple[Any, Any]:
         """Encode a message on the general path."""
-        message, out, first = None, None, 0
+        message, out, offset = None, None, 0
         if self.device.type == "cpu":
             rows = self.plan.microbatches[microbatch].rows
             message = self.transport.room(self.max_bytes(microbatch))
-            first = self.transport.headroom + self.head_bytes(rows)
-            out = message.buffer[first : -frame.CHECKSUM_BYTES]
+            offset = self.transport.headroom + self.head_bytes(rows)
+            out = message.buffer[offset : -frame.CHECKSUM_BYTES]
         sections: list[Section] = []
         values: list[int] = []
         for boundary, tensor in zip(self.boundaries, tensors, strict=True):
             if self.travels(boundary):
-                for section in self._encode(boundary, tensor, microbatch, out):
+                for section in self._encode_tensor(boundary, tensor, microbatch, out):
                     sections.append(section)
-                    values.append(self._values(section, boundary, microbatch))
+                    values.append(self._count_values(section, boundary, microbatch))
                     out = None if out is None else out[section.payload.numel() :]
         place = self.place_of(microbatch)
         ready: Any = None
         content: Any = message
-        if message is not None and _in_line(sections, message, first):
-            message.start = frame.seal(place, sections, message.view, first)
-            message.end = first + sum([s.payload.numel() for s in sections]) + frame.CHECKSUM_BYTES
+        if message is not None and _is_packed_in_place(sections, message, offset):
+            message.start = frame.seal(place, sections, message.view, offset)
+            message.end = offset + sum([s.payload.numel() for s in sections]) + frame.CHECKSUM_BYTES
             total = message.end - message.start
         else:
-            content, ready = _to_host(place, sections)
+            content, ready = _copy_to_host(place, sections)
             total = frame.nbytes(sections)
         self.counters.count(sections, total, values, self.plan.train)
         return content, ready
 
-    def _encode(
+    def _encode_tensor(
         self, boundary: Boundary, x: Tensor | None, microbatch: int, out: Tensor | None
     ) -> list[Section]:
         if x is None:
             return [Section(Kind.ABSENT, tensor=boundary.index)]
-        self._check_declared(boundary, x, microbatch)
+        self._check_declared_shape(boundary, x, microbatch)
         if not boundary.coded:
             payload = RAW.encode(x, out=out)
             sections = [Section(Kind.VALUE, "raw", x.dtype, tuple(x.shape), payload)]
         else:
             try:
-                sections = self._encode_coded(boundary, x.detach(), microbatch, out)
+                sections = self._compress_tensor(boundary, x.detach(), microbatch, out)
             except NonFiniteError as error:
                 where = (
                     f"{self.names.here}: {self.what} of micro-batch {microbatch}, boundary tensor "
                     f"{boundary.index}, step {self.plan.step}: {error}"
                 )
-                self._unfit.add(microbatch)
+                self.nonfinite.add(microbatch)
                 if self.place.direction == Direction.BACKWARD:
-                    self.flagged = self.flagged or where
+                    self.nonfinite_at = self.nonfinite_at or where
                     sections = [Section(Kind.NONFINITE, "", x.dtype, tuple(x.shape))]
-                elif self._substitutes:
+                elif self.zeroes_nonfinite:
                     # An ordinary message keeps both ends in step, also in the masks and values
                     # that the backward link takes from this one. The pipeline drops the step.
-                    sections = self._encode_coded(boundary, torch.zeros_like(x), microbatch, out)
+                    sections = self._compress_tensor(boundary, torch.zeros_like(x), microbatch, out)
                 else:
                     raise NonFiniteError(where) from None
         for section in sections:
             section.tensor = boundary.index
         return sections
 
-    def _check_declared(self, boundary: Boundary, x: Tensor, microbatch: int) -> None:
+    def _check_declared_shape(self, boundary: Boundary, x: Tensor, microbatch: int) -> None:
         """Refuse a tensor that exceeds the declared size: gloo would abort the receiver's
         process."""
         rows = self.plan.microbatches[microbatch].rows
-        most = self.plan._shape_in(boundary, microbatch)
+        limit = self.plan.max_shape(boundary, microbatch)
         same_kind = x.dtype.is_floating_point == boundary.dtype.is_floating_point
-        fits = len(x.shape) == len(most) and all(map(operator.le, x.shape, most))
+        fits = len(x.shape) == len(limit) and all(map(operator.le, x.shape, limit))
         # a coded tensor must have all features; rows and positions may be fewer than declared
-        features = 2 if len(most) > 2 else 1
-        has_all_features = not boundary.coded or tuple(x.shape[features:]) == most[features:]
+        features = 2 if len(limit) > 2 else 1
+        has_all_features = not boundary.coded or tuple(x.shape[features:]) == limit[features:]
         if not (fits and same_kind and has_all_features) or (
             boundary.batched and x.shape[0] != rows
         ):
             raise ValueError(
                 f"{self.names.here}: boundary tensor {boundary.index} of micro-batch {microbatch} "
-                f"is {x.dtype} of shape {tuple(x.shape)}; {boundary.dtype} of at most {most} was "
+                f"is {x.dtype} of shape {tuple(x.shape)}; {boundary.dtype} of at most {limit} was "
                 "declared in output_args and input_args"
             )
 
-    def _encode_coded(
+    def _compress_tensor(
         self, boundary: Boundary, x: Tensor, microbatch: int, out: Tensor | None
     ) -> list[Section]:
         visit = self.visit(boundary, microbatch, tuple(x.shape))
@@ -291,8 +291,8 @@ class LinkSender(LinkEnd):
         if self.scaled_by is not None:
             x = x.to(torch.float32) / self.scaled_by
         sections: list[Section] = state.encode(x, number, visit, out)
-        most = self._max_payload(boundary, self.plan._shape_in(boundary, microbatch))
-        fault = fault_of_sections(sections, x.shape, most)
+        max_bytes = self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
+        fault = fault_of_sections(sections, x.shape, max_bytes)
         if fault is not None:
             raise ValueError(
                 f"{self.names.here}: scheme {scheme}, {self.what} of micro-batch {microbatch}, "
@@ -308,7 +308,7 @@ class LinkSender(LinkEnd):
             self.timers.encode_s -= time.thread_time() - start  # measuring is not part of encoding
         return sections
 
-    def _values(self, section: Section, boundary: Boundary, microbatch: int) -> int:
+    def _count_values(self, section: Section, boundary: Boundary, microbatch: int) -> int:
         """Return the number of tensor values in a section, without padding; residuals do not
         count."""
         if section.kind == Kind.RESIDUAL:
@@ -321,37 +321,37 @@ class LinkSender(LinkEnd):
         rows = section.rows
         return visit.values if rows is None else sum([visit.lengths[r] for r in rows])
 
-    def abort(self, kind: str, why: str) -> None:
+    def abort(self, kind: str, reason: str) -> None:
         """Tell the receiver, in place of every message that it still expects, that none will
         come."""
         for microbatch in sorted(self._unsent):
-            parts = self.abort_frame(microbatch, kind, why)
+            parts = self.build_abort_frame(microbatch, kind, reason)
             self.transport.send(self.peer, self.channel_of(microbatch), parts)
         self._unsent.clear()
 
-    def abort_frame(self, microbatch: int, kind: str, why: str) -> Parts:
+    def build_abort_frame(self, microbatch: int, kind: str, reason: str) -> Parts:
         """Return the frame that takes the place of a micro-batch's message after an error."""
-        return frame.build(self.place_of(microbatch), [frame.abort_section(kind, why)])
+        return frame.build(self.place_of(microbatch), [frame.abort_section(kind, reason)])
 
 
-def _value_bytes(boundaries: Sequence[Boundary]) -> float:
+def _mean_value_bytes(boundaries: Sequence[Boundary]) -> float:
     """Return the average bytes of an uncompressed value over all tensors that are sent."""
     values = sum(math.prod(b.shape) for b in boundaries)
     return sum(math.prod(b.shape) * b.dtype.itemsize for b in boundaries) / max(values, 1)
 
 
-def _in_line(sections: list[Section], message: Message, first: int) -> bool:
-    """Return whether all payloads lie end to end in the message from ``first`` on."""
-    at = message.buffer.data_ptr() + first
+def _is_packed_in_place(sections: list[Section], message: Message, offset: int) -> bool:
+    """Return whether all payloads lie end to end in the message from ``offset`` on."""
+    pointer = message.buffer.data_ptr() + offset
     for section in sections:
         size = section.payload.numel()
-        if size and section.payload.data_ptr() != at:
+        if size and section.payload.data_ptr() != pointer:
             return False
-        at += size
+        pointer += size
     return True
 
 
-def _to_host(place: Place, sections: list[Section]) -> tuple[Content, torch.Event | None]:
+def _copy_to_host(place: Place, sections: list[Section]) -> tuple[Content, torch.Event | None]:
     """Return the message of ``sections``, and the event after which a device's payloads are on the
     host."""
     payloads, copied = devices.download([section.payload for section in sections])

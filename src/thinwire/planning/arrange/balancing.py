@@ -13,26 +13,26 @@ from typing import Any
 import thinwire as tw
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH
 from thinwire.pipeline.engine import check_microbatches
-from thinwire.planning.arrange.candidates import Candidate, Fixed, Layout
+from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import Work
-from thinwire.planning.resolve.placement import V
+from thinwire.planning.resolve.placement import V_SCHEDULE
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.planning.simulation import Compute
 from thinwire.tasks.base import Activations, Load
-from thinwire.tasks.cuts import even, span
-from thinwire.tasks.microbatches import Microbatching, slots
+from thinwire.tasks.cuts import split_evenly, stage_blocks
+from thinwire.tasks.microbatches import Microbatching, round_microbatches
 
-_MOST_MICROBATCHES = 64  # unless no fewer fit
+_MAX_MICROBATCHES = 64  # unless no fewer fit
 _TOKENS = (128, 256, 512, 1024, 2048, 4096)
 _FIXED_SHARE = 0.1  # A pass keeps a device busy if no more of its time is independent of its size.
 _PREFIXES = 4  # Below so many times its prefix, a larger micro-batch saves much by sharing that.
-_STEPS_OF_KEPT = 32  # Finer steps would be less than a block.
-_stages_of_rank = functools.cache(tw.stages_of_rank)
+_THRESHOLD_STEPS = 32  # Finer steps would be less than a block.
+_rank_stages = functools.cache(tw.stages_of_rank)
 
 
-def _summed_times(site: Site, blocks: int) -> Sequence[Sequence[float]]:
+def _cumulative_times(site: Site, blocks: int) -> Sequence[Sequence[float]]:
     """Return running sums over the blocks for each of the five numbers in a ``Timing``."""
     if not site.times:  # Before they are timed, all blocks are alike.
         return [list(range(blocks + 1))] * 5
@@ -46,20 +46,22 @@ def _summed_times(site: Site, blocks: int) -> Sequence[Sequence[float]]:
 class Balancer:
     """Makes the candidates for layouts of ``sites``, with their memory but without their times."""
 
-    def __init__(self, work: Work, sites: Sites, fixed: Fixed) -> None:
+    def __init__(self, work: Work, sites: Sites, fixed: Constraints) -> None:
         self.work = work
         self.sites = sites.sites
         self.fixed = fixed
         self._weights = [0, *itertools.accumulate(block.weights for block in work.blocks)]
         self._trained = [0, *itertools.accumulate(block.parameters for block in work.blocks)]
         self._activations = functools.cache(self._stage_activations)
-        self._of_blocks = functools.cache(lambda load: [b.activations(load) for b in work.blocks])
+        self._block_memory = functools.cache(
+            lambda load: [b.activations(load) for b in work.blocks]
+        )
         self._need = functools.cache(self._estimate_need)
-        self._typical = functools.cache(self._typical_step)
+        self._step_sizes = functools.cache(self._typical_sizes)
         self._saving = functools.cache(lambda batching: batching.estimate_saving(work.extent))
-        self._sums = [_summed_times(site, len(work.blocks)) for site in self.sites]
+        self._sums = [_cumulative_times(site, len(work.blocks)) for site in self.sites]
 
-    def compute(self, site: int, rows: float, blocks: range, recompute: float) -> Compute:
+    def time_passes(self, site: int, rows: float, blocks: range, recompute: float) -> Compute:
         """Return the seconds of some blocks for a micro-batch of ``rows`` samples.
 
         ``recompute`` is the share of the forward pass that the backward pass repeats.
@@ -70,11 +72,11 @@ class Balancer:
         forward = forward_fixed + rows * forward_sample
         return Compute(forward, backward_fixed + rows * backward_sample + recompute * forward)
 
-    def update(self, site: int, blocks: range) -> float:
+    def optimizer_time(self, site: int, blocks: range) -> float:
         """Return the seconds of the optimizer's step for some blocks."""
         return self._sums[site][4][blocks.stop] - self._sums[site][4][blocks.start]
 
-    def trained(self, spans: Sequence[range]) -> int:
+    def count_trainable(self, spans: Sequence[range]) -> int:
         """Return the trainable parameters of a process that has these blocks."""
         count = sum(self._trained[blocks.stop] - self._trained[blocks.start] for blocks in spans)
         if self._has_both_ends(spans):  # Both blocks have counted the tied parameters.
@@ -85,43 +87,45 @@ class Balancer:
         return spans[0].start == 0 and spans[-1].stop == len(self.work.blocks)
 
     def _stage_activations(self, blocks: range, load: Load) -> Activations:
-        own = self._of_blocks(load)[blocks.start : blocks.stop]
-        return Activations(sum(x.held for x in own), own[-1].boundary, max(x.passing for x in own))
+        sizes = self._block_memory(load)[blocks.start : blocks.stop]
+        return Activations(
+            sum(x.held for x in sizes), sizes[-1].boundary, max(x.transient for x in sizes)
+        )
 
     @staticmethod
-    def stages(candidate: Candidate, position: int) -> Sequence[int]:
+    def stages_at(candidate: Candidate, position: int) -> Sequence[int]:
         """Return the stages of the process at a position in its pipeline."""
         ranks = candidate.layout.ranks
-        return _stages_of_rank(candidate.schedule, position, ranks, len(candidate.stops))
+        return _rank_stages(candidate.schedule, position, ranks, len(candidate.stops))
 
-    def needs(self, candidate: Candidate) -> list[memory.Need]:
+    def rank_memory(self, candidate: Candidate) -> list[memory.MemoryNeed]:
         """Return the memory of each rank."""
         layout = candidate.layout
         needs = []
         for rank, site in enumerate(self.sites[k] for k in layout.order):
             replica, position = divmod(rank, layout.ranks)
             share = candidate.shares[replica]
-            count = candidate.microbatches_of(replica)
+            count = candidate.num_microbatches(replica)
             microbatching = self._build_microbatching(layout, share, count, candidate.tokens)
             process = memory.Process(
                 microbatching._replace(stages=len(candidate.stops)),
                 candidate.schedule,
                 candidate.ahead,
-                candidate._kept_tokens(rank),
+                candidate.recompute_above(rank),
                 self.fixed.offload,
                 site.device.partition(":")[0],
                 site.is_mixed,
                 site.math_attention,
                 site.has_fixed_segments,
             )
-            stages = tuple(self.stages(candidate, position))
-            spans = tuple(span(candidate.stops, stage) for stage in stages)
+            stages = tuple(self.stages_at(candidate, position))
+            spans = tuple(stage_blocks(candidate.stops, stage) for stage in stages)
             needs.append(self._need(process, stages, spans))
         return needs
 
     def _estimate_need(
         self, process: memory.Process, stages: Sequence[int], spans: Sequence[range]
-    ) -> memory.Need:
+    ) -> memory.MemoryNeed:
         work = self.work
         weights = sum(self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans)
         if self._has_both_ends(spans):
@@ -130,38 +134,42 @@ class Balancer:
             stage: functools.partial(self._activations, blocks)
             for stage, blocks in zip(stages, spans, strict=True)
         }
-        sizes = weights, self.trained(spans)
+        sizes = weights, self.count_trainable(spans)
         return process.estimate_need(sizes, work.state, work.extent, activations)
 
-    def missing(self, candidate: Candidate) -> float:
+    def missing_bytes(self, candidate: Candidate) -> float:
         """Return the bytes that the devices of a candidate lack."""
-        pairs = zip(self.needs(candidate), candidate.layout.order, strict=True)
+        pairs = zip(self.rank_memory(candidate), candidate.layout.order, strict=True)
         return sum(max(0, need.total - self.sites[site].memory) for need, site in pairs)
 
-    def busy(self, candidate: Candidate) -> list[float]:
+    def busy_seconds(self, candidate: Candidate) -> list[float]:
         """Return the seconds that each rank computes in a step."""
         layout = candidate.layout
         seconds = []
         for rank, site in enumerate(layout.order):
             replica, position = divmod(rank, layout.ranks)
-            count = candidate.microbatches_of(replica)
-            spans = (span(candidate.stops, stage) for stage in self.stages(candidate, position))
-            rows = candidate._rows(replica)
-            passes = (
-                self.compute(site, rows, blocks, candidate._recomputed(rank)) for blocks in spans
+            count = candidate.num_microbatches(replica)
+            spans = (
+                stage_blocks(candidate.stops, stage)
+                for stage in self.stages_at(candidate, position)
             )
-            seconds.append(count * sum(one.forward + one.backward for one in passes))
+            rows = candidate.mean_rows(replica)
+            passes = (
+                self.time_passes(site, rows, blocks, candidate.recomputed_share(rank))
+                for blocks in spans
+            )
+            seconds.append(count * sum(cost.forward + cost.backward for cost in passes))
         return seconds
 
-    def estimate(self, candidate: Candidate) -> float:
+    def estimate_step_time(self, candidate: Candidate) -> float:
         """Return the seconds of a step if links took no time."""
-        busy = self.busy(candidate)
+        busy = self.busy_seconds(candidate)
         ranks = candidate.layout.ranks
         count = candidate.microbatches
         pipelines = (busy[first : first + ranks] for first in range(0, len(busy), ranks))
-        return max(max(own) + (sum(own) - max(own)) / count for own in pipelines)
+        return max(max(times) + (sum(times) - max(times)) / count for times in pipelines)
 
-    def candidates(self, layout: Layout) -> Iterator[Candidate]:
+    def iter_candidates(self, layout: Layout) -> Iterator[Candidate]:
         """Yield the candidates of a layout for each size of micro-batch, also those that don't fit.
 
         A lower depth and activation checkpointing are tried only where memory limits the cuts.
@@ -173,17 +181,17 @@ class Balancer:
         else:
             recomputes = [False, True] if work.can_recompute else [False]
         has_fit = False
-        for shares, count, tokens in self._batches(layout):
-            if has_fit and tokens is None and count > _MOST_MICROBATCHES:
+        for shares, count, tokens in self._iter_batchings(layout):
+            if has_fit and tokens is None and count > _MAX_MICROBATCHES:
                 return
             microbatching = self._build_microbatching(layout, max(shares), count, tokens)
-            sizes = self._typical(microbatching)
+            sizes = self._step_sizes(microbatching)
             saving = self._saving(microbatching)
-            for schedule, stages, number in self._schedules(layout, count, tokens is not None):
+            for schedule, stages, number in self._iter_schedules(layout, count, tokens is not None):
                 depths: Sequence[int | None] = [None]
                 if schedule == AHEAD and stages == layout.ranks:
-                    depths = self._depths(number)
-                stops = even(len(work.blocks), stages)
+                    depths = self._depths_to_try(number)
+                stops = split_evenly(len(work.blocks), stages)
                 best = Candidate(
                     layout,
                     schedule,
@@ -194,37 +202,43 @@ class Balancer:
                     sizes=sizes,
                     saving=saving,
                 )
-                best = self._cut(best, lambda candidate: 0.0)
+                best = self._balance_cuts(best, lambda candidate: 0.0)
                 for recompute, depth in itertools.product(recomputes, depths):
                     candidate = replace(best, recompute=recompute, ahead=depth)
-                    if fixed.kept and sizes:
-                        candidate = replace(candidate, kept=(fixed.kept,) * len(layout.order))
-                    is_limited = self.missing(candidate) > 0
+                    if fixed.threshold and sizes:
+                        candidate = replace(
+                            candidate, thresholds=(fixed.threshold,) * len(layout.order)
+                        )
+                    is_limited = self.missing_bytes(candidate) > 0
                     if is_limited:
-                        candidate = self._cut(candidate, self.missing)
-                    candidate = self._fitted(candidate) if recompute else self._checked(candidate)
+                        candidate = self._balance_cuts(candidate, self.missing_bytes)
+                    candidate = (
+                        self.fit_recompute(candidate)
+                        if recompute
+                        else self._record_missing(candidate)
+                    )
                     yield candidate
                     has_fit |= not candidate.missing
                     if not is_limited:
                         break
 
-    def _depths(self, microbatches: int) -> list[int]:
+    def _depths_to_try(self, microbatches: int) -> list[int]:
         """Return the depths of ``Ahead1F1B`` to try, the one that needs most memory first."""
         if self.fixed.ahead:
             return [self.fixed.ahead]
         return [USUAL_DEPTH, 1] if microbatches > 2 else [USUAL_DEPTH]
 
-    def _checked(self, candidate: Candidate) -> Candidate:
-        return replace(candidate, missing=self.missing(candidate))
+    def _record_missing(self, candidate: Candidate) -> Candidate:
+        return replace(candidate, missing=self.missing_bytes(candidate))
 
-    def _fitted(self, candidate: Candidate) -> Candidate:
+    def fit_recompute(self, candidate: Candidate) -> Candidate:
         """Return a candidate with no more activation checkpointing than its memory forces."""
         if self.fixed.recompute is not None or not self.work.recomputes_by_size:
-            return self._checked(candidate)
-        plain = self._checked(replace(candidate, recompute=False, kept=()))
+            return self._record_missing(candidate)
+        plain = self._record_missing(replace(candidate, recompute=False, thresholds=()))
         if not plain.missing:
             return plain
-        candidate = self._checked(replace(candidate, recompute=True, kept=()))
+        candidate = self._record_missing(replace(candidate, recompute=True, thresholds=()))
         if candidate.missing:
             return candidate
         # All ranks bisect at once, since the memory of each depends on its own number alone.
@@ -232,16 +246,16 @@ class Balancer:
         rows = -(-max(candidate.shares) // candidate.microbatches)
         longest = self.work.extent.longest
         largest = rows * longest if candidate.tokens is None else max(candidate.tokens, longest)
-        kept = [0] * len(sites)
+        limits = [0] * len(sites)
         step = 1 << (largest - 1).bit_length()
-        while step >= max(1, largest // _STEPS_OF_KEPT):
-            tried = [min(tokens + step, largest) for tokens in kept]
-            needs = self.needs(replace(candidate, kept=tuple(tried)))
+        while step >= max(1, largest // _THRESHOLD_STEPS):
+            tried = [min(tokens + step, largest) for tokens in limits]
+            needs = self.rank_memory(replace(candidate, thresholds=tuple(tried)))
             for rank, site in enumerate(sites):
                 if needs[rank].total <= site.memory:
-                    kept[rank] = tried[rank]
+                    limits[rank] = tried[rank]
             step //= 2
-        return replace(candidate, kept=tuple(kept) if any(kept) else ())
+        return replace(candidate, thresholds=tuple(limits) if any(limits) else ())
 
     def _build_microbatching(
         self, layout: Layout, share: int, count: int, tokens: int | None
@@ -250,27 +264,27 @@ class Balancer:
         ranks = layout.ranks
         return Microbatching(share, self.work.batch, count, tokens, ranks, ranks, self.work.packs)
 
-    def _typical_step(self, microbatching: Microbatching) -> tuple[int, ...]:
+    def _typical_sizes(self, microbatching: Microbatching) -> tuple[int, ...]:
         extent = self.work.extent
         return tuple(microbatching.estimate_step_tokens(extent)) if extent.lengths else ()
 
-    def _batches(self, layout: Layout) -> Iterator[tuple[tuple[int, ...], int, int | None]]:
+    def _iter_batchings(self, layout: Layout) -> Iterator[tuple[tuple[int, ...], int, int | None]]:
         """Yield the shares of the replicas, with the number and the tokens of micro-batches."""
         if self.fixed.microbatches or not self.work.by_tokens:
-            yield from ((shares, count, None) for shares, count in self._counts(layout))
+            yield from ((shares, count, None) for shares, count in self._iter_batch_splits(layout))
             return
         work = self.work
         if layout.replicas > work.batch:
             return
         seen = set()
-        for tokens in [self.fixed.tokens] if self.fixed.tokens else self._tokens(layout):
-            shares = self._shares(layout, 1, max(1, tokens / work.extent.usual))
-            sizes = self._typical(self._build_microbatching(layout, max(shares), 1, tokens))
+        for tokens in [self.fixed.tokens] if self.fixed.tokens else self._iter_token_limits(layout):
+            shares = self._split_batch(layout, 1, max(1, tokens / work.extent.usual))
+            sizes = self._step_sizes(self._build_microbatching(layout, max(shares), 1, tokens))
             if (shares, sizes) not in seen:
                 seen.add((shares, sizes))
                 yield shares, len(sizes), tokens
 
-    def _tokens(self, layout: Layout) -> Iterator[int]:
+    def _iter_token_limits(self, layout: Layout) -> Iterator[int]:
         """Yield ever larger sizes of a micro-batch, until one keeps all devices busy.
 
         Beyond that nothing is gained, but attention costs more in a longer row.
@@ -281,11 +295,11 @@ class Balancer:
             yield extent.longest
         for tokens in _TOKENS:
             yield tokens
-            if tokens < _PREFIXES * extent._longest_prefix:
+            if tokens < _PREFIXES * extent.longest_prefix:
                 continue
-            idle = [self.compute(site, 0, whole, False) for site in layout.order]
+            idle = [self.time_passes(site, 0, whole, False) for site in layout.order]
             full = [
-                self.compute(site, tokens / extent.usual, whole, False) for site in layout.order
+                self.time_passes(site, tokens / extent.usual, whole, False) for site in layout.order
             ]
             if all(
                 empty.forward + empty.backward <= _FIXED_SHARE * (busy.forward + busy.backward)
@@ -293,7 +307,7 @@ class Balancer:
             ):
                 return
 
-    def _counts(self, layout: Layout) -> Iterator[tuple[tuple[int, ...], int]]:
+    def _iter_batch_splits(self, layout: Layout) -> Iterator[tuple[tuple[int, ...], int]]:
         """Yield the shares of the replicas, each time with more micro-batches."""
         work = self.work
         fixed = self.fixed.microbatches
@@ -303,28 +317,30 @@ class Balancer:
             {n << shift for n in (1, 3) for shift in range(work.batch.bit_length() + 1)}
         )
         for count in [fixed] if fixed else counts:
-            least = work.least_rows * (count if layout.ranks > 1 else 1)
-            if not fixed and least * layout.replicas > work.batch:
+            floor = work.least_rows * (count if layout.ranks > 1 else 1)
+            if not fixed and floor * layout.replicas > work.batch:
                 count = work.batch // layout.replicas // work.least_rows
-                least = work.least_rows * count
-            if not count or least * layout.replicas > work.batch:
+                floor = work.least_rows * count
+            if not count or floor * layout.replicas > work.batch:
                 continue
-            shares = self._shares(layout, least, max(1, work.batch / layout.replicas / count))
-            most = max(shares) // work.least_rows
-            found = shares, min(count, most)
-            if found not in seen and most >= (fixed or 1):
-                seen.add(found)
-                yield found
+            shares = self._split_batch(layout, floor, max(1, work.batch / layout.replicas / count))
+            limit = max(shares) // work.least_rows
+            option = shares, min(count, limit)
+            if option not in seen and limit >= (fixed or 1):
+                seen.add(option)
+                yield option
 
-    def _shares(self, layout: Layout, least: int, rows: float) -> tuple[int, ...]:
+    def _split_batch(self, layout: Layout, min_rows: int, rows: float) -> tuple[int, ...]:
         """Give each sample to the replica that is done with it first."""
         whole = range(len(self.work.blocks))
         rates = []
         for replica in range(layout.replicas):
-            passes = [self.compute(site, rows, whole, False) for site in layout.of_replica(replica)]
-            rates.append(sum(1 / (one.forward + one.backward or 1e-9) for one in passes))
-        shares = [least] * layout.replicas
-        turns = [((least + 1) / rate, replica) for replica, rate in enumerate(rates)]
+            passes = [
+                self.time_passes(site, rows, whole, False) for site in layout.replica_sites(replica)
+            ]
+            rates.append(sum(1 / (cost.forward + cost.backward or 1e-9) for cost in passes))
+        shares = [min_rows] * layout.replicas
+        turns = [((min_rows + 1) / rate, replica) for replica, rate in enumerate(rates)]
         heapq.heapify(turns)
         for _ in range(self.work.batch - sum(shares)):
             replica = turns[0][1]
@@ -332,12 +348,12 @@ class Balancer:
             heapq.heapreplace(turns, ((shares[replica] + 1) / rates[replica], replica))
         return tuple(shares)
 
-    def _schedules(
-        self, layout: Layout, count: int, may_add: bool
+    def _iter_schedules(
+        self, layout: Layout, count: int, can_pad: bool
     ) -> Iterator[tuple[str, int, int]]:
         """Yield the schedules for so many micro-batches, with their stages and micro-batches.
 
-        With ``may_add``, a schedule gets the empty micro-batches that it needs.
+        With ``can_pad``, a schedule gets the empty micro-batches that it needs.
         """
         if layout.ranks == 1:
             yield "Interleaved1F1B", 1, count
@@ -349,7 +365,7 @@ class Balancer:
         elif not self.work.ties:
             names.append(AHEAD)
         else:  # Local steps would let the copies of a tied matrix on two ranks diverge.
-            names += [V] if fixed.every else [AHEAD, V]
+            names += [V_SCHEDULE] if fixed.every else [AHEAD, V_SCHEDULE]
         for name in names:
             stages = layout.ranks * (2 if name in V_SHAPED else 1)
             if stages > len(self.work.blocks):
@@ -357,24 +373,26 @@ class Balancer:
             try:
                 check_microbatches(name, stages, layout.ranks, count)
             except ValueError:
-                if may_add:
-                    yield name, stages, slots(count, layout.ranks, stages)
+                if can_pad:
+                    yield name, stages, round_microbatches(count, layout.ranks, stages)
             else:
                 yield name, stages, count
 
-    def _cut(self, candidate: Candidate, missing: Callable[[Candidate], float]) -> Candidate:
+    def _balance_cuts(
+        self, candidate: Candidate, missing: Callable[[Candidate], float]
+    ) -> Candidate:
         """Move blocks between stages until the least memory is missing, and then the least time
         is needed. The slowest ranks are relieved first, since several may hold up a step."""
         costs: list[Callable[[Candidate], object]] = [
-            lambda one: (missing(one), sorted(self.busy(one), reverse=True)),
-            lambda one: (missing(one), self.estimate(one)),
+            lambda option: (missing(option), sorted(self.busy_seconds(option), reverse=True)),
+            lambda option: (missing(option), self.estimate_step_time(option)),
         ]
         for cost in costs if candidate.cuts else ():
-            candidate = _descend(candidate, cost)
+            candidate = _minimize_cost(candidate, cost)
         return candidate
 
 
-def _moved(stops: Sequence[int], source: int, target: int) -> tuple[int, ...]:
+def _move_block(stops: Sequence[int], source: int, target: int) -> tuple[int, ...]:
     """Return the ends of the stages if ``source`` has one block less, and ``target`` one more."""
     moved = list(stops)
     for stage in range(source, target):
@@ -384,20 +402,20 @@ def _moved(stops: Sequence[int], source: int, target: int) -> tuple[int, ...]:
     return tuple(moved)
 
 
-def _descend(candidate: Candidate, cost: Callable[[Candidate], Any]) -> Candidate:
+def _minimize_cost(candidate: Candidate, cost: Callable[[Candidate], Any]) -> Candidate:
     """Move one block at a time from a stage to another, as long as that lowers ``cost``."""
-    least = cost(candidate)
+    best_cost = cost(candidate)
     moves = [*itertools.permutations(range(len(candidate.stops)), 2)]
     has_moved = True
     while has_moved:
         has_moved = False
         for source, target in moves:
-            while len(span(candidate.stops, source)) > 1:
-                moved = replace(candidate, stops=_moved(candidate.stops, source, target))
+            while len(stage_blocks(candidate.stops, source)) > 1:
+                moved = replace(candidate, stops=_move_block(candidate.stops, source, target))
                 moved_cost = cost(moved)
-                if moved_cost >= least:
+                if moved_cost >= best_cost:
                     break
                 candidate = moved
-                least = moved_cost
+                best_cost = moved_cost
                 has_moved = True
     return candidate

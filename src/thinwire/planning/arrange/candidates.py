@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from thinwire.config.config import counts_of
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.resolve.placement import TILE_ON_A_V, V
+from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE
 
 OFF = ("off", "off")
 
@@ -25,19 +25,19 @@ class Layout(NamedTuple):
         """The number of ranks in one replica."""
         return len(self.order) // self.replicas
 
-    def of_replica(self, replica: int) -> tuple[int, ...]:
+    def replica_sites(self, replica: int) -> tuple[int, ...]:
         """Return the sites of a replica."""
         return self.order[replica * self.ranks : (replica + 1) * self.ranks]
 
 
-class Fixed(NamedTuple):
+class Constraints(NamedTuple):
     """The choices that are made already; None leaves one open.
 
     Attributes:
         every: The number of local steps between two exchanges of replicas.
         starter: Whether the first machine has the first ranks, as under ``thinwire start``.
         tokens: The value of ``pipeline.microbatch_tokens``.
-        kept: The least value in ``train.recompute_above``.
+        threshold: The least value in ``train.recompute_above``.
     """
 
     microbatches: int | None = None
@@ -49,30 +49,30 @@ class Fixed(NamedTuple):
     every: int | None = None
     starter: bool = False
     tokens: int | None = None
-    kept: int | None = None
+    threshold: int | None = None
 
     @classmethod
-    def by(cls, given: Mapping[str, Any], starter: bool = False) -> Fixed:
-        """Return what the ``given`` settings fix."""
-        microbatches = given.get("pipeline.microbatches")
-        offload = bool(given.get("train.offload"))
-        schedule = given.get("pipeline.schedule", "default")
-        recompute = offload or given.get("train.recompute")
-        kept = None
-        if not recompute and given.get("train.recompute_above"):
+    def from_settings(cls, settings: Mapping[str, Any], starter: bool = False) -> Constraints:
+        """Return what the ``settings`` settings fix."""
+        microbatches = settings.get("pipeline.microbatches")
+        offload = bool(settings.get("train.offload"))
+        schedule = settings.get("pipeline.schedule", "default")
+        recompute = offload or settings.get("train.recompute")
+        threshold = None
+        if not recompute and settings.get("train.recompute_above"):
             recompute = True
-            kept = min(counts_of(given["train.recompute_above"], "train.recompute-above"))
+            threshold = min(counts_of(settings["train.recompute_above"], "train.recompute-above"))
         return cls(
-            microbatches and microbatches * given.get("train.accumulate", 1),
+            microbatches and microbatches * settings.get("train.accumulate", 1),
             recompute,
             offload,
             None if schedule == "default" else schedule,
-            given.get("pipeline.ahead"),
-            given.get("parallel.data"),
-            given.get("parallel.sync_every"),
+            settings.get("pipeline.ahead"),
+            settings.get("parallel.data"),
+            settings.get("parallel.sync_every"),
             starter,
-            given.get("pipeline.microbatch_tokens"),
-            kept,
+            settings.get("pipeline.microbatch_tokens"),
+            threshold,
         )
 
 
@@ -92,7 +92,7 @@ class Candidate:
         latency_share: The fraction that waits for latency.
         tokens: The size up to which samples share a micro-batch; without it, their number is fixed.
         sizes: The tokens of each micro-batch in a typical step, if they have their own widths.
-        kept: With ``recompute``, the size above which each rank checkpoints; without it, all do.
+        thresholds: With ``recompute``, the size above which each rank checkpoints; without it, all do.
         saving: The share of the positions that shared prefixes save.
     """
 
@@ -114,27 +114,27 @@ class Candidate:
     latency_share: float = 0.0
     tokens: int | None = None
     sizes: tuple[int, ...] = ()
-    kept: tuple[int, ...] = ()
+    thresholds: tuple[int, ...] = ()
     saving: float = 0.0
 
-    def _rows(self, replica: int) -> float:
+    def mean_rows(self, replica: int) -> float:
         """Return the mean size of a replica's micro-batches, in samples of the usual length."""
-        return self.shares[replica] * (1 - self.saving) / self.microbatches_of(replica)
+        return self.shares[replica] * (1 - self.saving) / self.num_microbatches(replica)
 
-    def _kept_tokens(self, rank: int) -> int | None:
-        """Return the same as ``Config._kept_tokens``."""
+    def recompute_above(self, rank: int) -> int | None:
+        """Return the same as ``Config.kept_tokens``."""
         if not self.recompute:
             return None
-        return self.kept[rank] if self.kept else 0
+        return self.thresholds[rank] if self.thresholds else 0
 
-    def _recomputed(self, rank: int) -> float:
+    def recomputed_share(self, rank: int) -> float:
         """Return the share of its forward passes that a rank computes twice."""
-        kept = self._kept_tokens(rank)
-        if kept is None:
+        threshold = self.recompute_above(rank)
+        if threshold is None:
             return 0.0
-        if not kept:
+        if not threshold:
             return 1.0
-        return sum(max(0, size - kept) for size in self.sizes) / sum(self.sizes)
+        return sum(max(0, size - threshold) for size in self.sizes) / sum(self.sizes)
 
     @property
     def cuts(self) -> tuple[int, ...]:
@@ -151,13 +151,13 @@ class Candidate:
         name = "local steps" if self.every > 1 else "data parallel"
         return name if self.layout.ranks == 1 else f"{name} × pipeline"
 
-    def microbatches_of(self, replica: int) -> int:
+    def num_microbatches(self, replica: int) -> int:
         """Return the micro-batches of a replica, as ``Config.microbatches_of`` does."""
         if self.cuts:
             return self.microbatches
         return -(-self.microbatches * self.shares[replica] // max(self.shares))
 
-    def machines(self, sites: Sites) -> dict[int, int]:
+    def count_processes(self, sites: Sites) -> dict[int, int]:
         """Return the number of processes of each machine that takes part, in their order."""
         numbers = {site: k for k, machine in enumerate(sites.machines) for site in machine}
         return {numbers[site]: sites.sites[site].index + 1 for site in self.layout.order}
@@ -168,8 +168,10 @@ class Candidate:
         settings: dict[str, Any] = {"pipeline.microbatches": self.microbatches}
         if self.tokens is not None:
             settings = {"pipeline.microbatch_tokens": self.tokens}
-        if self.kept:
-            settings["train.recompute_above"] = ",".join(str(max(1, kept)) for kept in self.kept)
+        if self.thresholds:
+            settings["train.recompute_above"] = ",".join(
+                str(max(1, size)) for size in self.thresholds
+            )
         elif self.recompute:
             settings["train.recompute"] = True
         if self.cuts:
@@ -177,7 +179,7 @@ class Candidate:
             if self.ahead:
                 settings["pipeline.ahead"] = self.ahead
             settings["pipeline.cuts"] = ",".join(map(str, self.cuts))
-            is_finer = self.schedule == V and self.plan[0] == "tile"
+            is_finer = self.schedule == V_SCHEDULE and self.plan[0] == "tile"
             settings["forward"] = TILE_ON_A_V if is_finer else self.plan[0]
             settings["backward"] = self.plan[1]
         if self.layout.replicas > 1:

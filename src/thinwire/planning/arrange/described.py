@@ -11,51 +11,55 @@ import torch
 
 from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.planning.arrange import fitting
-from thinwire.planning.arrange.candidates import Fixed
+from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.estimate.storage import _Room
+from thinwire.planning.estimate.storage import FreeSpace
 from thinwire.planning.measure import timing
-from thinwire.planning.measure.survey import USABLE, math_attention, usable_memory
-from thinwire.planning.resolve.device import chosen
-from thinwire.planning.threads import idle_threads
+from thinwire.planning.measure.survey import USABLE_SHARE, unfused_dtypes, usable_memory
+from thinwire.planning.resolve.device import select_device
+from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 
 #: The given settings that the search does not vary.
-_KEPT = ("train.recompute", "train.offload", "train.recompute_above")
+_FIXED_SETTINGS = ("train.recompute", "train.offload", "train.recompute_above")
 
 
-def searched(
-    config: Config, given: Mapping[str, Any], sites: Sites, measured: Mapping[str, Any] | None
+def prepare_search(
+    config: Config, explicit: Mapping[str, Any], sites: Sites, measured: Mapping[str, Any] | None
 ) -> tuple[Search, dict[str, Any]]:
     """Return the search for a run, and the options that all its candidates need.
 
     Args:
-        config: The run's settings, and ``given`` those that the user has given.
+        config: The run's settings, and ``explicit`` those that the user has given.
         sites: The machines, whose devices are taken to be of the same kind as this machine's.
         measured: The output of ``thinwire doctor --json``; without it, the model is timed here.
     """
-    torch.set_num_threads(config.threads or min(torch.get_num_threads(), idle_threads(config)))
-    device = chosen(config.device)
-    data = task_of(config).load(config)
-    usable = [dataclasses.replace(site, memory=USABLE * site.memory) for site in sites.sites]
+    torch.set_num_threads(
+        config.threads or min(torch.get_num_threads(), count_idle_threads(config))
+    )
+    device = select_device(config.device)
+    data = task_of(config).load_data(config)
+    usable = [dataclasses.replace(site, memory=USABLE_SHARE * site.memory) for site in sites.sites]
     sites = dataclasses.replace(sites, sites=usable)
-    sites = sites.having(
+    sites = sites.replace_all(
         device=str(device),
         has_bf16=devices.has_bf16(device),
-        math_attention=math_attention(config, device),
+        math_attention=unfused_dtypes(config, device),
         has_fixed_segments=devices.has_fixed_segments(device),
     )
-    fixed = Fixed.by({name: given[name] for name in given.keys() & _KEPT})
-    found = fitting.fitted(config, data, sites, fixed, "model.dtype" not in given)
+    fixed = Constraints.from_settings(
+        {name: explicit[name] for name in explicit.keys() & _FIXED_SETTINGS}
+    )
+    fit = fitting.fit_to_memory(config, data, sites, fixed, "model.dtype" not in explicit)
     if measured is None:
-        times = timing.timed(found.config, found.model, found.work, device, usable_memory(device))
+        times = timing.time_blocks(fit.config, fit.model, fit.work, device, usable_memory(device))
     else:
-        times = timing.of_measured(found.work, found.model, config.parallel.data, measured)
-    sites = fitting.for_precision(sites.having(times=times), found.config)
-    plans = fitting.plans_of(config, data, found.work, math.inf)
-    plans = fitting._with_caching(plans, found, data, sites, _Room())
+        times = timing.from_measurements(fit.work, fit.model, config.parallel.data, measured)
+    sites = fitting.set_autocast(sites.replace_all(times=times), fit.config)
+    plans = fitting.list_plans(config, data, fit.work, math.inf)
+    plans = fitting.add_caching_plans(plans, fit, data, sites, FreeSpace())
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
-    search = Search(found.work, sites, plans, gradients, fixed)
-    return search, fitting.changes_of(config, found, given)
+    search = Search(fit.work, sites, plans, gradients, fixed)
+    return search, fitting.changed_settings(config, fit, explicit)

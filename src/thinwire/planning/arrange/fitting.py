@@ -13,64 +13,66 @@ from thinwire.config.config import BY_EPOCHS, Config, ConfigError
 from thinwire.models import adapter_of
 from thinwire.models.shells import edited
 from thinwire.models.tracing.watched import Watched
-from thinwire.planning.arrange.candidates import Candidate, Fixed
+from thinwire.planning.arrange.candidates import Candidate, Constraints
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate import storage
-from thinwire.planning.estimate.memory import state_bytes
-from thinwire.planning.estimate.work import Work, in_blocks, work_of
+from thinwire.planning.estimate.memory import optimizer_bytes
+from thinwire.planning.estimate.work import Work, estimate_work, split_per_block
 from thinwire.planning.resolve import budgets
-from thinwire.planning.resolve.choosing import _caching_pays, planned
+from thinwire.planning.resolve.choosing import choose_defaults, should_cache
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.errors import DoesNotFitError
-from thinwire.utils.console.words import _microbatches_text, counted, listed
+from thinwire.utils.console.words import counted, format_microbatches, listed
 from thinwire.utils.units import bytes_text
 
 DTYPES = ("float32", "bfloat16", "int8", "nf4")
-_BYTES = dict(zip(DTYPES, (4, 2, 1, 0.5), strict=True))  # of a weight, at least
-_TRAINED = 8  # bytes of a trained value and its gradient; the optimizer adds to them
-_REFERENCES = 0.2  # of the free RAM may go to references, which take up to 4 bytes a value
-_SHORTEST = 32  # tokens, below which no context is suggested
+_WEIGHT_BYTES = dict(zip(DTYPES, (4, 2, 1, 0.5), strict=True))  # of a weight, at least
+_TRAINED_BYTES = 8  # bytes of a trained value and its gradient; the optimizer adds to them
+_REFERENCE_SHARE = 0.2  # of the free RAM may go to references, which take up to 4 bytes a value
+_MIN_CONTEXT = 32  # tokens, below which no context is suggested
 
 
-class Fitted(NamedTuple):
-    """The settings of ``in_blocks`` with which a run fits, its workload and its model."""
+class Fit(NamedTuple):
+    """The settings of ``split_per_block`` with which a run fits, its workload and its model."""
 
     config: Config
     work: Work
     model: Model
 
 
-def with_dtype(config: Config, data: Data, dtype: str) -> Fitted:
+def estimate_at_dtype(config: Config, data: Data, dtype: str) -> Fit:
     """Return the workload of a run whose weights have ``dtype``."""
-    config = in_blocks(config)
+    config = split_per_block(config)
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, dtype=dtype))
-    return Fitted(config, *work_of(config, data))
+    return Fit(config, *estimate_work(config, data))
 
 
-def for_precision(sites: Sites, config: Config) -> Sites:
+def set_autocast(sites: Sites, config: Config) -> Sites:
     """Return the sites with autocast where a run with these settings uses it."""
     precision = config.train.precision
 
-    def is_mixed(has_bf16: bool) -> bool:
+    def has_autocast(has_bf16: bool) -> bool:
         return precision in ("bf16", "fp16") or (
             precision == "auto" and config.narrows and has_bf16
         )
 
-    found = [dataclasses.replace(site, is_mixed=is_mixed(site.has_bf16)) for site in sites.sites]
-    return dataclasses.replace(sites, sites=found)
+    updated = [
+        dataclasses.replace(site, is_mixed=has_autocast(site.has_bf16)) for site in sites.sites
+    ]
+    return dataclasses.replace(sites, sites=updated)
 
 
-def fitted(
+def fit_to_memory(
     config: Config,
     data: Data,
     sites: Sites,
-    fixed: Fixed,
-    is_open: bool,
+    fixed: Constraints,
+    can_narrow: bool,
     fewer_targets: str | None = None,
-) -> Fitted:
-    """Return the run with its own dtype, or if that ``is_open``, with the widest that fits.
+) -> Fit:
+    """Return the run with its own dtype, or if that ``can_narrow``, with the widest that fits.
 
     If none does, the same is tried with adapters on ``fewer_targets``.
 
@@ -78,95 +80,97 @@ def fitted(
         ConfigError: Nothing fits. The message says how much is missing, and what would fit.
     """
     narrower = DTYPES[DTYPES.index(config.model.dtype) :]
-    dtypes = narrower if is_open and config.lora.rank else narrower[:1]
-    variants = [config, with_targets(config, fewer_targets)] if fewer_targets else [config]
+    dtypes = narrower if can_narrow and config.lora.rank else narrower[:1]
+    variants = [config, replace_targets(config, fewer_targets)] if fewer_targets else [config]
     *trials, last = itertools.product(variants, dtypes)
     if trials:
         # Describing a large model takes seconds, which a hopeless trial is not worth.
-        frozen, on_experts = _counts(config)
-        room = sum(site.memory for site in sites.sites)
+        frozen, on_experts = _count_parameters(config)
+        capacity = sum(site.memory for site in sites.sites)
         adapters = (
-            {config.lora: (_TRAINED + state_bytes(config)) * on_experts} if fewer_targets else {}
+            {config.lora: (_TRAINED_BYTES + optimizer_bytes(config)) * on_experts}
+            if fewer_targets
+            else {}
         )
         trials = [
             (variant, dtype)
             for variant, dtype in trials
-            if frozen * _BYTES[dtype] + adapters.get(variant.lora, 0) <= room
+            if frozen * _WEIGHT_BYTES[dtype] + adapters.get(variant.lora, 0) <= capacity
         ]
     tried = []
     for variant, dtype in (*trials, last):
-        found = with_dtype(variant, data, dtype)
-        closest = _closest(found, sites, fixed)
+        fit = estimate_at_dtype(variant, data, dtype)
+        closest = _find_closest(fit, sites, fixed)
         if closest is None:
             raise ConfigError(
                 f"these settings can't be arranged on {counted(len(sites.sites), 'device')}: "
-                f"a batch of {found.work.batch} and {counted(len(found.work.blocks), 'block')} "
+                f"a batch of {fit.work.batch} and {counted(len(fit.work.blocks), 'block')} "
                 "have to suit "
                 "--parallel.data, --pipeline.microbatches and --pipeline.schedule; leave them out"
             )
         if not closest.missing:
-            return found
-        tried.append((closest, found))
-    closest, found = min(tried, key=lambda pair: pair[0].missing)
-    search = Search(found.work, for_precision(sites, found.config), (), fixed=fixed)
-    needs = search.balancer.needs(closest)
+            return fit
+        tried.append((closest, fit))
+    closest, fit = min(tried, key=lambda pair: pair[0].missing)
+    search = Search(fit.work, set_autocast(sites, fit.config), (), fixed=fixed)
+    needs = search.balancer.rank_memory(closest)
     used = [sites.sites[k] for k in closest.layout.order]
     devices = [
         f"{bytes_text(need.total)} of the usable {bytes_text(site.memory)} on {site.name}"
         for need, site in zip(needs, used, strict=True)
     ]
-    how = [f"{found.config.model.dtype} weights"]
+    means = [f"{fit.config.model.dtype} weights"]
     if closest.recompute:
-        how.append("activation checkpointing")
-    how.append(_microbatches_text(closest.microbatches, closest.tokens))
-    more = f"more machines (--nodes {len(sites.machines) + 1})"
-    if found.config.lora.rank:
-        more += " or fewer --lora.targets"
+        means.append("activation checkpointing")
+    means.append(format_microbatches(closest.microbatches, closest.tokens))
+    advice = f"more machines (--nodes {len(sites.machines) + 1})"
+    if fit.config.lora.rank:
+        advice += " or fewer --lora.targets"
     raise DoesNotFitError(
         f"the run does not fit: {bytes_text(closest.missing)} of memory is missing. With "
-        f"{listed(how)}, it needs {listed(devices)}. It would fit "
-        + ", or ".join(_remedies(found, data, sites, fixed, closest))
-        + f". With {more}, each device has less to hold"
+        f"{listed(means)}, it needs {listed(devices)}. It would fit "
+        + ", or ".join(_suggest_remedies(fit, data, sites, fixed, closest))
+        + f". With {advice}, each device has less to hold"
     )
 
 
-def with_targets(config: Config, targets: str) -> Config:
+def replace_targets(config: Config, targets: str) -> Config:
     """Return the settings with adapters on other layers."""
     lora = dataclasses.replace(config.lora, targets=targets)
     return dataclasses.replace(config.draft(), lora=lora)
 
 
-def _counts(config: Config) -> tuple[int, int]:
+def _count_parameters(config: Config) -> tuple[int, int]:
     """Return the values that a run with adapters surely holds, and those of adapters on experts."""
-    from thinwire.tasks.pretrained.adapters import values_on_experts
-    from thinwire.tasks.pretrained.model import bare
+    from thinwire.tasks.pretrained.adapters import count_expert_lora
+    from thinwire.tasks.pretrained.model import build_meta_model
 
-    model = bare(config)
+    model = build_meta_model(config)
     adapter = adapter_of(model)
     towers = adapter.towers(model) if isinstance(adapter, Watched) else []  # No stage has them.
     held = edited(model, dict.fromkeys(towers))
-    return sum(x.numel() for x in held.parameters()), values_on_experts(held, config.lora.rank or 0)
+    return sum(x.numel() for x in held.parameters()), count_expert_lora(held, config.lora.rank or 0)
 
 
-def _closest(found: Fitted, sites: Sites, fixed: Fixed) -> Candidate | None:
-    return Search(found.work, for_precision(sites, found.config), (), fixed=fixed).closest()
+def _find_closest(fit: Fit, sites: Sites, fixed: Constraints) -> Candidate | None:
+    return Search(fit.work, set_autocast(sites, fit.config), (), fixed=fixed).find_closest_fit()
 
 
-def _remedies(
-    found: Fitted, data: Data, sites: Sites, fixed: Fixed, closest: Candidate
+def _suggest_remedies(
+    fit: Fit, data: Data, sites: Sites, fixed: Constraints, closest: Candidate
 ) -> Iterator[str]:
     """Yield the changes with which a run fits, each of which has been checked."""
-    config = found.config
-    work = found.work
+    config = fit.config
+    work = fit.work
 
-    def fits(other: Fitted = found, limits: Fixed = fixed, on: Sites = sites) -> bool:
-        best = _closest(other, on, limits)
+    def can_fit(other: Fit = fit, limits: Constraints = fixed, devices: Sites = sites) -> bool:
+        best = _find_closest(other, devices, limits)
         return best is not None and not best.missing
 
-    free = Fixed(offload=fixed.offload, starter=fixed.starter)
-    if fixed != free and fits(limits=free):
+    free = Constraints(offload=fixed.offload, starter=fixed.starter)
+    if fixed != free and can_fit(limits=free):
         yield "without your settings of replicas, micro-batches, schedule and checkpointing"
-    if fixed.starter and fits(limits=fixed._replace(starter=False)):
+    if fixed.starter and can_fit(limits=fixed._replace(starter=False)):
         yield "if a machine with more memory started it"
     if work.can_recompute and config.model.dtype != DTYPES[-1]:
         lora = dataclasses.replace(config.lora, rank=config.lora.rank or 8)
@@ -177,20 +181,20 @@ def _remedies(
             option = ""
             dtypes = dtypes[1:]
         for dtype in dtypes:
-            if fits(with_dtype(adapted, data, dtype)):
+            if can_fit(estimate_at_dtype(adapted, data, dtype)):
                 yield f"with {option}--model.dtype {dtype}"
                 break
     tokens = work.extent.longest // 2 if work.can_recompute else 0
-    while tokens >= _SHORTEST:
+    while tokens >= _MIN_CONTEXT:
         shorter = dataclasses.replace(work, extent=work.extent._replace(longest=tokens))
-        if fits(found._replace(work=shorter)):
+        if can_fit(fit._replace(work=shorter)):
             yield f"with --model.context {tokens}"
             break
         tokens //= 2
     yield f"with {bytes_text(closest.missing)} more memory there"
 
 
-def plans_of(
+def list_plans(
     config: Config, data: Data, work: Work, ram: float, is_fixed: bool = False
 ) -> list[tuple[str, str]]:
     """Return the pairs of schemes to try, from most to fewest bytes.
@@ -203,45 +207,48 @@ def plans_of(
         is_fixed: Whether only the schemes of ``config`` are allowed.
     """
     plan = config.plan
-    chosen = planned(config, data).plan
+    chosen = choose_defaults(config, data).plan
     # torch's own operations would pad micro-batches that have their own widths.
     exact = EXACT[1:] if work.extent.lengths else EXACT
     forward = chosen.forward
-    if budgets.bits_of(forward) is not None:
+    if budgets.parse_budget(forward) is not None:
         return [(forward, chosen.backward)] if is_fixed else [*exact, *budgets.PAIRS]
     if forward == "off":
         forward = tw.default_forward(config.train.epochs)
     values = work.first_steps * work.batch * math.prod(work.blocks[0].shape)
     values = values * (work.extent.longest or 1) // (work.extent.usual or 1)
-    if plan.forward == BY_EPOCHS and 4 * values > _REFERENCES * ram:
+    if plan.forward == BY_EPOCHS and 4 * values > _REFERENCE_SHARE * ram:
         forward = tw.default_forward(1)
-    own = (plan.forward, plan.forward) if plan.forward == "off" else (forward, chosen.backward)
+    default = (plan.forward, plan.forward) if plan.forward == "off" else (forward, chosen.backward)
     if is_fixed:
-        return [own]
-    return list(dict.fromkeys([*exact, (forward, "int8"), own, (forward, "int4")]))
+        return [default]
+    return list(dict.fromkeys([*exact, (forward, "int8"), default, (forward, "int4")]))
 
 
-def _with_caching(
-    plans: list[tuple[str, str]], found: Fitted, data: Data, sites: Sites, room: storage._Room
+def add_caching_plans(
+    plans: list[tuple[str, str]], fit: Fit, data: Data, sites: Sites, free: storage.FreeSpace
 ) -> list[tuple[str, str]]:
     """Add the budgets of AQ-SGD to ``plans``, if these have the others and the references fit."""
-    if not {*budgets.PAIRS} <= {*plans} or min(len(sites.sites), len(found.work.blocks)) < 2:
+    if not {*budgets.PAIRS} <= {*plans} or min(len(sites.sites), len(fit.work.blocks)) < 2:
         return plans
     # Each device of a machine may get a stage between two others.
     ends = min(2, len(sites.sites) - 1) * max(map(len, sites.machines))
-    training = task_of(found.config).split(found.config, data).training
-    if not _caching_pays(found.config, found.model, training, ends, room):
+    training = task_of(fit.config).build_splits(fit.config, data).training
+    if not should_cache(fit.config, fit.model, training, ends, free):
         return plans
-    return [*plans, *budgets._CACHING[1:]]  # The first would send more than a plan without them.
+    return [
+        *plans,
+        *budgets.CACHING_PAIRS[1:],
+    ]  # The first would send more than a plan without them.
 
 
-def changes_of(config: Config, found: Fitted, given: Mapping[str, Any]) -> dict[str, Any]:
+def changed_settings(config: Config, fit: Fit, explicit: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that a run needs beside those of its candidate."""
     changes: dict[str, Any] = {}
-    if found.config.model.dtype != given.get("model.dtype", DTYPES[0]):
-        changes["model.dtype"] = found.config.model.dtype
-    if found.config.lora.targets != config.lora.targets:
-        changes["lora.targets"] = found.config.lora.targets
-    if "train.accumulate" in given:  # which would multiply the micro-batches again
+    if fit.config.model.dtype != explicit.get("model.dtype", DTYPES[0]):
+        changes["model.dtype"] = fit.config.model.dtype
+    if fit.config.lora.targets != config.lora.targets:
+        changes["lora.targets"] = fit.config.lora.targets
+    if "train.accumulate" in explicit:  # which would multiply the micro-batches again
         changes |= {"train.accumulate": 1, "train.batch": config.train.batch}
     return changes

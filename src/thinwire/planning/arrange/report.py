@@ -9,35 +9,37 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed
+from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.work import Work
-from thinwire.planning.resolve.budgets import _in_words
-from thinwire.tasks.cuts import span
+from thinwire.planning.resolve.budgets import describe_budget
+from thinwire.tasks.cuts import stage_blocks
 from thinwire.utils.console.screen import say
-from thinwire.utils.console.words import _microbatches_text, listed, typed
+from thinwire.utils.console.words import format_microbatches, listed, typed
 from thinwire.utils.units import bytes_text
 
-_ROWS = 12
+_MAX_ROWS = 12
 
 
-def document(
+def results_to_dict(
     search: Search, candidates: Sequence[Candidate], best: Candidate, changes: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the results of the search as a JSON document; all candidates need ``changes``."""
     return {
         "steps": search.work.steps,
-        "best": _row(search, best, changes),
-        "ways": [_row(search, candidate, changes) for candidate in candidates],
+        "best": _candidate_to_dict(search, best, changes),
+        "ways": [_candidate_to_dict(search, candidate, changes) for candidate in candidates],
     }
 
 
-def _row(search: Search, candidate: Candidate, changes: Mapping[str, Any]) -> dict[str, Any]:
+def _candidate_to_dict(
+    search: Search, candidate: Candidate, changes: Mapping[str, Any]
+) -> dict[str, Any]:
     return {
         "kind": candidate.kind,
         "machines": [search.sites.sites[site].name for site in candidate.layout.order],
-        "memory": [need.total for need in search.balancer.needs(candidate)],
+        "memory": [need.total for need in search.balancer.rank_memory(candidate)],
         "settings": {"nproc": len(candidate.layout.order), **changes, **candidate.settings},
         "step_ms": 1e3 * candidate.step,
         "hours": candidate.seconds / 3600,
@@ -47,7 +49,7 @@ def _row(search: Search, candidate: Candidate, changes: Mapping[str, Any]) -> di
     }
 
 
-def show(
+def print_results(
     screen: Console, sites: Sites, candidates: Sequence[Candidate], best: Candidate, arguments: str
 ) -> None:
     """Print the results; ``arguments``: those of the command line, to repeat for the run."""
@@ -58,15 +60,15 @@ def show(
         table.add_column(name, justify="right", no_wrap=True)
     fastest_by_kind = {candidate.kind: candidate for candidate in reversed(candidates)}
     fastest = sorted(fastest_by_kind.values(), key=lambda candidate: candidate.seconds)
-    rows = [best, *candidates[:_ROWS], *fastest]
+    rows = [best, *candidates[:_MAX_ROWS], *fastest]
     for candidate in dict.fromkeys(rows):
         names = (sites.sites[site].name for site in candidate.layout.order)
         table.add_row(
             f"{'→ ' if candidate == best else ''}{candidate.kind}",
             escape(", ".join(name.removeprefix("machine ") for name in names)),
-            escape(_sent(candidate)),
+            escape(_format_codecs(candidate)),
             f"{1e3 * candidate.step:,.0f} ms",
-            duration(candidate.seconds),
+            format_duration(candidate.seconds),
             f"{candidate.nbytes / 1e9:,.{3 if candidate.nbytes < 1e10 else 0}f}",
             f"{100 * candidate.bytes_share:.0f} %",
             f"{100 * candidate.latency_share:.0f} %",
@@ -77,14 +79,16 @@ def show(
         "→ is the way to take; sent: activations / gradients in a pipeline, gradients of replicas; "
         "GB: all traffic; for bytes, for latency: the part of a step that waits for them.",
     )
-    say(screen, verdict(sites, candidates, best))
-    for line in commands(sites, best, arguments):
+    say(screen, format_verdict(sites, candidates, best))
+    for line in format_commands(sites, best, arguments):
         say(screen, line)
 
 
-def commands(sites: Sites, candidate: Candidate, arguments: str) -> list[str]:
+def format_commands(sites: Sites, candidate: Candidate, arguments: str) -> list[str]:
     """Return the commands that start this plan, with ``arguments`` repeated."""
-    options = " ".join(f"--{name} {_quoted(value)}" for name, value in candidate.settings.items())
+    options = " ".join(
+        f"--{name} {_quote_value(value)}" for name, value in candidate.settings.items()
+    )
     if arguments:
         options = f"{arguments} {options}"
     first, *others = (sites.sites[site].name for site in candidate.layout.order)
@@ -97,36 +101,38 @@ def commands(sites: Sites, candidate: Candidate, arguments: str) -> list[str]:
     ]
 
 
-def choices(
+def explain_choices(
     search: Search, candidates: Sequence[Candidate], best: Candidate, weights: str
 ) -> list[str]:
     """Return the lines in which a run says how it was arranged, and why.
 
     ``weights`` describes the dtype and the reason for it.
     """
-    machines = _machines(search)
-    needs = listed([bytes_text(need.total) for need in search.balancer.needs(best)])
+    machines = _describe_machines(search)
+    needs = listed([bytes_text(need.total) for need in search.balancer.rank_memory(best)])
     checkpointing = "activation checkpointing" if best.recompute else "no activation checkpointing"
-    if best.kept:
-        checkpointing += f" above {listed([f'{tokens:,}' for tokens in best.kept])} tokens"
-    means = listed([weights, _microbatches_text(best.microbatches, best.tokens), checkpointing])
+    if best.thresholds:
+        checkpointing += f" above {listed([f'{tokens:,}' for tokens in best.thresholds])} tokens"
+    means = listed([weights, format_microbatches(best.microbatches, best.tokens), checkpointing])
     fixed = search.fixed
-    is_given = fixed.microbatches or fixed.tokens or fixed.recompute is not None
-    why = "the fastest that fits with your settings" if is_given else "the fastest that fits"
-    arrangement = _layout(search, best)
+    is_fixed = fixed.microbatches or fixed.tokens or fixed.recompute is not None
+    reason = "the fastest that fits with your settings" if is_fixed else "the fastest that fits"
+    arrangement = _describe_layout(search, best)
     if len(search.sites.sites) > 1:  # A single device has not been timed.
-        arrangement += f"; {_comparison(search, candidates, best)}"
+        arrangement += f"; {_compare_step_times(search, candidates, best)}"
     lines = [
         f"machines: {machines}",
         f"arrangement: {arrangement}",
-        f"memory: about {needs} beside the libraries, with {means}, which is {why}",
+        f"memory: about {needs} beside the libraries, with {means}, which is {reason}",
     ]
     if len(best.layout.order) > 1:
-        lines.append(f"codecs: {_sent(best)}, the finest of those that make the run fastest")
+        lines.append(
+            f"codecs: {_format_codecs(best)}, the finest of those that make the run fastest"
+        )
     return lines
 
 
-def _machines(search: Search) -> str:
+def _describe_machines(search: Search) -> str:
     """Describe the memory and the speed of each device, and the slowest link."""
     sites = search.sites.sites
     step_seconds = [
@@ -147,15 +153,15 @@ def _machines(search: Search) -> str:
     return "; ".join(parts)
 
 
-def _layout(search: Search, best: Candidate) -> str:
+def _describe_layout(search: Search, best: Candidate) -> str:
     names = [search.sites.sites[site].name for site in best.layout.order]
     if len(names) == 1:
         return f"{names[0]} alone"
     shares = f"{listed([*map(str, best.shares)])} samples of a step"
     if not best.cuts:
         return f"replicas on {listed(names)}, with {shares}"
-    stages = (search.balancer.stages(best, position) for position in range(best.layout.ranks))
-    blocks = listed([str(sum(len(span(best.stops, s)) for s in own)) for own in stages])
+    stages = (search.balancer.stages_at(best, position) for position in range(best.layout.ranks))
+    blocks = listed([str(sum(len(stage_blocks(best.stops, s)) for s in held)) for held in stages])
     if best.layout.replicas == 1:
         return f"a pipeline over {listed(names)}, with {blocks} blocks"
     return (
@@ -163,9 +169,9 @@ def _layout(search: Search, best: Candidate) -> str:
     )
 
 
-def _comparison(search: Search, candidates: Sequence[Candidate], best: Candidate) -> str:
+def _compare_step_times(search: Search, candidates: Sequence[Candidate], best: Candidate) -> str:
     """Say how long a step takes, and how long it would in other arrangements."""
-    line = f"about {duration(best.step)} a step"
+    line = f"about {format_duration(best.step)} a step"
     idle = [site.name for k, site in enumerate(search.sites.sites) if k not in best.layout.order]
     if len(best.layout.order) == 1:
         line += ", since one machine alone is as fast as any arrangement of several"
@@ -178,13 +184,13 @@ def _comparison(search: Search, candidates: Sequence[Candidate], best: Candidate
         if kind == best.kind:
             continue
         if kind in fastest:
-            others.append(f"{name}: {duration(fastest[kind].step)}")
-        elif _is_tried(kind, search.fixed):
+            others.append(f"{name}: {format_duration(fastest[kind].step)}")
+        elif _is_searched(kind, search.fixed):
             others.append(f"{name}: no fit")
     return f"{line} ({'; '.join(others)})" if others else line
 
 
-def _is_tried(kind: str, fixed: Fixed) -> bool:
+def _is_searched(kind: str, fixed: Constraints) -> bool:
     """Return whether the user's settings leave a kind of arrangement to the search."""
     if fixed.every:  # Local steps are a kind of their own.
         return False
@@ -193,21 +199,21 @@ def _is_tried(kind: str, fixed: Fixed) -> bool:
     return fixed.replicas in (None, 1)
 
 
-def better_start(search: Search, best: Candidate) -> str | None:
+def suggest_first_host(search: Search, best: Candidate) -> str | None:
     """Return a note if the run would be much faster with another machine as the first."""
-    other = search.chosen(search.ways())
+    other = search.choose_simplest(search.find_candidates())
     if other.seconds * 1.15 > best.seconds or not other.layout.order[0]:
         return None
     name = search.sites.sites[other.layout.order[0]].name
-    how = f"{name} alone" if len(other.layout.order) == 1 else f"started on {name}, the run"
-    return f"note: {how} would be {best.seconds / other.seconds:.1f} times as fast"
+    subject = f"{name} alone" if len(other.layout.order) == 1 else f"started on {name}, the run"
+    return f"note: {subject} would be {best.seconds / other.seconds:.1f} times as fast"
 
 
-def _sent(candidate: Candidate) -> str:
+def _format_codecs(candidate: Candidate) -> str:
     """Name the schemes of activations, and of gradients between replicas."""
     schemes = []
     if candidate.layout.ranks > 1:
-        pair = " / ".join(map(_in_words, candidate.plan))
+        pair = " / ".join(map(describe_budget, candidate.plan))
         schemes.append("torch's own" if candidate.plan == OFF else pair)
     if candidate.layout.replicas > 1:
         gradients = candidate.gradients.replace(":symmetric", "").replace(",round=stochastic", "")
@@ -215,11 +221,11 @@ def _sent(candidate: Candidate) -> str:
     return "; ".join(schemes) or "–"
 
 
-def _quoted(value: Any) -> str:
+def _quote_value(value: Any) -> str:
     return f"'{value}'" if "(" in str(value) else typed(value)
 
 
-def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> str:
+def format_verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> str:
     """Say which candidate wins, and by how much."""
     names = (", then " if best.cuts else ", ").join(
         sites.sites[site].name for site in best.layout.order
@@ -228,12 +234,12 @@ def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> s
     if best.kind == "one machine":
         distributed = [candidate for candidate in candidates if candidate.kind != "one machine"]
         if not distributed:
-            return f"There is one machine to train on: {duration(best.seconds)}."
+            return f"There is one machine to train on: {format_duration(best.seconds)}."
         return (
-            f"Don't distribute it: {names} alone takes {duration(best.seconds)}, the best way over "
-            f"a link {duration(distributed[0].seconds)}."
+            f"Don't distribute it: {names} alone takes {format_duration(best.seconds)}, the best way over "
+            f"a link {format_duration(distributed[0].seconds)}."
         )
-    line = f"Best: {best.kind} on {names}, {duration(best.seconds)}"
+    line = f"Best: {best.kind} on {names}, {format_duration(best.seconds)}"
     if alone_s:
         line += f", {min(alone_s) / best.seconds:.1f} times as fast as one machine"
     uncompressed = [
@@ -248,7 +254,9 @@ def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> s
     note = ""
     fastest = candidates[0]
     if fastest.every > 1 and best.every <= 1 and fastest.seconds < 0.95 * best.seconds:
-        note = f" (local steps would take {duration(fastest.seconds)}, but change the result)"
+        note = (
+            f" (local steps would take {format_duration(fastest.seconds)}, but change the result)"
+        )
     elif best != fastest:
         note = " (ways within 2 % of the fastest count as equal, and the simplest is taken)"
     if best.plan == OFF and best.gradients in ("", "raw"):
@@ -264,15 +272,15 @@ def verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> s
     return f"{line}{note}."
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration: ``45 s``, ``12 min``, ``3.4 h``, ``2.1 days``."""
-    for unit, size, most in (("s", 1, 120), ("min", 60, 7200), ("h", 3600, 172800)):
-        if seconds < most:
+    for unit, size, limit in (("s", 1, 120), ("min", 60, 7200), ("h", 3600, 172800)):
+        if seconds < limit:
             return f"{seconds / size:.3g} {unit}"
     return f"{seconds / 86400:,.1f} days"
 
 
-def on_adapters(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
+def compare_for_lora(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
     """Say how replicas compare with a pipeline where adapters learn alone."""
     size = (sum(b.weights for b in work.blocks) - work.shared - 4 * work.parameters) / 1e9
     seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}

@@ -17,13 +17,13 @@ import thinwire as tw
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.arrange.balancing import Balancer
-from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed, Layout
+from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import MachineCosts, Work
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.replication import V_SHAPED
 from thinwire.planning.simulation import Job, simulate
-from thinwire.tasks.cuts import span
+from thinwire.tasks.cuts import stage_blocks
 
 #: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.
 EXACT = (OFF, ("raw", "raw"), ("bf16", "bf16"))
@@ -32,7 +32,7 @@ _ALL_ORDERS = 3  # up to this many machines, every order of every subset is trie
 _DEVICE_CHOICES = 9  # ways to use the devices of the machines that are tried for each order
 _SIMULATED = 8  # candidates for each number of ranks and replicas
 _DEPTHS = (3, 4, 6, 8, 12, 16, 32)
-_WORTHWHILE = 1.005  # Another depth or cut has to be so much faster.
+_MIN_SPEEDUP = 1.005  # Another depth or cut has to be so much faster.
 _TOLERANCE = 1.02  # arrangements whose times differ by less count as equally fast
 
 
@@ -54,7 +54,7 @@ class Search:
         sites: Sites,
         plans: Sequence[tuple[str, str]],
         gradients: str | None = None,
-        fixed: Fixed = Fixed(),  # noqa: B008  a tuple
+        fixed: Constraints = Constraints(),  # noqa: B008  a tuple
         costs: MachineCosts | None = None,
     ) -> None:
         self.work = work
@@ -62,46 +62,46 @@ class Search:
         self.plans = plans
         self.fixed = fixed
         self._exchanges = ["raw", "bf16", DEFAULT] if gradients is None else [gradients]
-        self._of_local_steps = gradients or FEEDBACK
+        self._local_exchange = gradients or FEEDBACK
         self.balancer = Balancer(work, sites, fixed)
         self.costs = costs or MachineCosts(work)
 
-    def closest(self) -> Candidate | None:
+    def find_closest_fit(self) -> Candidate | None:
         """Return a candidate that fits into memory, or else the one that lacks least."""
         best = None
-        for layout in sorted(self._layouts(), key=lambda x: (x.replicas, -len(x.order))):
-            for candidate in self.balancer.candidates(layout):
+        for layout in sorted(self._iter_layouts(), key=lambda x: (x.replicas, -len(x.order))):
+            for candidate in self.balancer.iter_candidates(layout):
                 if not candidate.missing:
                     return candidate
                 if best is None or candidate.missing < best.missing:
                     best = candidate
         return best
 
-    def ways(self) -> list[Candidate]:
+    def find_candidates(self) -> list[Candidate]:
         """Return the best candidates of each kind that fit into memory, the fastest first."""
         promising = collections.defaultdict(list)
-        for layout in self._layouts():
+        for layout in self._iter_layouts():
             alone = layout.order[0] if len(layout.order) == 1 else None
-            for candidate in self.balancer.candidates(layout):
+            for candidate in self.balancer.iter_candidates(layout):
                 if not candidate.missing:
-                    usual = replace(candidate, plan=self._plans_for(candidate)[-1])
+                    usual = replace(candidate, plan=self._allowed_plans(candidate)[-1])
                     promising[len(layout.order), layout.replicas, alone].append(usual)
         ways: list[Candidate] = []
         for candidates in promising.values():
-            candidates.sort(key=self._estimate)
-            simulated = map(self._simulated, candidates[:_SIMULATED])
+            candidates.sort(key=self._estimate_step_time)
+            simulated = map(self._simulate_run, candidates[:_SIMULATED])
             best = min(simulated, key=lambda candidate: candidate.seconds)
-            ways += self._variants(self._with_best_cuts(best))
+            ways += self._iter_codec_variants(self._tune_cuts(best))
         return sorted(ways, key=lambda candidate: candidate.seconds)
 
-    def chosen(self, candidates: Sequence[Candidate]) -> Candidate:
+    def choose_simplest(self, candidates: Sequence[Candidate]) -> Candidate:
         """Return the simplest of the candidates that are about as fast as the fastest: fewer
         machines before more, and less lossy before more. Local steps change the result, so they
         are taken only on request."""
-        allowed = [one for one in candidates if one.every <= 1 or self.fixed.every]
-        fast = [one for one in allowed if one.seconds <= allowed[0].seconds * _TOLERANCE]
+        allowed = [option for option in candidates if option.every <= 1 or self.fixed.every]
+        fast = [option for option in allowed if option.seconds <= allowed[0].seconds * _TOLERANCE]
         plans = [OFF, *self.plans]
-        exchanges = ["", *self._exchanges, self._of_local_steps]
+        exchanges = ["", *self._exchanges, self._local_exchange]
 
         def complexity(candidate: Candidate) -> tuple[Any, ...]:
             loss = plans.index(candidate.plan) + exchanges.index(candidate.gradients)
@@ -109,18 +109,18 @@ class Search:
 
         return min(fast, key=complexity)
 
-    def _plans_for(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
+    def _allowed_plans(self, candidate: Candidate) -> Sequence[tuple[str, str]]:
         """Return the plans with enough bits for a candidate's stages; one plan is the user's."""
         stages = len(candidate.cuts) + 1
-        enough = [plan for plan in self.plans if budgets.suffices(plan, stages)]
+        enough = [plan for plan in self.plans if budgets.has_enough_bits(plan, stages)]
         return (enough or self.plans) if candidate.cuts else [OFF]
 
-    def _layouts(self) -> Iterator[Layout]:
+    def _iter_layouts(self) -> Iterator[Layout]:
         """Yield the layouts; each machine takes part with its first devices, or not at all."""
         fixed = self.fixed
         machines = self.sites.machines
         seen = set()
-        for order in self._orders():
+        for order in self._iter_machine_orders():
             # A machine uses all its devices, all but one, or one.
             counts = [
                 sorted({len(machines[k]), max(1, len(machines[k]) - 1), 1}, reverse=True)
@@ -138,7 +138,7 @@ class Search:
                         seen.add(key)
                         yield Layout(sites, replicas)
 
-    def _orders(self) -> Iterator[tuple[int, ...]]:
+    def _iter_machine_orders(self) -> Iterator[tuple[int, ...]]:
         """Yield orders of machines. Of many, only the fastest, the best connected and the largest
         are tried."""
         sites = [self.sites.sites[machine[0]] for machine in self.sites.machines]
@@ -154,96 +154,102 @@ class Search:
             if len(others) > _ALL_ORDERS and size > 1:
                 if size not in (2, 3, 4, 6, 8, len(others) // 2, len(others) - 1, len(others)):
                     continue
-                best = [sorted(others, key=lambda k: by(sites[k]))[:size] for by in criteria]
-                orders = [*best, *(sorted(some, key=lambda k: sites[k].up) for some in best)]
+                best = [sorted(others, key=lambda k: score(sites[k]))[:size] for score in criteria]
+                orders = [*best, *(sorted(subset, key=lambda k: sites[k].up) for subset in best)]
             yield from dict.fromkeys((*first, *order) for order in orders)
 
-    def _estimate(self, candidate: Candidate) -> float:
+    def _estimate_step_time(self, candidate: Candidate) -> float:
         """Return the seconds of a step roughly, and faster than a simulation."""
-        seconds = self.balancer.estimate(candidate)
+        seconds = self.balancer.estimate_step_time(candidate)
         layout = candidate.layout
         sending = collections.defaultdict[int, float](float)
         rows = max(candidate.shares) * (1 - candidate.saving)
-        ends = self._sites_of_stages(candidate, 0)
+        ends = self._stage_sites(candidate, 0)
         for cut, (upper, lower) in zip(candidate.cuts, itertools.pairwise(ends), strict=True):
-            edge = self.costs.edge(candidate.plan, cut, rows, first=False)
+            edge = self.costs.build_edge(candidate.plan, cut, rows, first=False)
             for a, b, message in ((upper, lower, edge.forward), (lower, upper, edge.backward)):
                 if message and a != b:
-                    link_s = 8 * message.nbytes / self._rate(a, b)
+                    link_s = 8 * message.nbytes / self._bandwidth(a, b)
                     sending[a] += link_s
                     seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
         tied = (
-            8 * self._tied(candidate) / self._rate(layout.order[0], layout.order[layout.ranks - 1])
+            8
+            * self._tied_bytes(candidate)
+            / self._bandwidth(layout.order[0], layout.order[layout.ranks - 1])
         )
         return max([seconds, *sending.values()]) + tied
 
-    def _sites_of_stages(self, candidate: Candidate, replica: int) -> list[int]:
-        sites = enumerate(candidate.layout.of_replica(replica))
-        owners = {stage: site for k, site in sites for stage in self.balancer.stages(candidate, k)}
+    def _stage_sites(self, candidate: Candidate, replica: int) -> list[int]:
+        sites = enumerate(candidate.layout.replica_sites(replica))
+        owners = {
+            stage: site for k, site in sites for stage in self.balancer.stages_at(candidate, k)
+        }
         return [owners[stage] for stage in range(len(owners))]
 
-    def _rate(self, source: int, target: int) -> float:
+    def _bandwidth(self, source: int, target: int) -> float:
         sites = self.sites.sites
         return min(
             sites[source].up, sites[target].down, self.sites.rates.get((source, target), math.inf)
         )
 
-    def _variants(self, candidate: Candidate) -> Iterator[Candidate]:
+    def _iter_codec_variants(self, candidate: Candidate) -> Iterator[Candidate]:
         """Yield a candidate with each plan and each exchange, at its best depth."""
         exchanges = [("", 0)]
         if candidate.layout.replicas > 1:
             exchanges = [] if self.fixed.every else [(spec, 1) for spec in self._exchanges]
-            if not self._tied(candidate):
-                exchanges.append((self._of_local_steps, self.fixed.every or _LOCAL_STEPS))
-        for plan in self._plans_for(candidate):
-            deep = self._deepened(replace(candidate, plan=plan))
+            if not self._tied_bytes(candidate):
+                exchanges.append((self._local_exchange, self.fixed.every or _LOCAL_STEPS))
+        for plan in self._allowed_plans(candidate):
+            deep = self._tune_depth(replace(candidate, plan=plan))
             for spec, every in exchanges:
-                yield self._with_waits(self._simulated(replace(deep, gradients=spec, every=every)))
+                yield self._add_wait_shares(
+                    self._simulate_run(replace(deep, gradients=spec, every=every))
+                )
 
-    def _with_best_cuts(self, candidate: Candidate) -> Candidate:
+    def _tune_cuts(self, candidate: Candidate) -> Candidate:
         """Move the cuts block by block, as long as that saves time in a simulation.
 
         Balanced stages are not always best: a longer first stage works while the others drain.
         """
-        best = self._deepened(candidate)
+        best = self._tune_depth(candidate)
         for cut, direction in itertools.product(range(len(candidate.cuts)), (1, -1)):
             while True:
                 stops = list(best.stops)
                 stops[cut] += direction
                 if any(first >= stop for first, stop in itertools.pairwise([0, *stops])):
                     break
-                moved = self.balancer._fitted(replace(best, stops=tuple(stops)))
+                moved = self.balancer.fit_recompute(replace(best, stops=tuple(stops)))
                 if moved.missing:
                     break
-                moved = self._simulated(moved)
-                if moved.seconds * _WORTHWHILE > best.seconds:
+                moved = self._simulate_run(moved)
+                if moved.seconds * _MIN_SPEEDUP > best.seconds:
                     break
                 best = moved
         if best.stops == candidate.stops:
             return candidate
-        return self.balancer._fitted(replace(best, ahead=candidate.ahead))
+        return self.balancer.fit_recompute(replace(best, ahead=candidate.ahead))
 
-    def _deepened(self, candidate: Candidate) -> Candidate:
+    def _tune_depth(self, candidate: Candidate) -> Candidate:
         """Let stages run further ahead as long as that fits and saves time."""
-        best = self._simulated(candidate)
+        best = self._simulate_run(candidate)
         for depth in _DEPTHS if candidate.ahead and not self.fixed.ahead else ():
-            deeper = self.balancer._fitted(replace(candidate, ahead=depth))
+            deeper = self.balancer.fit_recompute(replace(candidate, ahead=depth))
             if depth >= 2 * candidate.microbatches or deeper.missing:
                 break
-            deeper = self._simulated(deeper)
-            if deeper.seconds * _WORTHWHILE > best.seconds:
+            deeper = self._simulate_run(deeper)
+            if deeper.seconds * _MIN_SPEEDUP > best.seconds:
                 break
             best = deeper
         return best
 
-    def _simulated(self, candidate: Candidate) -> Candidate:
+    def _simulate_run(self, candidate: Candidate) -> Candidate:
         """Fill in the seconds and bytes of the run, whose first epoch may send more."""
         work = self.work
-        later, later_bytes = self._step(candidate)
+        later, later_bytes = self._simulate_step(candidate)
         first = later
         first_bytes = later_bytes
         if candidate.cuts and candidate.plan != OFF and tw.scheme(candidate.plan[0]).has_first:
-            first, first_bytes = self._step(candidate, first=True)
+            first, first_bytes = self._simulate_step(candidate, first=True)
         early = min(work.steps, work.first_steps)
         return replace(
             candidate,
@@ -252,31 +258,35 @@ class Search:
             nbytes=early * first_bytes + (work.steps - early) * later_bytes,
         )
 
-    def _with_waits(self, candidate: Candidate) -> Candidate:
+    def _add_wait_shares(self, candidate: Candidate) -> Candidate:
         """Fill in the shares of a step that are due to bandwidth and to latency."""
-        wide, _ = self._step(candidate, wide=True)
-        near, _ = self._step(candidate, near=True)
+        wide, _ = self._simulate_step(candidate, unlimited=True)
+        near, _ = self._simulate_step(candidate, no_latency=True)
         step = candidate.step or 1.0
         return replace(candidate, bytes_share=1 - wide / step, latency_share=1 - near / step)
 
-    def _step(
-        self, candidate: Candidate, first: bool = False, wide: bool = False, near: bool = False
+    def _simulate_step(
+        self,
+        candidate: Candidate,
+        first: bool = False,
+        unlimited: bool = False,
+        no_latency: bool = False,
     ) -> tuple[float, float]:
-        """Return the seconds and the bytes of a step; see also ``Sites.network``."""
+        """Return the seconds and the bytes of a step; see also ``Sites.to_network``."""
         layout = candidate.layout
         balancer = self.balancer
         times = []
         sent = 0.0
-        spans = [span(candidate.stops, stage) for stage in range(len(candidate.stops))]
+        spans = [stage_blocks(candidate.stops, stage) for stage in range(len(candidate.stops))]
         for replica in range(layout.replicas):
-            count = candidate.microbatches_of(replica)
-            rows = candidate._rows(replica)
-            sites = self._sites_of_stages(candidate, replica)
+            count = candidate.num_microbatches(replica)
+            rows = candidate.mean_rows(replica)
+            sites = self._stage_sites(candidate, replica)
             stages = [*zip(sites, spans, strict=True)]
             compute = []
             for site, blocks in stages:
-                recomputed = candidate._recomputed(layout.order.index(site))
-                compute.append(balancer.compute(site, rows, blocks, recomputed))
+                recomputed = candidate.recomputed_share(layout.order.index(site))
+                compute.append(balancer.time_passes(site, rows, blocks, recomputed))
             seconds = count * (compute[0].forward + compute[0].backward)
             if candidate.cuts:
                 job = Job(
@@ -285,34 +295,34 @@ class Search:
                     count,
                     compute,
                     [
-                        self.costs.edge(candidate.plan, cut, rows, first, ends)
+                        self.costs.build_edge(candidate.plan, cut, rows, first, ends)
                         for cut, ends in zip(candidate.cuts, itertools.pairwise(sites), strict=True)
                     ],
-                    self.sites.network(layout.of_replica(replica), wide, near),
-                    overhead=self.costs.overhead(candidate.plan, sites),
+                    self.sites.to_network(layout.replica_sites(replica), unlimited, no_latency),
+                    overhead=self.costs.step_overhead(candidate.plan, sites),
                     together=candidate.plan != OFF,
-                    tied=self._tied(candidate),
+                    tied=self._tied_bytes(candidate),
                     ahead=candidate.ahead,
                 )
-                step = simulate(job._with_tokens(candidate.sizes) if candidate.sizes else job)
+                step = simulate(job.size_by_tokens(candidate.sizes) if candidate.sizes else job)
                 seconds = step.seconds
                 sent += sum(step.sent)
-            times.append(seconds + max(itertools.starmap(balancer.update, stages)))
+            times.append(seconds + max(itertools.starmap(balancer.optimizer_time, stages)))
         waits = [0.0]
         for position in range(layout.ranks if candidate.every else 0):
             # Replicas exchange by a reduce-scatter and an all-gather.
-            count = balancer.trained(
-                [spans[stage] for stage in balancer.stages(candidate, position)]
+            count = balancer.count_trainable(
+                [spans[stage] for stage in balancer.stages_at(candidate, position)]
             )
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
             pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]
-            rate = math.inf if wide else min(itertools.starmap(self._rate, pairs))
-            latency = 0.0 if near else max(self.sites.latency[a][b] for a, b in pairs)
+            rate = math.inf if unlimited else min(itertools.starmap(self._bandwidth, pairs))
+            latency = 0.0 if no_latency else max(self.sites.latency[a][b] for a, b in pairs)
             waits.append((8 * nbytes / rate + 2 * latency) / candidate.every)
             sent += layout.replicas * nbytes / candidate.every
         return max(times) + max(waits), sent
 
-    def _tied(self, candidate: Candidate) -> float:
+    def _tied_bytes(self, candidate: Candidate) -> float:
         """Return the bytes of a step for the gradients that the first and the last rank share."""
         if not candidate.cuts or candidate.schedule in V_SHAPED:
             return 0.0

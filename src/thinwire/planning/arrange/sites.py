@@ -74,45 +74,47 @@ class Sites:
         firsts = [number for number, site in enumerate(self.sites) if not site.index]
         return [*itertools.starmap(range, itertools.pairwise([*firsts, len(self.sites)]))]
 
-    def having(self, **changes: Any) -> Sites:
+    def replace_all(self, **changes: Any) -> Sites:
         """Return the same network with these values in all sites."""
         return replace(self, sites=[replace(site, **changes) for site in self.sites])
 
-    def network(self, order: Sequence[int], wide: bool = False, near: bool = False) -> Network:
-        """Return the network of the machines in ``order``. ``wide``: with unlimited rates;
-        ``near``: without latency."""
+    def to_network(
+        self, order: Sequence[int], unlimited: bool = False, no_latency: bool = False
+    ) -> Network:
+        """Return the network of the machines in ``order``. ``unlimited``: with unlimited rates;
+        ``no_latency``: without latency."""
         position = {site: k for k, site in enumerate(order)}
 
-        def selected(rates: Mapping[tuple[int, int], float]) -> dict[tuple[int, int], float]:
-            rate_of = {} if wide else rates
+        def reindex_rates(rates: Mapping[tuple[int, int], float]) -> dict[tuple[int, int], float]:
+            limits = {} if unlimited else rates
             return {
                 (position[a], position[b]): r
-                for (a, b), r in rate_of.items()
+                for (a, b), r in limits.items()
                 if {a, b} <= set(position)
             }
 
         return Network(
-            [Host() if wide else Host(self.sites[s].up, self.sites[s].down) for s in order],
-            0.0 if near else [[self.latency[a][b] for b in order] for a in order],
-            selected(self.rates),
-            selected(self.busy),
+            [Host() if unlimited else Host(self.sites[s].up, self.sites[s].down) for s in order],
+            0.0 if no_latency else [[self.latency[a][b] for b in order] for a in order],
+            reindex_rates(self.rates),
+            reindex_rates(self.busy),
         )
 
 
-def of_config(config: Config) -> Sites:
+def from_config(config: Config) -> Sites:
     """Return one machine per process, joined by the emulated link of the settings."""
     rate = link_rate(config.link)
     latency = link_latency(config.link)
     bits = math.inf if rate is None else rate * _PAYLOAD_SHARE
     count = max(config.processes, 2)
-    return _equal([Site(f"machine {k}", bits, bits) for k in range(count)], latency)
+    return _connect_uniformly([Site(f"machine {k}", bits, bits) for k in range(count)], latency)
 
 
-def _equal(sites: Sequence[Site], latency: float) -> Sites:
+def _connect_uniformly(sites: Sequence[Site], latency: float) -> Sites:
     return Sites(sites, [[0.0 if a == b else latency for b in sites] for a in sites])
 
 
-def read(path: Path) -> tuple[Sites, dict[str, Any] | None]:
+def read_links_file(path: Path) -> tuple[Sites, dict[str, Any] | None]:
     """Read a file of links (TOML), or the output of ``thinwire doctor --json``, which is also
     returned. Raises ConfigError."""
     try:
@@ -123,24 +125,24 @@ def read(path: Path) -> tuple[Sites, dict[str, Any] | None]:
     if text.lstrip().startswith("{"):
         try:
             document = json.loads(text)
-            return of_measured(document), document
+            return from_measurements(document), document
         except (ArithmeticError, LookupError, TypeError, ValueError, RecursionError) as error:
             raise ConfigError(
                 f"--links: {path} is not the output of thinwire doctor --json: {one_line(error)}"
             ) from None
     try:
-        return _of_tables(tomllib.loads(text), path), None
+        return _from_toml(tomllib.loads(text), path), None
     except ConfigError:
         raise
     except (ValueError, RecursionError) as error:  # includes TOMLDecodeError
         raise ConfigError(f"--links: {path} is no valid TOML: {one_line(error)}") from None
 
 
-def of_measured(document: Mapping[str, Any]) -> Sites:
+def from_measurements(document: Mapping[str, Any]) -> Sites:
     """Return the machines that ``thinwire doctor`` measured, one per rank."""
     ranks = document["ranks"]
     links = document["links"]
-    speeds = [_positive(rank["speed"], "speed") for rank in ranks]
+    speeds = [_require_positive(rank["speed"], "speed") for rank in ranks]
     measured = []
     for link in links:
         a = link["from"]
@@ -148,9 +150,11 @@ def of_measured(document: Mapping[str, Any]) -> Sites:
         if not {a, b} <= set(range(len(ranks))):
             raise ValueError(f"a link from {a} to {b}, of {len(ranks)} ranks")
         rates = *link["ways"], link["rate_out_both"], link["rate_in_both"]
-        latency = _positive(link["latency"], "latency")
-        measured.append((a, b, Route(latency, *(_positive(rate, "rate") for rate in rates))))
-    network = Network.of_links(len(ranks), measured)
+        latency = _require_positive(link["latency"], "latency")
+        measured.append(
+            (a, b, Route(latency, *(_require_positive(rate, "rate") for rate in rates)))
+        )
+    network = Network.from_links(len(ranks), measured)
     sites = [
         Site(f"{rank['host']} (rank {k})", host.up, host.down, speed / speeds[0])
         for k, (rank, host, speed) in enumerate(zip(ranks, network.hosts, speeds, strict=True))
@@ -159,44 +163,46 @@ def of_measured(document: Mapping[str, Any]) -> Sites:
     return Sites(sites, network.latency, network.rates, network.busy)
 
 
-def _positive(value: Any, quantity: str) -> float:
+def _require_positive(value: Any, quantity: str) -> float:
     if not isinstance(value, int | float) or not 0 < value < math.inf:
         raise ValueError(f"{value} is no {quantity}")
     return float(value)
 
 
-def _site(host: Mapping[str, Any], number: int, path: Path) -> Site:
+def _parse_host(host: Mapping[str, Any], number: int, path: Path) -> Site:
     """Parse a ``[[host]]`` table."""
     location = f"{path}, host {number + 1}"
     _check_keys(host, _HOST_KEYS, location)
-    _value(host.get("rate"), _rate, f"{location}: rate", math.inf)  # an error names this key
+    _parse_field(
+        host.get("rate"), _parse_payload_rate, f"{location}: rate", math.inf
+    )  # an error names this key
     rate = host.get("rate")
     return Site(
         str(host.get("name", f"machine {number}")),
-        _value(host.get("up", rate), _rate, f"{location}: up", math.inf),
-        _value(host.get("down", rate), _rate, f"{location}: down", math.inf),
-        _value(host.get("speed"), _speed, f"{location}: speed", 1.0),
-        _value(host.get("memory"), _memory, f"{location}: memory", math.inf),
+        _parse_field(host.get("up", rate), _parse_payload_rate, f"{location}: up", math.inf),
+        _parse_field(host.get("down", rate), _parse_payload_rate, f"{location}: down", math.inf),
+        _parse_field(host.get("speed"), _parse_speed, f"{location}: speed", 1.0),
+        _parse_field(host.get("memory"), _parse_memory, f"{location}: memory", math.inf),
     )
 
 
-def _of_tables(tables: Mapping[str, Any], path: Path) -> Sites:
+def _from_toml(tables: Mapping[str, Any], path: Path) -> Sites:
     """Build the network that a file of links describes."""
     _check_keys(tables, ("host", "link", "latency"), str(path))
-    hosts, links = (_tables(tables, key, path) for key in ("host", "link"))
+    hosts, links = (_get_table_array(tables, key, path) for key in ("host", "link"))
     if not 1 <= len(hosts) <= _MAX_MACHINES:
         raise ConfigError(
             f"{path}: {len(hosts)} machines; write 1 to {_MAX_MACHINES} [[host]] tables"
         )
-    sites = [_site(host, number, path) for number, host in enumerate(hosts)]
+    sites = [_parse_host(host, number, path) for number, host in enumerate(hosts)]
     names = [site.name for site in sites]
     for name in names:
         if not name.isprintable() or not name:
             raise ConfigError(f"{path}: {name!r} is no name of a machine; write letters")
     if len(set(names)) < len(names):
         raise ConfigError(f"{path}: two machines have the same name; give each its own")
-    default_latency = _value(tables.get("latency"), parse_latency, f"{path}: latency", 0.0)
-    network = _equal(sites, default_latency)
+    default_latency = _parse_field(tables.get("latency"), parse_latency, f"{path}: latency", 0.0)
+    network = _connect_uniformly(sites, default_latency)
     latency = [list(row) for row in network.latency]
     rates = {}
     for number, link in enumerate(links):
@@ -216,10 +222,12 @@ def _of_tables(tables: Mapping[str, Any], path: Path) -> Sites:
             )
         a, b = (names.index(end) for end in ends)
         if "latency" in link:
-            seconds = _value(link["latency"], parse_latency, f"{location}: latency", 0.0)
+            seconds = _parse_field(link["latency"], parse_latency, f"{location}: latency", 0.0)
             latency[a][b] = latency[b][a] = seconds
         if "rate" in link:
-            rates[a, b] = rates[b, a] = _value(link["rate"], _rate, f"{location}: rate", math.inf)
+            rates[a, b] = rates[b, a] = _parse_field(
+                link["rate"], _parse_payload_rate, f"{location}: rate", math.inf
+            )
     _check_complete(hosts, "latency" in tables, links, names, path)
     return Sites(sites, latency, rates)
 
@@ -252,7 +260,7 @@ def _check_complete(
                 )
 
 
-def _tables(tables: Mapping[str, Any], key: str, path: Path) -> list[dict[str, Any]]:
+def _get_table_array(tables: Mapping[str, Any], key: str, path: Path) -> list[dict[str, Any]]:
     entries = tables.get(key, [])
     if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
         raise ConfigError(f"{path}: write [[{key}]] above each {key}")
@@ -265,26 +273,26 @@ def _check_keys(table: Mapping[str, Any], allowed: Sequence[str], location: str)
             raise ConfigError(f"{location}: unknown '{key}'{nearest(key, allowed)}")
 
 
-def _rate(text: str) -> float:
+def _parse_payload_rate(text: str) -> float:
     rate = parse_rate(text)
     return math.inf if rate is None else rate * _PAYLOAD_SHARE
 
 
-def _memory(text: str) -> float:
+def _parse_memory(text: str) -> float:
     size = parse_size(text, "memory")
     if not size:
         raise ValueError(f"{text} is too little to train in; write 24gb")
     return size
 
 
-def _speed(text: str) -> float:
+def _parse_speed(text: str) -> float:
     speed = float(text)
     if not 1e-3 <= speed <= 1e3:
         raise ValueError(f"{text} is no speed; 2.0 computes twice as fast as this machine")
     return speed
 
 
-def _value(value: Any, parse: Callable[[str], float], location: str, default: float) -> float:
+def _parse_field(value: Any, parse: Callable[[str], float], location: str, default: float) -> float:
     if value is None or str(value).lower() == "none":
         return default
     try:

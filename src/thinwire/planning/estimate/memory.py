@@ -16,32 +16,32 @@ import thinwire as tw
 from thinwire import optim
 from thinwire.config.config import Config
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
-from thinwire.planning.resolve.device import precision_on
+from thinwire.planning.resolve.device import resolve_precision
 from thinwire.ranks import gather_json
 from thinwire.tasks.base import Activations, Load, Model
 from thinwire.tasks.batches import Extent, Samples
-from thinwire.tasks.microbatches import Microbatching, extent_of
+from thinwire.tasks.microbatches import Microbatching, measure_run_extent
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.console.errors import DoesNotFitError
-from thinwire.utils.console.words import _Detail, listed
+from thinwire.utils.console.words import Detail, listed
 from thinwire.utils.ram import physical_memory, resident_memory
 from thinwire.utils.units import bytes_text
 
 #: The share of the estimated activations that a refusal counts on; the other parts are exact.
-_SURE = 0.7
+_CERTAIN_SHARE = 0.7
 #: The allocator of a CPU holds about this share of the activations again, as measured on Linux. It
 #: gives large tensors back at once, so that this does not grow without end.
-_UNUSED = 0.95
-_MOST_UNUSED = 2e9
+_CPU_SLACK = 0.95
+_MAX_CPU_SLACK = 2e9
 #: Without expandable segments, gaps that CUDA's allocator can't give back take this share of the
 #: activations again. It is an assumption; the rest of its cache is freed when memory is short.
-_GAPS = 0.3
-_ADAM = 8  # bytes of state for a parameter
+_CUDA_SLACK = 0.3
+_ADAM_BYTES = 8  # bytes of state for a parameter
 
 
 @dataclasses.dataclass(frozen=True)
-class Need:
+class MemoryNeed:
     """The bytes that one process needs on its device.
 
     ``runtime`` is the reserve of its allocator, and on a CPU also its libraries.
@@ -57,9 +57,9 @@ class Need:
     def total(self) -> int:
         return self.weights + self.gradients + self.optimizer + self.activations + self.runtime
 
-    def __add__(self, other: Need) -> Need:
+    def __add__(self, other: MemoryNeed) -> MemoryNeed:
         pairs = zip(dataclasses.astuple(self), dataclasses.astuple(other), strict=True)
-        return Need(*(own + others for own, others in pairs))
+        return MemoryNeed(*(left + right for left, right in pairs))
 
     def __str__(self) -> str:
         names = "weights", "gradients", "optimizer state", "activations", "runtime"
@@ -72,14 +72,14 @@ class Process(NamedTuple):
     """How a rank computes, in a run or in an arrangement that the planner considers.
 
     Attributes:
-        kept: The tokens of a micro-batch above which it uses activation checkpointing, or None.
+        threshold: The tokens of a micro-batch above which it uses activation checkpointing, or None.
         math_attention: The dtypes, by name, in which its device has no fused attention kernel.
     """
 
     microbatching: Microbatching
     schedule: str
     ahead: int | None
-    kept: int | None
+    threshold: int | None
     offloads: bool
     device_type: str
     is_mixed: bool
@@ -92,7 +92,7 @@ class Process(NamedTuple):
         state: float,
         extent: Extent,
         stages: Mapping[int, Callable[[Load], Activations]],
-    ) -> Need:
+    ) -> MemoryNeed:
         """Add up the memory, given a function for the activations of each of its ``stages``.
 
         ``sizes`` are the bytes of its weights and the number of its trainable parameters.
@@ -106,37 +106,39 @@ class Process(NamedTuple):
             math_attention=self.math_attention,
         )
         microbatching = self.microbatching
-        shape = microbatching.ranks, microbatching.stages, microbatching.most_microbatches
+        shape = microbatching.ranks, microbatching.stages, microbatching.max_microbatches
         in_stages = []
         for stage, activations in stages.items():
-            count = held_at_once(self.schedule, self.ahead, stage, *shape)
+            count = max_in_flight(self.schedule, self.ahead, stage, *shape)
             loads = [load._replace(rows=rows) for rows in microbatching.bound_rows(extent, count)]
-            each = [self._estimate_microbatch(activations, one) for one in loads]
-            held, boundary, passing = zip(*each, strict=True)
-            mean = Activations(sum(held) / len(each), sum(boundary) / len(each), max(passing))
-            in_stages.append((mean, len(each)))
-        return combined(
+            estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
+            held, boundary, passing = zip(*estimates, strict=True)
+            mean = Activations(
+                sum(held) / len(estimates), sum(boundary) / len(estimates), max(passing)
+            )
+            in_stages.append((mean, len(estimates)))
+        return sum_memory(
             *sizes, state, in_stages, self.device_type, self.offloads, self.has_fixed_segments
         )
 
     def _estimate_microbatch(
         self, activations: Callable[[Load], Activations], load: Load
     ) -> Activations:
-        if self.kept == 0:
+        if self.threshold == 0:
             return activations(load._replace(recomputes=True))
         plain = activations(load)
         tokens = load.rows * load.positions
-        if self.kept is None or tokens <= self.kept:
+        if self.threshold is None or tokens <= self.threshold:
             return plain
-        share = self.kept / tokens  # of the blocks
+        share = self.threshold / tokens  # of the blocks
         checkpointed = activations(load._replace(recomputes=True))
         held = share * plain.held + (1 - share) * checkpointed.held
         # The kept blocks are freed before the first of the others is recomputed.
-        passing = max(plain.passing, checkpointed.passing - share * plain.held)
+        passing = max(plain.transient, checkpointed.transient - share * plain.held)
         return Activations(held, plain.boundary, passing)
 
 
-def need_of(
+def estimate_need(
     config: Config,
     model: Model,
     position: int,
@@ -144,35 +146,37 @@ def need_of(
     extent: Extent,
     replica: int = 0,
     math_attention: tuple[str, ...] = (),
-) -> Need | None:
+) -> MemoryNeed | None:
     """Estimate the memory at a ``position`` in a replica; None if the model has no estimate."""
-    stages = _stages(config, position)
-    sizes = model.weight_bytes(stages)
+    stages = _stages_at(config, position)
+    sizes = model.estimate_weights(stages)
     if sizes is None:
         return None
     process = Process(
         Microbatching.from_config(config, model, replica),
         config.pipeline.schedule,
         config.pipeline.ahead,
-        config._kept_tokens(replica * config.ranks + position),
+        config.kept_tokens(replica * config.ranks + position),
         config.train.offload,
         device.type,
-        is_mixed(device, config),
+        is_mixed_precision(device, config),
         math_attention,
         devices.has_fixed_segments(device),
     )
     activations = {}
     if extent.longest:  # Before the data is read, the size of a micro-batch may be unknown.
-        activations = {stage: functools.partial(model.activations, stage) for stage in stages}
-    return process.estimate_need(sizes, state_bytes(config), extent, activations)
+        activations = {
+            stage: functools.partial(model.estimate_activations, stage) for stage in stages
+        }
+    return process.estimate_need(sizes, optimizer_bytes(config), extent, activations)
 
 
-def is_mixed(device: torch.device, config: Config) -> bool:
+def is_mixed_precision(device: torch.device, config: Config) -> bool:
     """Return whether stages on ``device`` run under autocast."""
-    return precision_on(device, config) in ("bf16", "fp16")
+    return resolve_precision(device, config) in ("bf16", "fp16")
 
 
-def combined(
+def sum_memory(
     weights: float,
     trained: int,
     state: float,
@@ -180,7 +184,7 @@ def combined(
     device_type: str,
     offloads: bool,
     has_fixed_segments: bool = False,
-) -> Need:
+) -> MemoryNeed:
     """Return the need of a process.
 
     Args:
@@ -193,25 +197,25 @@ def combined(
         has_fixed_segments: Whether it is a CUDA device without expandable segments.
     """
     is_held = not offloads or device_type in ("cpu", "mps")
-    activations = max((one.passing for one, _ in stages), default=0)
+    activations = max((size.transient for size, _ in stages), default=0)
     activations += sum(
-        (one.boundary + (one.held if is_held else 0)) * count for one, count in stages
+        (size.boundary + (size.held if is_held else 0)) * count for size, count in stages
     )
     if stages and state and device_type not in ("cpu", "mps"):
         activations = max(activations, 4 * trained)  # Adam updates all parameters at once there.
-    unused = min(_UNUSED * activations, _MOST_UNUSED) if device_type == "cpu" else 0
+    unused = min(_CPU_SLACK * activations, _MAX_CPU_SLACK) if device_type == "cpu" else 0
     if has_fixed_segments:
-        unused = _GAPS * activations
-    return Need(
+        unused = _CUDA_SLACK * activations
+    return MemoryNeed(
         round(weights), 4 * trained, round(state * trained), round(activations), round(unused)
     )
 
 
-def _stages(config: Config, position: int) -> list[int]:
+def _stages_at(config: Config, position: int) -> list[int]:
     return tw.stages_of_rank(config.pipeline.schedule, position, config.ranks, config.num_stages)
 
 
-def held_at_once(
+def max_in_flight(
     schedule: str, ahead: int | None, stage: int, ranks: int, stages: int, microbatches: int
 ) -> int:
     """Return how many micro-batches a stage holds at once."""
@@ -223,11 +227,11 @@ def held_at_once(
     return in_flight(ahead or depth, stage, stages, microbatches)
 
 
-def state_bytes(config: Config) -> float:
+def optimizer_bytes(config: Config) -> float:
     """Return the optimizer's bytes for a parameter, by one step on a small matrix."""
     spec = optim.optimizer(config.train.optimizer)
     if spec.exchanges or spec.takes_closures:
-        return _ADAM
+        return _ADAM_BYTES
     matrix = nn.Parameter(torch.ones(256, 256))
     matrix.grad = torch.ones_like(matrix)
     optimizer = spec.over([matrix], config.train.lr, seed=config.train.seed)
@@ -237,13 +241,13 @@ def state_bytes(config: Config) -> float:
     return sum(x.nbytes for x in state) / matrix.numel()
 
 
-def _checked(
+def _check_memory(
     config: Config,
     model: Model,
     ranks: Sequence[int],
     extent: Extent,
     math_attention: Mapping[torch.device, tuple[str, ...]] | None = None,
-) -> dict[int, Need]:
+) -> dict[int, MemoryNeed]:
     """Return the needs of ``ranks``, the processes of this machine in their order.
 
     Devices that ``math_attention`` does not list are taken to have fused attention.
@@ -251,55 +255,57 @@ def _checked(
     Raises:
         ConfigError: A device cannot hold its processes.
     """
-    needs: dict[int, Need] = {}
+    needs: dict[int, MemoryNeed] = {}
     sharing: dict[torch.device, list[int]] = collections.defaultdict(list)
     for local_rank, rank in enumerate(ranks):
         device = devices.choose(config.device, local_rank)
-        position = _position(config, rank)
-        replica = _replica(config, rank)
+        position = _pipeline_position(config, rank)
+        replica = _replica_index(config, rank)
         unfused = (math_attention or {}).get(device, ())
-        need = need_of(config, model, position, device, extent, replica, unfused)
+        need = estimate_need(config, model, position, device, extent, replica, unfused)
         if need is not None:
             needs[rank] = need
             sharing[device].append(rank)
-    for device, own in sharing.items():
-        first, *others = (needs[rank] for rank in own)
+    for device, members in sharing.items():
+        first, *others = (needs[rank] for rank in members)
         need = sum(others, first)
-        capacity = _capacity(device)
-        surely_needed = need.total - need.runtime - (1 - _SURE) * need.activations
+        capacity = device_capacity(device)
+        surely_needed = need.total - need.runtime - (1 - _CERTAIN_SHARE) * need.activations
         if config.train.check_memory and capacity and surely_needed > capacity:
-            stages = sorted(s for rank in own for s in _stages(config, _position(config, rank)))
+            stages = sorted(
+                s for rank in members for s in _stages_at(config, _pipeline_position(config, rank))
+            )
             raise DoesNotFitError(
-                f"the run does not fit: {_named(stages)} of {config.model.path} would take "
-                f"{'about' if extent.longest else 'at least'} {need} {_where(device)}, which has "
+                f"the run does not fit: {_format_stages(stages)} of {config.model.path} would take "
+                f"{'about' if extent.longest else 'at least'} {need} {_format_location(device)}, which has "
                 f"{bytes_text(capacity)}",
-                f"{_advice(config, need, capacity)} (to try it anyway: --train.check-memory false)",
+                f"{_suggest_savings(config, need, capacity)} (to try it anyway: --train.check-memory false)",
             )
     return needs
 
 
-def _position(config: Config, rank: int) -> int:
+def _pipeline_position(config: Config, rank: int) -> int:
     return rank // config.parallel.tensor % config.ranks
 
 
-def _replica(config: Config, rank: int) -> int:
+def _replica_index(config: Config, rank: int) -> int:
     return rank // config.parallel.tensor // config.ranks
 
 
-def _capacity(device: torch.device) -> int | None:
+def device_capacity(device: torch.device) -> int | None:
     return physical_memory() if device.type == "cpu" else devices.capacity(device)
 
 
-def _named(stages: Sequence[int]) -> str:
+def _format_stages(stages: Sequence[int]) -> str:
     noun = "stages" if len(stages) > 1 else "stage"
     return f"{noun} {listed([*map(str, stages)])}"
 
 
-def _where(device: torch.device) -> str:
+def _format_location(device: torch.device) -> str:
     return "in this machine's RAM" if device.type == "cpu" else f"on {device}"
 
 
-def _advice(config: Config, need: Need, capacity: int) -> str:
+def _suggest_savings(config: Config, need: MemoryNeed, capacity: int) -> str:
     """Name the settings that make the largest parts of ``need`` smaller."""
     train = config.train
     pipeline = config.pipeline
@@ -326,76 +332,80 @@ def _advice(config: Config, need: Need, capacity: int) -> str:
     return f"{', '.join(options)}, or {last}" if options else last
 
 
-def check_early(config: Config) -> str | None:
+def precheck_memory(config: Config) -> str | None:
     """Refuse a run that cannot fit before its data and weights are read.
 
     Returns:
         The estimate for this machine, if the model is known without the data.
     """
-    model = task_of(config).early_model(config)
+    model = task_of(config).build_early_model(config)
     if model is None:
         return None
-    tokens = model.inputs(1).shape[1] if config.data.pack else 0  # Packed samples are full.
-    needs = _checked(config, model, config.ranks_on(0), Extent(tokens))
-    return "; ".join(_line(config, rank, rank, need) for rank, need in needs.items())
+    tokens = model.meta_input(1).shape[1] if config.data.pack else 0  # Packed samples are full.
+    needs = _check_memory(config, model, config.ranks_on(0), Extent(tokens))
+    return "; ".join(_describe_memory(config, rank, rank, need) for rank, need in needs.items())
 
 
-def _line(config: Config, rank: int, local_rank: int, need: Need) -> str:
+def _describe_memory(config: Config, rank: int, local_rank: int, need: MemoryNeed) -> str:
     device = devices.choose(config.device, local_rank)
-    stages = _named(_stages(config, _position(config, rank)))
-    capacity = _capacity(device)
-    line = f"memory of {stages}: about {need} {_where(device)}"
+    stages = _format_stages(_stages_at(config, _pipeline_position(config, rank)))
+    capacity = device_capacity(device)
+    line = f"memory of {stages}: about {need} {_format_location(device)}"
     if capacity:
         line += f", which has {bytes_text(capacity)}"
     if capacity and need.total > capacity:
-        return f"{line} (it may not fit; {_advice(config, need, capacity)})"
-    return _Detail(line)
+        return f"{line} (it may not fit; {_suggest_savings(config, need, capacity)})"
+    return Detail(line)
 
 
-def announced(
+def report_memory(
     config: Config,
     ranks: range,
     rank: int,
-    say: Callable[[str], None],
+    log: Callable[[str], None],
     model: Model,
     samples: Samples,
-    kept: int,
-) -> Need | None:
+    ref_bytes: int,
+) -> MemoryNeed | None:
     """Check this machine, and describe the needs of all ranks (collective).
 
     Args:
         config: The run's settings.
         ranks: The ranks on this machine.
         rank: The rank of this process, whose need is returned.
-        say: Called with each line.
+        log: Called with each line.
         model: The run's model, which is not loaded yet.
         samples: The training samples.
-        kept: The bytes of this rank's references in RAM.
+        ref_bytes: The bytes of this rank's references in RAM.
     """
-    if model.weight_bytes([]) is None:
+    if model.estimate_weights([]) is None:
         return None
     # A process asks only its own device, since it would take memory for a context on the others.
     current = devices.indexed(torch.device(devices.kind_of(config.device)))
-    asked = {devices.choose(config.device, ranks.index(rank)): model.math_attention(current)}
-    need = _checked(config, model, ranks, extent_of(config, samples, model), asked)[rank]
+    unfused = {
+        devices.choose(config.device, ranks.index(rank)): model.math_attention_dtypes(current)
+    }
+    need = _check_memory(config, model, ranks, measure_run_extent(config, samples, model), unfused)[
+        rank
+    ]
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
-    line = _line(config, rank, ranks.index(rank), need)
-    is_detail = isinstance(line, _Detail)  # Neither a longer line nor JSON keeps the mark.
-    if kept:
-        line += f"; {bytes_text(kept)} of references in RAM"
+    line = _describe_memory(config, rank, ranks.index(rank), need)
+    is_detail = isinstance(line, Detail)  # Neither a longer line nor JSON keeps the mark.
+    if ref_bytes:
+        line += f"; {bytes_text(ref_bytes)} of references in RAM"
     for text, is_marked in dict(gather_json([line, is_detail])).items():
-        say(_Detail(text) if is_marked else text)
+        log(Detail(text) if is_marked else text)
     return need
 
 
-def facts(need: Need | None, device: torch.device) -> list[dict[str, Any]]:
+def gather_memory_stats(need: MemoryNeed | None, device: torch.device) -> list[dict[str, Any]]:
     """Return each rank's device, its estimate and its peaks, for the summary (collective)."""
     memory = devices.memory(device)
-    own = {
+    stats = {
         "device": str(device),
         "estimate": need and dataclasses.asdict(need),
         "device_peak": memory and memory.peak,
         "ram_peak": resident_memory()[1],
     }
-    return gather_json(own)
+    return gather_json(stats)

@@ -14,7 +14,7 @@ import thinwire as tw
 from thinwire.config.config import Config
 from thinwire.config.plans import plan_of
 from thinwire.config.quantities import link_latency, link_rate
-from thinwire.planning.measure.compute import _pass_seconds
+from thinwire.planning.measure.compute import time_one_pass
 from thinwire.planning.simulation import (
     Compute,
     Edge,
@@ -23,8 +23,8 @@ from thinwire.planning.simulation import (
     Message,
     Network,
     ReplicaExchange,
+    choose_depth,
     simulate,
-    with_depth,
 )
 from thinwire.schemes import Scheme
 from thinwire.schemes.base import LATER
@@ -32,9 +32,9 @@ from thinwire.tasks.base import Model
 from thinwire.tasks.microbatches import Microbatching
 from thinwire.tasks.stage import BuiltInStage
 
-_TURNS = 3  # of the forward that is timed; the fastest counts
+_REPEATS = 3  # of the forward that is timed; the fastest counts
 _TIMED_TOKENS = 128  # of a longer context, which might not fit into memory
-_NOTHING = Message(0.0)
+_EMPTY = Message(0.0)
 
 
 class LinkRanks(NamedTuple):
@@ -45,7 +45,7 @@ class LinkRanks(NamedTuple):
     lower: int
 
 
-def links_of(config: Config) -> list[LinkRanks]:
+def list_links(config: Config) -> list[LinkRanks]:
     """List the edges that cross a link; with the memory transport all do."""
     ranks = config.ranks
     owner = {
@@ -57,24 +57,28 @@ def links_of(config: Config) -> list[LinkRanks]:
     return [e for e in edges if config.link.transport == "memory" or e.upper != e.lower]
 
 
-def least_step_s(
-    config: Config, model: Model, room: float, stages: Sequence[BuiltInStage], device: torch.device
+def min_step_seconds(
+    config: Config,
+    model: Model,
+    cached: float,
+    stages: Sequence[BuiltInStage],
+    device: torch.device,
 ) -> float:
     """Return a lower bound for the seconds of a step at later visits, from this rank's ``stages``
-    and the emulated link; ``room``: the share of samples with stored references."""
+    and the emulated link; ``cached``: the share of samples with stored references."""
     compute = [Compute(0.0, 0.0)] * config.num_stages
-    for stage, cost in zip(stages, stage_costs(config, model, stages, device), strict=True):
+    for stage, cost in zip(stages, time_stages(config, model, stages, device), strict=True):
         compute[stage.stage_index] = cost
-    edges = [_edge(config, model, number, room) for number in range(config.num_stages - 1)]
-    network = _network(config, link_rate(config.link) or math.inf, link_latency(config.link))
-    return simulate(job_of(config, compute, edges, network)).seconds
+    edges = [_build_edge(config, model, number, cached) for number in range(config.num_stages - 1)]
+    network = _build_network(config, link_rate(config.link) or math.inf, link_latency(config.link))
+    return simulate(build_job(config, compute, edges, network)).seconds
 
 
-def latencies(config: Config) -> float:
+def count_latencies(config: Config) -> float:
     """Return how many one-way latencies are on the critical path of a step."""
-    nothing = [Compute(0.0, 0.0)] * config.num_stages
-    edges = [Edge(_NOTHING, _NOTHING)] * (config.num_stages - 1)
-    job = job_of(config, nothing, edges, _network(config, math.inf, 1.0))
+    idle = [Compute(0.0, 0.0)] * config.num_stages
+    edges = [Edge(_EMPTY, _EMPTY)] * (config.num_stages - 1)
+    job = build_job(config, idle, edges, _build_network(config, math.inf, 1.0))
     if config.parallel.data > 1 and config.parallel.sync_every is None:
         job = dataclasses.replace(job, replicas=2, exchange=ReplicaExchange(0.0))
     # a block sums twice in each pass, in one round between two ranks and in two between more
@@ -82,21 +86,21 @@ def latencies(config: Config) -> float:
     return simulate(job).seconds + sums * min(config.parallel.tensor - 1, 2)
 
 
-def _busy_share(config: Config, tokens: Sequence[int]) -> float:
+def estimate_busy_share(config: Config, tokens: Sequence[int]) -> float:
     """Return the share of a step in which equal stages compute, if their links take no time.
 
     The step has micro-batches of so many ``tokens``.
     """
     stages = config.num_stages
-    edges = [Edge(_NOTHING, _NOTHING)] * (stages - 1)
-    network = _network(config, math.inf, 0.0)
-    job = job_of(config, [Compute(0.5, 0.5)] * stages, edges, network, tokens)
+    edges = [Edge(_EMPTY, _EMPTY)] * (stages - 1)
+    network = _build_network(config, math.inf, 0.0)
+    job = build_job(config, [Compute(0.5, 0.5)] * stages, edges, network, tokens)
     if job.ahead is None:
-        job = with_depth(job)
+        job = choose_depth(job)
     return job.microbatches * stages / config.ranks / simulate(job).seconds
 
 
-def job_of(
+def build_job(
     config: Config,
     compute: Sequence[Compute],
     edges: Sequence[Edge],
@@ -119,63 +123,63 @@ def job_of(
         in_memory=config.link.transport == "memory",
         ahead=config.pipeline.ahead,
     )
-    return job._with_tokens(tokens) if tokens else job
+    return job.size_by_tokens(tokens) if tokens else job
 
 
-def _network(config: Config, rate: float, latency: float) -> Network:
+def _build_network(config: Config, rate: float, latency: float) -> Network:
     """Return a network with enough hosts for two replicas."""
     return Network([Host(rate, rate)] * (2 * config.num_stages), latency)
 
 
-def _edge(config: Config, model: Model, number: int, room: float) -> Edge:
+def _build_edge(config: Config, model: Model, number: int, cached: float) -> Edge:
     """Return the messages at an edge for a micro-batch of later visits."""
     rows = config.microbatch_rows
-    values = model.values(number)
+    values = model.boundary_numel(number)
     schemes = plan_of(config.plan).schemes(number)
     if schemes is None:  # left to torch, which sends float32
         forward = back = 4.0 * values
     else:
-        forward, back = (sample_bytes(values, scheme, room) for scheme in schemes)
+        forward, back = (sample_bytes(values, scheme, cached) for scheme in schemes)
     gradient = Message(rows * back) if model.has_gradients(number) else None
-    return Edge(Message(rows * forward), gradient, own=schemes is not None)
+    return Edge(Message(rows * forward), gradient, is_managed=schemes is not None)
 
 
-def stage_costs(
+def time_stages(
     config: Config, model: Model, stages: Sequence[BuiltInStage], device: torch.device
 ) -> list[Compute]:
     """Estimate the compute time of each stage per micro-batch, from a forward timed on zeros.
 
     These are the stages that will train, so they must not get gradients or draw random numbers, as
-    they would in ``stage_seconds``. The fastest pass counts, since the result is a lower bound.
+    they would in ``time_stage``. The fastest pass counts, since the result is a lower bound.
     """
     modes = [(module, module.training) for stage in stages for module in stage.modules()]
     costs = []
-    short = model.shortened(min(_TIMED_TOKENS, model.inputs(1).shape[1]))
-    factor = model.inputs(1).numel() / short.inputs(1).numel()
+    short = model.copy_for_length(min(_TIMED_TOKENS, model.meta_input(1).shape[1]))
+    factor = model.meta_input(1).numel() / short.meta_input(1).numel()
     with torch.no_grad():
         for stage in stages:
             stage.eval()
-            examples, _ = short.tensors(
+            examples, _ = short.meta_stage_io(
                 stage.stage_index, config.num_stages, config.microbatch_rows
             )
-            given = [torch.zeros_like(x, device=device) for x in examples]
-            forward = factor * min(_pass_seconds(stage, given)[0] for _ in range(_TURNS))
+            inputs = [torch.zeros_like(x, device=device) for x in examples]
+            forward = factor * min(time_one_pass(stage, inputs)[0] for _ in range(_REPEATS))
             # a backward takes twice a forward, where there is something to learn
-            costs.append(Compute(forward, 2 * _trained(stage) * forward))
+            costs.append(Compute(forward, 2 * _trainable_share(stage) * forward))
     for module, training in modes:  # one by one: those of frozen blocks may differ
         module.training = training
     return costs
 
 
-def _trained(stage: nn.Module) -> float:
+def _trainable_share(stage: nn.Module) -> float:
     """Return the share of a stage's parameters that are trained."""
     sizes = [(p.numel(), p.requires_grad) for p in stage.parameters()]
     return sum(n for n, is_trained in sizes if is_trained) / max(sum(n for n, _ in sizes), 1)
 
 
-def sample_bytes(values: int, scheme: Scheme, room: float) -> float:
-    """Return the average bytes of a sample's activation at later visits; ``room``: the share of
+def sample_bytes(values: int, scheme: Scheme, cached: float) -> float:
+    """Return the average bytes of a sample's activation at later visits; ``cached``: the share of
     samples with stored references."""
     later = scheme.nbytes_at(LATER, values)
     first = scheme.nbytes_at(0, values)
-    return room * later + (1 - room) * first if scheme.has_first else later
+    return cached * later + (1 - cached) * first if scheme.has_first else later

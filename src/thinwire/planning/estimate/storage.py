@@ -28,10 +28,10 @@ from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples
-from thinwire.tasks.microbatches import Microbatching, extent_of
+from thinwire.tasks.microbatches import Microbatching, measure_run_extent
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.utils import devices
-from thinwire.utils.console.words import _Detail, counted
+from thinwire.utils.console.words import Detail, counted
 from thinwire.utils.ram import available_memory
 from thinwire.utils.units import bytes_text as bytes_text
 
@@ -42,13 +42,13 @@ _COPIES = 4
 _RAM_SHARE = 0.4
 _DISK_SHARE = 0.5
 #: The bytes that they take on machines that have not been measured.
-_USUAL_RAM = 2 << 30
-_USUAL_DISK = 8 << 30
+_DEFAULT_RAM = 2 << 30
+_DEFAULT_DISK = 8 << 30
 _DAY = 86400
 _LARGE_TABLES = 100_000_000  # bytes
 
 
-def remembers(spec: str) -> bool:
+def has_references(spec: str) -> bool:
     """Return whether both ends of a link with this scheme store references of samples."""
     return spec != "off" and tw.scheme(spec).recalls
 
@@ -57,39 +57,39 @@ def remembers(spec: str) -> bool:
 class StorageNeed:
     """The references that one rank would store; each variant of a sample counts as a sample.
 
-    ``ends``: link ends on this rank that store references. ``bytes_a_sample``: over all of them;
-    ``slots_a_sample``: the same in slots on disk, which limits apply to. ``step_bytes``: of all
+    ``ends``: link ends on this rank that store references. ``sample_bytes``: over all of them;
+    ``sample_slots``: the same in slots on disk, which limits apply to. ``step_bytes``: of all
     samples in a step.
     """
 
     samples: int
     ends: int
-    bytes_a_sample: int
-    slots_a_sample: int
+    sample_bytes: int
+    sample_slots: int
     step_bytes: int
     variants: int = 1
 
     @property
-    def named(self) -> str:
+    def samples_text(self) -> str:
         """The number of samples, as text."""
         return f"{self.samples:,} {'samples' if self.variants == 1 else 'variants of samples'}"
 
     @property
     def total(self) -> int:
-        return self.samples * self.bytes_a_sample
+        return self.samples * self.sample_bytes
 
     @property
-    def slots(self) -> int:
-        return self.samples * self.slots_a_sample
+    def slot_bytes(self) -> int:
+        return self.samples * self.sample_slots
 
 
-def need_of(
+def estimate_storage(
     config: Config, model: Model, rank: int, samples: int, variants: int = 1
 ) -> StorageNeed:
     """Return the storage that ``rank`` needs for ``samples`` samples with ``variants`` variants."""
     ends = total = slots = 0
     plan = plan_of(config.plan)
-    for link in step_time.links_of(config):
+    for link in step_time.list_links(config):
         for backward, scheme in enumerate(plan.schemes(link.edge) or ()):
             keyed = scheme.keyed
             if keyed is None or keyed.by != "sample":
@@ -99,73 +99,77 @@ def need_of(
             count = 1 if rank == sender else 0
             if keyed.shared and rank == receiver:
                 count += 1
-            row = REFERENCE_FORMATS[keyed.kept].nbytes(model.values(link.edge))
+            row = REFERENCE_FORMATS[keyed.kept].nbytes(model.boundary_numel(link.edge))
             ends += count
             total += count * row
             slots += count * slot_size(row)
-    return StorageNeed(samples * variants, ends, total, slots, _step_rows(config) * total, variants)
+    return StorageNeed(
+        samples * variants, ends, total, slots, _rows_per_step(config) * total, variants
+    )
 
 
-def _step_rows(config: Config) -> int:
+def _rows_per_step(config: Config) -> int:
     """Return the rows for which a pipeline makes room in a step."""
     microbatching = Microbatching.from_config(config)
     return microbatching.count_slots() * microbatching.declared_rows
 
 
-def _need_at(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
+def estimate_for_ends(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
     """Return the storage for references in the default format at so many ends of links."""
-    row = REFERENCE_FORMATS[Delta.ref].nbytes(model.values(0))
-    step_bytes = _step_rows(config) * ends * row
+    row = REFERENCE_FORMATS[Delta.ref].nbytes(model.boundary_numel(0))
+    step_bytes = _rows_per_step(config) * ends * row
     return StorageNeed(samples, ends, ends * row, ends * slot_size(row), step_bytes)
 
 
-def _trimmed(need: StorageNeed, config: Config, model: Model, samples: Samples) -> StorageNeed:
+def subtract_padding(
+    need: StorageNeed, config: Config, model: Model, samples: Samples
+) -> StorageNeed:
     """Count texts by their mean length instead of the context, since no padding is stored."""
-    if not (need.total and config._has_own_widths) or KINDS[config.model.kind] != CAUSAL:
+    if not (need.total and config.has_own_widths) or KINDS[config.model.kind] != CAUSAL:
         return need
-    extent = extent_of(config, samples, model)
+    extent = measure_run_extent(config, samples, model)
     tokens: float = extent.usual
     if Microbatching.from_config(config, model).estimate_saving(extent):
         # A prefix is stored for each micro-batch that has it, and may be cut in several ways.
         copies = min(1.0, 2 * config.replica_batch / need.samples)
         tokens -= (1 - copies) * statistics.fmean(map(len, extent.prefixes))
-    share = min(1.0, tokens / model.boundary(0, 1).shape[1])
+    share = min(1.0, tokens / model.meta_boundary(0, 1).shape[1])
     return replace(
         need,
-        bytes_a_sample=math.ceil(share * need.bytes_a_sample),
-        slots_a_sample=math.ceil(share * need.slots_a_sample),
+        sample_bytes=math.ceil(share * need.sample_bytes),
+        sample_slots=math.ceil(share * need.sample_slots),
     )
 
 
-class _Room(NamedTuple):
+class FreeSpace(NamedTuple):
     """The least free RAM and the least free disk space among the machines of a run, in bytes."""
 
     ram: float = math.inf
     disk: float = math.inf
 
 
-def _limits(config: Config) -> tuple[int | None, int | None]:
+def _parse_limits(config: Config) -> tuple[int | None, int | None]:
     """Return the bytes of RAM and of disk space to which the user has limited the references."""
     ram = None if config.ref.budget is None else parse_size(config.ref.budget, "--ref.budget")
     disk = None if config.ref.disk is None else parse_size(config.ref.disk, "--ref.disk")
     return ram, disk
 
 
-def _fits(config: Config, need: StorageNeed, room: _Room | None) -> bool:
+def has_space(config: Config, need: StorageNeed, free: FreeSpace | None) -> bool:
     """Return whether all references can be kept, with the copies that checkpoints hold."""
-    budget, limit = _limits(config)
-    ram: float = _USUAL_RAM
-    disk: float = limit or _USUAL_DISK
-    if room is not None:
-        ram = _RAM_SHARE * room.ram
-        disk = min(_DISK_SHARE * room.disk, limit or math.inf)
+    budget, limit = _parse_limits(config)
+    ram: float = _DEFAULT_RAM
+    disk: float = limit or _DEFAULT_DISK
+    if free is not None:
+        ram = _RAM_SHARE * free.ram
+        disk = min(_DISK_SHARE * free.disk, limit or math.inf)
     if budget is not None:
         ram = budget
-    in_ram = need.slots if limit == 0 else STEPS_IN_RAM * need.step_bytes
-    return in_ram <= ram and _COPIES * need.slots <= disk
+    in_ram = need.slot_bytes if limit == 0 else STEPS_IN_RAM * need.step_bytes
+    return in_ram <= ram and _COPIES * need.slot_bytes <= disk
 
 
-def storage_of(
+def choose_storage(
     config: Config, need: StorageNeed, folder: Path, local_ranks: int, is_on_disk: bool = False
 ) -> tw.Storage:
     """Return where this rank stores its references, for ``tw.Pipeline``; ``folder``: this rank's.
@@ -178,14 +182,14 @@ def storage_of(
         return tw.Storage()
     if not need.samples:  # no sample recurs, so none is stored
         return tw.Storage(ram=0)
-    ram, disk = _limits(config)
+    ram, disk = _parse_limits(config)
     if ram is None and disk != 0:
-        ram = _default_budget(config, need, local_ranks)
+        ram = _default_ram_budget(config, need, local_ranks)
     ram_needed = need.total if not disk else min(need.total, disk // _COPIES)
-    if disk and disk // _COPIES < need.slots_a_sample:
+    if disk and disk // _COPIES < need.sample_slots:
         raise ConfigError(
             f"--ref.disk {config.ref.disk} has room for no sample: one takes "
-            f"{bytes_text(need.slots_a_sample)} at this rank, up to {_COPIES} times; raise it, or "
+            f"{bytes_text(need.sample_slots)} at this rank, up to {_COPIES} times; raise it, or "
             "cache nothing, as with --forward tile"
         )
     if ram is None:
@@ -193,7 +197,7 @@ def storage_of(
     if disk == 0:
         return tw.Storage(ram)
     spills = ram is not None and ram < ram_needed + STEPS_IN_RAM * need.step_bytes
-    earlier = is_on_disk or row_files(folder)  # from before the run was resumed
+    earlier = is_on_disk or list_row_files(folder)  # from before the run was resumed
     if not (spills or config.checkpoint.every or disk or earlier):
         return tw.Storage()
     if spills and ram is not None and ram < STEPS_IN_RAM * need.step_bytes:
@@ -205,11 +209,11 @@ def storage_of(
     return tw.Storage(ram, folder, disk, _COPIES)
 
 
-def _default_budget(config: Config, need: StorageNeed, local_ranks: int) -> int | None:
+def _default_ram_budget(config: Config, need: StorageNeed, local_ranks: int) -> int | None:
     """Return the RAM for references of a default plan, which the user has not asked to make room
     for. It is None for other plans, and if all references fit."""
     available = available_memory()
-    if available is None or config.plan.forward not in dict(budgets._CACHING):
+    if available is None or config.plan.forward not in dict(budgets.CACHING_PAIRS):
         return None
     share = int(_RAM_SHARE * available / local_ranks)
     return None if need.total <= share else max(share, STEPS_IN_RAM * need.step_bytes)
@@ -220,7 +224,7 @@ def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int)
     if available is None or needed * local_ranks <= available // 2:
         return
     raise ConfigError(
-        f"the references of {need.named} take {bytes_text(needed)} on each of "
+        f"the references of {need.samples_text} take {bytes_text(needed)} on each of "
         f"{local_ranks} ranks here, more than half of the {bytes_text(available)} of RAM that "
         "are available; set --ref.budget, as 2gb: the rest then goes to disk"
     )
@@ -232,27 +236,27 @@ def check_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -
     needed = _cached_share(need, storage) * need.total
     if memory is not None and storage.ram is None and needed > memory.free // 2:
         raise ConfigError(
-            f"the references of {need.named} take {bytes_text(needed)}, more than half of the "
+            f"the references of {need.samples_text} take {bytes_text(needed)}, more than half of the "
             f"{bytes_text(memory.free)} that are free on {device}; leave --pipeline.coding out, "
             "or set --ref.budget"
         )
 
 
-def checked_tables(config: Config, model: Model, rank: int, local_ranks: int) -> str | None:
+def check_table_memory(config: Config, model: Model, rank: int, local_ranks: int) -> str | None:
     """Describe the prediction tables of ``rank`` if they are large.
 
     Raises ConfigError if they cannot fit into this machine's RAM.
     """
     plan = plan_of(config.plan)
     total = 0
-    for link in step_time.links_of(config):
+    for link in step_time.list_links(config):
         for scheme in plan.schemes(link.edge) or ():
             if rank not in (link.upper, link.lower):
                 continue
             learned = scheme.sender().learned
             if learned:
-                ids = {"token": model.vocabulary, "target": model.outputs(1).shape[-1]}
-                width = form_of(model.boundary(link.edge, 1).shape)[2]
+                ids = {"token": model.vocab_size, "target": model.meta_output(1).shape[-1]}
+                width = form_of(model.meta_boundary(link.edge, 1).shape)[2]
                 total += (link.upper, link.lower).count(rank) * learned.most_bytes(ids, width)
     available = available_memory()
     if available is not None and total * local_ranks > available:
@@ -266,62 +270,62 @@ def checked_tables(config: Config, model: Model, rank: int, local_ranks: int) ->
 
 
 def _check_disk(need: StorageNeed, disk: int | None, folder: Path, local_ranks: int) -> None:
-    free = _free(folder)
-    most = need.slots * _COPIES if disk is None else min(need.slots * _COPIES, disk)
-    if most * local_ranks <= free:
+    free = free_disk_bytes(folder)
+    needed = need.slot_bytes * _COPIES if disk is None else min(need.slot_bytes * _COPIES, disk)
+    if needed * local_ranks <= free:
         return
     raise ConfigError(
-        f"the references of {need.named} take up to {bytes_text(most)} of disk, "
+        f"the references of {need.samples_text} take up to {bytes_text(needed)} of disk, "
         f"{_COPIES} times for the checkpoints, on each of {local_ranks} ranks here, but {folder} "
         f"has {bytes_text(free)} free; set --ref.disk to less, as 10gb: samples for which there is "
         "no room are sent as values"
     )
 
 
-def sentence(
+def describe_references(
     config: Config,
     model: Model,
     need: StorageNeed,
     storage: tw.Storage,
     stages: Sequence[BuiltInStage],
     device: torch.device,
-    kept_on: torch.device = devices.CPU,
+    ref_device: torch.device = devices.CPU,
 ) -> str | None:
     """Describe a rank's references, their location and its daily writes; None if it has none.
 
-    ``stages``: those of this rank, which are timed on ``device``. ``kept_on``: where references
+    ``stages``: those of this rank, which are timed on ``device``. ``ref_device``: where references
     are.
     """
     if not need.ends or not need.samples:
         return None
     ends = "one end of a link" if need.ends == 1 else f"{need.ends} ends of links"
-    text = f"references: {need.named} at {ends}, {bytes_text(need.total)} a rank"
-    on_device = devices.memory(kept_on)
-    available = available_memory() if kept_on.type == "cpu" else on_device and on_device.free
-    memory = "in RAM" if kept_on.type == "cpu" else f"on {kept_on}"
+    text = f"references: {need.samples_text} at {ends}, {bytes_text(need.total)} a rank"
+    on_device = devices.memory(ref_device)
+    available = available_memory() if ref_device.type == "cpu" else on_device and on_device.free
+    memory = "in RAM" if ref_device.type == "cpu" else f"on {ref_device}"
     if available:
         memory += f" ({bytes_text(available)} available)"
-    room = _cached_share(need, storage)
-    limit = "" if room >= 1 else f"; there is room for {100 * room:.0f} % of the samples"
+    cached = _cached_share(need, storage)
+    limit = "" if cached >= 1 else f"; there is room for {100 * cached:.0f} % of the samples"
     is_spilled = _spilled_share(need, storage) > 0
     if not is_spilled and not config.checkpoint.every:
         text += f"{limit}. They are {memory}; they go to disk only with a checkpoint"
         # References matter to the user where they wear a disk, or lack room.
-        return _Detail(text) if room >= 1 else text
-    location = _location(config, storage, is_spilled, memory)
-    step_s = step_time.least_step_s(config, model, room, stages, device)
-    bytes_per_day = written_a_step(config, need, storage) * _DAY / step_s
+        return Detail(text) if cached >= 1 else text
+    location = _describe_location(config, storage, is_spilled, memory)
+    step_s = step_time.min_step_seconds(config, model, cached, stages, device)
+    bytes_per_day = disk_bytes_per_step(config, need, storage) * _DAY / step_s
     return (
         f"{text}{limit}. {location}. At most {bytes_text(bytes_per_day)} a day are written, with "
         f"steps of {1e3 * step_s:.0f} ms or more"
     )
 
 
-def _location(config: Config, storage: tw.Storage, is_spilled: bool, memory: str) -> str:
+def _describe_location(config: Config, storage: tw.Storage, is_spilled: bool, memory: str) -> str:
     """Describe where references are stored, for a run that writes some to disk."""
     if storage.folder is None:
         return f"They are {memory}, each checkpoint has a copy"
-    on_disk = f"in {storage.folder} ({bytes_text(_free(storage.folder))} free)"
+    on_disk = f"in {storage.folder} ({bytes_text(free_disk_bytes(storage.folder))} free)"
     if not is_spilled or storage.ram is None:
         return f"They are {memory}, and the copies for checkpoints {on_disk}"
     disk_contents = (
@@ -330,22 +334,22 @@ def _location(config: Config, storage: tw.Storage, is_spilled: bool, memory: str
     return f"Up to {bytes_text(storage.ram)} of them are {memory}, {disk_contents} {on_disk}"
 
 
-def written_a_step(config: Config, need: StorageNeed, storage: tw.Storage) -> float:
+def disk_bytes_per_step(config: Config, need: StorageNeed, storage: tw.Storage) -> float:
     """Return an upper bound of the bytes of references written to disk per step, on average."""
-    room = _cached_share(need, storage)
+    cached = _cached_share(need, storage)
     spilled = _spilled_share(need, storage)
-    changed = room * need.step_bytes
+    changed = cached * need.step_bytes
     interval = config.checkpoint.every
     if storage.folder is None:  # a checkpoint has them all
-        return 0.0 if interval is None else room * need.total / interval
+        return 0.0 if interval is None else cached * need.total / interval
     # A checkpoint writes those references in RAM that have changed since the previous one.
-    saved = 0.0 if interval is None else min(room * need.total, interval * changed) / interval
+    saved = 0.0 if interval is None else min(cached * need.total, interval * changed) / interval
     return spilled * changed + (1 - spilled) * saved
 
 
 def _cached_share(need: StorageNeed, storage: tw.Storage) -> float:
     """Return the share of the samples whose references fit."""
-    return 1.0 if storage.capacity is None else min(1.0, storage.capacity / max(need.slots, 1))
+    return 1.0 if storage.capacity is None else min(1.0, storage.capacity / max(need.slot_bytes, 1))
 
 
 def _spilled_share(need: StorageNeed, storage: tw.Storage) -> float:
@@ -356,7 +360,7 @@ def _spilled_share(need: StorageNeed, storage: tw.Storage) -> float:
     return 1.0 - min(1.0, resident / max(_cached_share(need, storage) * need.total, 1))
 
 
-def slow_disk(reports: Sequence[dict[str, Any]], step_s: float) -> str | None:
+def slow_disk_warning(reports: Sequence[dict[str, Any]], step_s: float) -> str | None:
     """Return a warning if steps waited for the disk for over 5 % of their time."""
     worst = max(reports, key=lambda r: r["stalled_s"], default=None)
     if worst is None or worst["stalled_s"] <= 0.05 * step_s:
@@ -369,7 +373,7 @@ def slow_disk(reports: Sequence[dict[str, Any]], step_s: float) -> str | None:
     )
 
 
-def disk_sentence(summary: Mapping[str, Any]) -> str:
+def describe_disk_writes(summary: Mapping[str, Any]) -> str:
     """Describe the total written to disk by all ranks."""
     saved = summary["checkpoints"]
     checkpoints = f"{bytes_text(saved['bytes'])} in {counted(saved['count'], 'checkpoint')}"
@@ -377,7 +381,7 @@ def disk_sentence(summary: Mapping[str, Any]) -> str:
     return f"Written to disk: {checkpoints}{f', {bytes_text(rows)} of references' if rows else ''}."
 
 
-def no_room(summary: Mapping[str, Any]) -> str | None:
+def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
     """Return a warning if some samples could not be stored; None if there was always room."""
     plan = summary["config"]["plan"]
     if summary["config"]["data"]["augment"] != "none" and not summary["config"]["data"]["variants"]:
@@ -385,7 +389,7 @@ def no_room(summary: Mapping[str, Any]) -> str | None:
     shares = [
         link["kinds"]["value"]["values"] / link["values"]
         for link in summary["links"]
-        if remembers(plan[link["direction"]]) and "value" in link["kinds"]
+        if has_references(plan[link["direction"]]) and "value" in link["kinds"]
     ]
     if not shares:
         return None
@@ -399,17 +403,17 @@ def no_room(summary: Mapping[str, Any]) -> str | None:
     )
 
 
-def row_files(folder: Path) -> list[Path]:
+def list_row_files(folder: Path) -> list[Path]:
     """List the files in ``folder`` that store references."""
     return sorted(folder.glob("*.rows"))
 
 
-def discard(folder: Path) -> None:
+def delete_references(folder: Path) -> None:
     """Delete the references in ``folder``, which are no longer needed."""
     shutil.rmtree(folder, ignore_errors=True)  # a failure doesn't matter: the run is complete
 
 
-def _free(folder: Path) -> int:
+def free_disk_bytes(folder: Path) -> int:
     """Return the free bytes on the disk of ``folder``, which need not exist yet."""
     while not folder.exists() and folder != folder.parent:
         folder = folder.parent

@@ -16,16 +16,16 @@ import thinwire as tw
 from thinwire.config.config import KINDS, SEQ2SEQ, Config, ParallelConfig
 from thinwire.models.metering import measure
 from thinwire.planning.estimate import memory
-from thinwire.planning.measure.coding import CodingCost, coding
-from thinwire.planning.resolve.choosing import sampler_of
+from thinwire.planning.measure.coding import CodingCost, measure_coding
+from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.simulation import Edge, Message
 from thinwire.schemes.base import LATER
 from thinwire.tasks.base import Activations, Data, Load, Model
 from thinwire.tasks.batches import Extent
-from thinwire.tasks.microbatches import extent_of
+from thinwire.tasks.microbatches import measure_run_extent
 from thinwire.tasks.registry import task_of
 
-_CODED = 1 << 18  # values on which a codec is timed
+_TIMED_VALUES = 1 << 18  # values on which a codec is timed
 
 
 class Timing(NamedTuple):
@@ -41,7 +41,7 @@ class Timing(NamedTuple):
     sample: tuple[float, float]
     update: float = 0.0
 
-    def scaled(self, factor: float) -> Timing:
+    def scale(self, factor: float) -> Timing:
         """Return the times of a block that takes ``factor`` times as long."""
         return Timing(
             (self.fixed[0] * factor, self.fixed[1] * factor),
@@ -114,10 +114,10 @@ class Work:
         return sum(block.parameters for block in self.blocks) - sum(map(math.prod, self.ties))
 
 
-def in_blocks(config: Config) -> Config:
+def split_per_block(config: Config) -> Config:
     """Return the settings of one replica with a stage for each block, without checkpointing."""
     pipeline = dataclasses.replace(
-        config.pipeline, stages=task_of(config).blocks(config), cuts=None, microbatches=1
+        config.pipeline, stages=task_of(config).count_blocks(config), cuts=None, microbatches=1
     )
     train = dataclasses.replace(config.train, recompute=False, offload=False, recompute_above=None)
     return dataclasses.replace(
@@ -125,16 +125,16 @@ def in_blocks(config: Config) -> Config:
     )
 
 
-def work_of(config: Config, data: Data) -> tuple[Work, Model]:
-    """Return the workload of the settings of ``in_blocks``, and their model."""
+def estimate_work(config: Config, data: Data) -> tuple[Work, Model]:
+    """Return the workload of the settings of ``split_per_block``, and their model."""
     task = task_of(config)
     train = config.train
-    samples = task.split(config, data).training
-    model = task.model(config, data)
-    epoch = max(sampler_of(config, task, samples).steps_per_epoch, 1)
-    extent = extent_of(config, samples, model)
-    blocks = [_block(config, model, index, extent) for index in range(config.num_stages)]
-    whole = model.weight_bytes(range(config.num_stages))
+    samples = task.build_splits(config, data).training
+    model = task.build_model(config, data)
+    epoch = max(build_sampler(config, task, samples).steps_per_epoch, 1)
+    extent = measure_run_extent(config, samples, model)
+    blocks = [_estimate_block(config, model, index, extent) for index in range(config.num_stages)]
+    whole = model.estimate_weights(range(config.num_stages))
     ties = [tie.shape for tie in model.ties]
     work = Work(
         blocks,
@@ -144,11 +144,11 @@ def work_of(config: Config, data: Data) -> tuple[Work, Model]:
         ties,
         sum(b.weights for b in blocks) - whole[0] if whole else 4 * sum(map(math.prod, ties)),
         extent,
-        memory.state_bytes(config),
-        task.least_rows,
+        memory.optimizer_bytes(config),
+        task.min_rows,
         can_recompute=whole is not None,
         by_tokens=config.pipeline.microbatch_tokens is not None,
-        packs=model._packs,
+        packs=model.can_pack,
         recomputes_by_size=bool(extent.lengths) and KINDS[config.model.kind] != SEQ2SEQ,
     )
     return work, model
@@ -158,7 +158,7 @@ def example_inputs(
     model: Model, index: int, stages: int, rows: int, device: torch.device
 ) -> list[Tensor]:
     """Return arbitrary inputs for a stage; they vary, so that routers choose all experts."""
-    examples = (x.expand(rows, *x.shape[1:]) for x in model.tensors(index, stages, 1)[0])
+    examples = (x.expand(rows, *x.shape[1:]) for x in model.meta_stage_io(index, stages, 1)[0])
     return [
         torch.randn(x.shape).to(device, x.dtype).requires_grad_(x.requires_grad)
         if x.is_floating_point()
@@ -167,28 +167,28 @@ def example_inputs(
     ]
 
 
-def _block(config: Config, model: Model, index: int, extent: Extent) -> BlockWork:
-    usual = model.shortened(extent.longest)
+def _estimate_block(config: Config, model: Model, index: int, extent: Extent) -> BlockWork:
+    usual = model.copy_for_length(extent.longest)
     is_last = index == config.num_stages - 1
-    shape = () if is_last else tuple(usual.boundary(index, 1).shape[1:])
+    shape = () if is_last else tuple(usual.meta_boundary(index, 1).shape[1:])
     if shape[:1] == (extent.longest,):
         shape = (extent.usual, *shape[1:])
     has_gradients = is_last or usual.has_gradients(index)
-    sizes = model.weight_bytes([index])
+    sizes = model.estimate_weights([index])
     if sizes is not None:
-        estimate = functools.partial(model.activations, index)
+        estimate = functools.partial(model.estimate_activations, index)
         return BlockWork(sizes[1], sizes[0], shape, estimate, has_gradients)
     # This kind of model has no estimate of its memory, so the block is run and measured.
     cpu = torch.device("cpu")
-    stage = model.stand_in(index, cpu)
+    stage = model.build_dummy_stage(index, cpu)
     inputs = example_inputs(model, index, config.num_stages, 2, cpu)  # BatchNorm needs two rows.
-    kept = measure(stage, stage.parameters(), *inputs)[1].kept / 2
+    saved = measure(stage, stage.parameters(), *inputs)[1].kept / 2
     return BlockWork(
         sum(p.numel() for p in stage.parameters() if p.requires_grad),
         sum(x.nbytes for x in (*stage.parameters(), *stage.buffers())),
         shape,
         lambda load: Activations(
-            load.rows * kept, 4 * load.rows * math.prod(shape), load.rows * kept
+            load.rows * saved, 4 * load.rows * math.prod(shape), load.rows * saved
         ),
         has_gradients,
     )
@@ -200,27 +200,27 @@ class MachineCosts:
     ``group`` is a process group of this rank alone, if torch.distributed is initialized.
 
     Attributes:
-        of_sites: The times of a plan at each site. A plan that is missing here takes as long
+        site_times: The times of a plan at each site. A plan that is missing here takes as long
             everywhere as on this machine.
     """
 
     def __init__(self, work: Work, group: Any = None) -> None:
         self._work = work
         self._group = group
-        self.of_sites: dict[tuple[str, str], Sequence[CodingTimes]] = {}
+        self.site_times: dict[tuple[str, str], Sequence[CodingTimes]] = {}
         self._costs: dict[tuple[str, str], tuple[CodingCost, int]] = {}
 
-    def _cost(self, plan: tuple[str, str]) -> tuple[CodingCost, int]:
+    def _measure_plan(self, plan: tuple[str, str]) -> tuple[CodingCost, int]:
         """Return the cost of a plan for one sample, and the number of values in that."""
         if plan not in self._costs:
             length, *rest = self._work.blocks[0].shape
-            shape = min(length, max(1, _CODED // math.prod(rest))), *rest
-            self._costs[plan] = coding(*plan, (1, *shape), 2, self._group), math.prod(shape)
+            shape = min(length, max(1, _TIMED_VALUES // math.prod(rest))), *rest
+            self._costs[plan] = measure_coding(*plan, (1, *shape), 2, self._group), math.prod(shape)
         return self._costs[plan]
 
-    def times(self, plan: tuple[str, str]) -> CodingTimes:
+    def local_times(self, plan: tuple[str, str]) -> CodingTimes:
         """Return the times of a plan on this machine."""
-        cost, _ = self._cost(plan)
+        cost, _ = self._measure_plan(plan)
         forward = cost.edge.forward
         backward = cost.edge.backward
         assert backward is not None
@@ -228,10 +228,10 @@ class MachineCosts:
             forward.encode, forward.decode, backward.encode, backward.decode, cost.overhead
         )
 
-    def _times_at(self, plan: tuple[str, str], site: int) -> CodingTimes:
-        return self.of_sites[plan][site] if plan in self.of_sites else self.times(plan)
+    def _times_at_site(self, plan: tuple[str, str], site: int) -> CodingTimes:
+        return self.site_times[plan][site] if plan in self.site_times else self.local_times(plan)
 
-    def edge(
+    def build_edge(
         self,
         plan: tuple[str, str],
         cut: int,
@@ -245,29 +245,29 @@ class MachineCosts:
         values = rows * math.prod(block.shape)
         if plan[0] == "off":
             gradient = Message(4 * values) if block.has_gradients else None
-            return Edge(Message(4 * values), gradient, own=False)
-        cost, measured = self._cost(plan)
+            return Edge(Message(4 * values), gradient, is_managed=False)
+        cost, measured = self._measure_plan(plan)
         assert cost.edge.backward is not None
-        upper, lower = (self._times_at(plan, site) for site in ends)
+        upper, lower = (self._times_at_site(plan, site) for site in ends)
         forward = Message(cost.edge.forward.nbytes, upper.encode_forward, lower.decode_forward)
         backward = Message(cost.edge.backward.nbytes, lower.encode_backward, upper.decode_backward)
         scheme = tw.scheme(plan[0])
         if first and scheme.has_first:
             forward = dataclasses.replace(forward, nbytes=float(scheme.nbytes_at(0, measured)))
         elif scheme.has_first:  # Second visits may take more than the later ones, which were timed.
-            more = scheme.nbytes_at(1, measured) - scheme.nbytes_at(LATER, measured)
+            extra = scheme.nbytes_at(1, measured) - scheme.nbytes_at(LATER, measured)
             epochs = max(1, self._work.steps / self._work.first_steps - 1)
-            forward = dataclasses.replace(forward, nbytes=forward.nbytes + more / epochs)
+            forward = dataclasses.replace(forward, nbytes=forward.nbytes + extra / epochs)
         share = values * self._work.extent.valid / measured
         backward_share = share if block.has_gradients else 0.0
-        return Edge(_scaled(forward, share), _scaled(backward, backward_share))
+        return Edge(_scale_message(forward, share), _scale_message(backward, backward_share))
 
-    def overhead(self, plan: tuple[str, str], sites: Sequence[int]) -> float:
+    def step_overhead(self, plan: tuple[str, str], sites: Sequence[int]) -> float:
         """Return the other seconds that a plan adds to a step of a pipeline on these sites."""
         if plan[0] == "off":
             return 0.0
-        return max(self._times_at(plan, site).overhead for site in sites)
+        return max(self._times_at_site(plan, site).overhead for site in sites)
 
 
-def _scaled(message: Message, factor: float) -> Message:
+def _scale_message(message: Message, factor: float) -> Message:
     return Message(message.nbytes * factor, message.encode * factor, message.decode * factor)

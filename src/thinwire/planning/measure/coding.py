@@ -18,7 +18,9 @@ from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.simulation import Edge, Message
 
-_VISITS = 2  # of each sample before the timed steps, since first visits are coded differently
+_WARMUP_VISITS = (
+    2  # of each sample before the timed steps, since first visits are coded differently
+)
 _STEPS = 6
 
 
@@ -31,7 +33,7 @@ class CodingCost:
     overhead: float
 
 
-class Through(nn.Module):
+class BiasStage(nn.Module):
     """An identity stage with a trainable bias."""
 
     def __init__(self, features: int) -> None:
@@ -47,9 +49,9 @@ def product_loss(output: Tensor, target: Tensor) -> Tensor:
     return (output * target).sum()
 
 
-def _inputs(x: Tensor, takes: Iterable[str]) -> dict[str, Any]:
+def _build_step_kwargs(x: Tensor, context: Iterable[str]) -> dict[str, Any]:
     """Return the other arguments of a training step, including the context for predictors."""
-    tokens = {name: torch.zeros(x.shape[:2], dtype=torch.int64) for name in takes}
+    tokens = {name: torch.zeros(x.shape[:2], dtype=torch.int64) for name in context}
     ids = torch.arange(len(x))
     return {
         "target": x / x.numel(),
@@ -59,7 +61,7 @@ def _inputs(x: Tensor, takes: Iterable[str]) -> dict[str, Any]:
     }
 
 
-def coding(
+def measure_coding(
     forward: str,
     backward: str,
     shape: Sequence[int],
@@ -74,17 +76,17 @@ def coding(
     rows = shape[0] * microbatches
     x = torch.randn(rows, *shape[1:], generator=torch.Generator().manual_seed(0))
     has_group = group is not None or dist.is_initialized()
-    with contextlib.nullcontext(group) if has_group else process_group() as own_group:
-        stages = [_stage(index, shape, own_group) for index in range(2)]
+    with contextlib.nullcontext(group) if has_group else process_group() as local_group:
+        stages = [_build_bias_stage(index, shape, local_group) for index in range(2)]
         schedule = build_schedule("LoopedBFS", stages, microbatches, product_loss)
         plan = Plan(forward, backward)
         pipeline = Pipeline(schedule, stages, plan, transport=MemoryTransport(), skip_frozen=False)
         try:
-            inputs = _inputs(x, pipeline.takes)
-            for _ in range(_VISITS):
+            inputs = _build_step_kwargs(x, pipeline.takes)
+            for _ in range(_WARMUP_VISITS):
                 pipeline.step(x, **inputs)
             pipeline.take_timers()
-            before = _bytes(pipeline)
+            before = _count_sent_bytes(pipeline)
             start = time.thread_time()
             seconds_by_direction: dict[str, list[float]] = {
                 "forward": [0.0, 0.0],
@@ -92,36 +94,38 @@ def coding(
             }
             for _ in range(_STEPS):
                 pipeline.step(x, **inputs)
-                for (_, direction), took in pipeline.take_link_timers().items():
-                    seconds_by_direction[direction][0] += took["encode_s"]
-                    seconds_by_direction[direction][1] += took["decode_s"]
+                for (_, direction), timer in pipeline.take_link_timers().items():
+                    seconds_by_direction[direction][0] += timer["encode_s"]
+                    seconds_by_direction[direction][1] += timer["decode_s"]
             cpu_s = time.thread_time() - start
-            after = _bytes(pipeline)
+            after = _count_sent_bytes(pipeline)
             timers = pipeline.take_timers()
         finally:
             pipeline.close()
     timed_s = sum(timers[name] for name in ("compute_s", "encode_s", "decode_s"))
     messages = _STEPS * microbatches
 
-    def message(direction: str) -> Message:
+    def mean_message(direction: str) -> Message:
         nbytes = after[direction] - before[direction]
         encode_s, decode_s = seconds_by_direction[direction]
         return Message(nbytes / messages, encode_s / messages, decode_s / messages)
 
     # This process has done the work of both ranks.
     overhead = max(cpu_s - timed_s, 0.0) / _STEPS / 2
-    return CodingCost(Edge(message("forward"), message("backward")), overhead)
+    return CodingCost(Edge(mean_message("forward"), mean_message("backward")), overhead)
 
 
-def _stage(index: int, shape: Sequence[int], group: dist.ProcessGroup | None) -> PipelineStage:
+def _build_bias_stage(
+    index: int, shape: Sequence[int], group: dist.ProcessGroup | None
+) -> PipelineStage:
     inputs = torch.empty(*shape, device="meta", requires_grad=index > 0)
     outputs = torch.empty(*shape, device="meta", requires_grad=True)
     return PipelineStage(
-        Through(shape[-1]), index, 2, input_args=(inputs,), output_args=(outputs,), group=group
+        BiasStage(shape[-1]), index, 2, input_args=(inputs,), output_args=(outputs,), group=group
     )
 
 
-def _bytes(pipeline: Pipeline) -> dict[str, int]:
+def _count_sent_bytes(pipeline: Pipeline) -> dict[str, int]:
     return {
         counters.direction: counters.training.bytes
         for counters in pipeline.link_counters()

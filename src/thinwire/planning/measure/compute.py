@@ -15,10 +15,10 @@ from thinwire.utils import devices
 
 _RUNS = 4
 _WARM_UPS = 2
-_SIDE = 512  # of the square matrices
+_MATRIX_SIZE = 512  # of the square matrices
 
 
-def stage_seconds(
+def time_stage(
     stage: nn.Module,
     inputs: Sequence[Tensor],
     trained: float = 1.0,
@@ -45,12 +45,12 @@ def stage_seconds(
         The mean seconds of the forward pass and of the backward pass.
     """
     for _ in range(warm_ups):
-        _pass_seconds(stage, inputs, trained)
-    forward, backward = _mean_seconds(lambda: _pass_seconds(stage, inputs, trained), runs, window)
+        time_one_pass(stage, inputs, trained)
+    forward, backward = average_timings(lambda: time_one_pass(stage, inputs, trained), runs, window)
     return forward, backward
 
 
-def _mean_seconds(run: Callable[[], tuple[float, ...]], runs: int, window: float) -> list[float]:
+def average_timings(run: Callable[[], tuple[float, ...]], runs: int, window: float) -> list[float]:
     """Return the mean results of ``run``, called ``runs`` times or for ``window`` seconds,
     whichever takes longer."""
     end = time.perf_counter() + window
@@ -60,7 +60,7 @@ def _mean_seconds(run: Callable[[], tuple[float, ...]], runs: int, window: float
     return [sum(column) / len(results) for column in zip(*results, strict=True)]
 
 
-def _pass_seconds(
+def time_one_pass(
     stage: nn.Module, inputs: Sequence[Tensor], trained: float = 1.0
 ) -> tuple[float, float]:
     """Return the seconds of one forward and one backward pass, as a pipeline would run them.
@@ -88,13 +88,13 @@ def _pass_seconds(
     return half - start, time.perf_counter() - half
 
 
-def speed(device: torch.device) -> float:
+def measure_flops(device: torch.device) -> float:
     """Return the FLOP/s of a matrix product, to compare machines."""
-    a = torch.randn(_SIDE, _SIDE, device=device)
+    a = torch.randn(_MATRIX_SIZE, _MATRIX_SIZE, device=device)
     seconds = []
     for _ in range(_RUNS + _WARM_UPS):
         start = time.perf_counter()
         torch.matmul(a, a)
         devices.synchronize(device)
         seconds.append(time.perf_counter() - start)
-    return 2 * _SIDE**3 / min(seconds[_WARM_UPS:])
+    return 2 * _MATRIX_SIZE**3 / min(seconds[_WARM_UPS:])

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 _HIGH_LATENCY_S = 0.005  # above this, TCP's windows and slow start matter
 _LANES_GAIN = 1.3  # if several connections are this much faster, a single one is limited by TCP
 _JITTER_SHARE = 0.5
-_LOSS = 0.003  # of all packets
+_MAX_PACKET_LOSS = 0.003  # of all packets
 _CLOCK_OFFSET_S = 2.0
 _RATE_RATIO = 1.5
 _SLOW_DISK = 50.0  # MB/s
@@ -21,28 +21,32 @@ class Finding(NamedTuple):
     advice: str
 
 
-def findings(ranks: Sequence[Mapping[str, Any]], links: Sequence[Mapping[str, Any]]) -> list[str]:
+def list_problems(
+    ranks: Sequence[Mapping[str, Any]], links: Sequence[Mapping[str, Any]]
+) -> list[str]:
     """Return one line for each problem that makes a run slower than it could be, or wrong."""
     problems = [
-        *_versions(ranks),
-        *_machines(ranks),
-        *_network(ranks, links),
-        *_links(ranks, links),
+        *_find_version_issues(ranks),
+        *_find_host_issues(ranks),
+        *_find_network_issues(ranks, links),
+        *_find_link_issues(ranks, links),
     ]
     return [f"{problem}: {advice}" for problem, advice in dict.fromkeys(problems)]
 
 
-def _by_rank(ranks: Sequence[Mapping[str, Any]], key: str) -> str:
+def _format_per_rank(ranks: Sequence[Mapping[str, Any]], key: str) -> str:
     return ", ".join(f"rank {n} has {rank[key]}" for n, rank in enumerate(ranks))
 
 
-def _versions(ranks: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
+def _find_version_issues(ranks: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     for key in ("thinwire", "torch"):
         if len({rank[key] for rank in ranks}) > 1:
-            yield Finding(f"{key} differs ({_by_rank(ranks, key)})", "install the same everywhere")
+            yield Finding(
+                f"{key} differs ({_format_per_rank(ranks, key)})", "install the same everywhere"
+            )
 
 
-def _machines(ranks: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
+def _find_host_issues(ranks: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     for number, rank in enumerate(ranks):
         location = f"rank {number} on {rank['host']}"
         if rank["why_eager"]:
@@ -77,7 +81,7 @@ def _machines(ranks: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
             )
 
 
-def _network(
+def _find_network_issues(
     ranks: Sequence[Mapping[str, Any]], links: Sequence[Mapping[str, Any]]
 ) -> Iterator[Finding]:
     several_hosts = len({rank["host"] for rank in ranks}) > 1
@@ -101,7 +105,7 @@ def _network(
         )
         loss = rank["tcp"].get("loss") or 0.0
         congestion = rank["tcp"].get("congestion")
-        if far and loss > _LOSS and congestion != "bbr":
+        if far and loss > _MAX_PACKET_LOSS and congestion != "bbr":
             yield Finding(
                 f"{rank['host']} loses {100 * loss:.1f} % of its packets, and has no BBR",
                 "modprobe tcp_bbr; sysctl -w net.ipv4.tcp_congestion_control=bbr. Without it, only "
@@ -114,11 +118,12 @@ def _network(
             )
     if several_hosts and len({rank["mtu"] for rank in ranks}) > 1:
         yield Finding(
-            f"packets differ in size ({_by_rank(ranks, 'mtu')})", "set the same MTU on all hosts"
+            f"packets differ in size ({_format_per_rank(ranks, 'mtu')})",
+            "set the same MTU on all hosts",
         )
 
 
-def _links(
+def _find_link_issues(
     ranks: Sequence[Mapping[str, Any]], links: Sequence[Mapping[str, Any]]
 ) -> Iterator[Finding]:
     for link in links:

@@ -5,9 +5,9 @@ message. Streams of large messages, whose receives are posted ahead, measure the
 direction and in both at once. With a high latency, TCP's window may limit a stream but not a single
 message, so single messages are timed as well.
 
-That takes seconds. For runs that are being arranged, ``settled_route`` makes only the round trips
+That takes seconds. For runs that are being arranged, ``measure_route`` makes only the round trips
 and the streams in one direction, until their rate settles. For runs that are already training,
-``glance_at_link`` makes only the round trips and the single messages.
+``probe_link`` makes only the round trips and the single messages.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from thinwire.counters import Tally
 from thinwire.network import Handle, Transport, TransportError
 from thinwire.network.tls.transport import SealedTransport
-from thinwire.planning.measure.machine import packets
+from thinwire.planning.measure.machine import read_tcp_counters
 
 _SMALL = 64
 _PINGS = 20
@@ -32,7 +32,7 @@ _TRICKLE = 1500  # messages with which packet loss is measured
 _TRICKLE_S = 0.0005  # the pause after each of them
 _TRIAL_MESSAGES = 16, 32 << 10  # messages, bytes
 _FILL_S = 0.4  # to stream in each direction, plus some latencies for TCP to reach its full rate
-_LONG_S = 0.004  # the latency above which a link is warmed up
+_HIGH_LATENCY_S = 0.004  # the latency above which a link is warmed up
 _LATENCIES = 30
 _MESSAGES = 32
 _SMALLEST = 16 << 10
@@ -80,7 +80,7 @@ class MeasuredLink:
     rate_lanes: float | None = None
 
     @property
-    def ways(self) -> tuple[float, float]:
+    def effective_rates(self) -> tuple[float, float]:
         """Rates out and in, in bit/s, as training sees them: its messages come in bursts."""
         return (
             max(self.burst_out, min(self.rate_out, self.rate_out_both)),
@@ -88,7 +88,7 @@ class MeasuredLink:
         )
 
     @property
-    def busy(self) -> tuple[float, float]:
+    def duplex_rates(self) -> tuple[float, float]:
         """Rates out and in, in bit/s, while the other direction is saturated: acknowledgements then
         queue behind its data."""
         return self.rate_out_both, self.rate_in_both
@@ -101,42 +101,46 @@ def measure_link(transports: Sequence[Transport], peer: int) -> MeasuredLink:
     once. A long link that adapts its number of connections gets some seconds for that
     first. Raises TransportError if the peer is silent for a minute.
     """
-    end = _End(transports, peer)
-    begins = transports[0].address < peer
-    latency, jitter = end.trips(begins)
-    if latency > _LONG_S:
-        end.let_adapt(begins, latency)
+    end = _LinkEnd(transports, peer)
+    leads = transports[0].address < peer
+    latency, jitter = end.time_pings(leads)
+    if latency > _HIGH_LATENCY_S:
+        end.warm_up_lanes(leads, latency)
     counted_share = 1 - 1 / _SKIPPED
-    message = end.fill(begins, _SMALL_MESSAGES, _SMALL) / (_SMALL_MESSAGES * counted_share)
-    trial = end.fill(begins, *_TRIAL_MESSAGES) / (_TRIAL_MESSAGES[0] * counted_share)
+    message = end.time_one_way(leads, _SMALL_MESSAGES, _SMALL) / (_SMALL_MESSAGES * counted_share)
+    trial = end.time_one_way(leads, *_TRIAL_MESSAGES) / (_TRIAL_MESSAGES[0] * counted_share)
     seconds = _FILL_S + _LATENCIES * latency
     size = int(_TRIAL_MESSAGES[1] * seconds / _MESSAGES / max(trial, 1e-9))
     size = min(max(size, _SMALLEST), _LARGEST)
-    (peer_size,) = end.swap(size)
-    size = size if begins else int(peer_size)
+    (peer_size,) = end.swap_numbers(size)
+    size = size if leads else int(peer_size)
 
-    def rates(sends: bool, receives: bool, lanes: int = 1) -> tuple[float, float]:
+    def measure_rates(sends: bool, receives: bool, lanes: int = 1) -> tuple[float, float]:
         began = time.perf_counter()
-        seconds = end.stream(_MESSAGES if sends else 0, _MESSAGES if receives else 0, size, lanes)
+        seconds = end.time_stream(
+            _MESSAGES if sends else 0, _MESSAGES if receives else 0, size, lanes
+        )
         rate = 8 * size * _MESSAGES * counted_share / seconds if seconds else 0.0
         average = 8 * size * _MESSAGES / (time.perf_counter() - began)
         # after a lost packet, those behind it arrive all at once, and seem too fast
         if 2 * latency * average < 8 * _WINDOW:
             rate = min(rate, average)
-        return end.swap(rate)[0], rate
+        return end.swap_numbers(rate)[0], rate
 
-    first_way = rates(begins, not begins)
-    second_way = rates(not begins, begins)
-    outgoing, incoming = (first_way[0], second_way[1]) if begins else (second_way[0], first_way[1])
-    rates_both = rates(True, True)
-    lanes_rate = max(rates(begins, not begins, len(transports))) if len(transports) > 1 else None
-    bursts = end.bursts(min(_BURST, 4 * size), latency, _BURSTS)
+    first_way = measure_rates(leads, not leads)
+    second_way = measure_rates(not leads, leads)
+    outgoing, incoming = (first_way[0], second_way[1]) if leads else (second_way[0], first_way[1])
+    rates_both = measure_rates(True, True)
+    lanes_rate = (
+        max(measure_rates(leads, not leads, len(transports))) if len(transports) > 1 else None
+    )
+    bursts = end.measure_bursts(min(_BURST, 4 * size), latency, _BURSTS)
     return MeasuredLink(
         latency, jitter, message, outgoing, incoming, *rates_both, *bursts, end.sending, lanes_rate
     )
 
 
-def settled_route(transport: Transport, peer: int) -> list[float]:
+def measure_route(transport: Transport, peer: int) -> list[float]:
     """Keep a link busy until its rate settles; ``peer`` has to call this too.
 
     A few messages do not show what a line with packet loss carries: one lost packet holds them up,
@@ -149,15 +153,15 @@ def settled_route(transport: Transport, peer: int) -> list[float]:
     Raises:
         TransportError: The peer is silent for a minute, or sends invalid numbers.
     """
-    end = _End([transport], peer, _PROBE_CHANNEL)
-    begins = transport.address < peer
-    latency, _ = end.trips(begins, PROBES)
-    first = end.settled_rate(begins, latency)
-    second = end.settled_rate(not begins, latency)
-    return [latency, first, second] if begins else [latency, second, first]
+    end = _LinkEnd([transport], peer, _PROBE_CHANNEL)
+    leads = transport.address < peer
+    latency, _ = end.time_pings(leads, PROBES)
+    first = end.measure_steady_rate(leads, latency)
+    second = end.measure_steady_rate(not leads, latency)
+    return [latency, first, second] if leads else [latency, second, first]
 
 
-def packet_loss(transport: Transport, peers: Sequence[int]) -> float | None:
+def measure_packet_loss(transport: Transport, peers: Sequence[int]) -> float | None:
     """Return the share of this machine's packets that are lost, or None if the system does not say.
 
     All ``peers`` have to call this too. It sends a trickle, since a full line loses packets anyway.
@@ -167,7 +171,7 @@ def packet_loss(transport: Transport, peers: Sequence[int]) -> float | None:
         for _ in range(_TRICKLE)
         for peer in peers
     ]
-    before = packets()
+    before = read_tcp_counters()
     for _ in range(_TRICKLE):
         for peer in peers:
             transport.send(peer, _PROBE_CHANNEL, [bytes(_SMALL)])
@@ -176,11 +180,11 @@ def packet_loss(transport: Transport, peers: Sequence[int]) -> float | None:
         transport.wait(handle, _TIMEOUT_S)
         transport.release(handle)
     transport.flush(_TIMEOUT_S)
-    sent, repeated = (now - then for now, then in zip(packets(), before, strict=True))
+    sent, repeated = (now - then for now, then in zip(read_tcp_counters(), before, strict=True))
     return repeated / sent if sent else None
 
 
-def glance_at_link(
+def probe_link(
     transport: Transport,
     peer: int,
     size: int,
@@ -202,19 +206,19 @@ def glance_at_link(
     Raises:
         TransportError: The peer is silent for a minute.
     """
-    end = _End([transport], peer, _PROBE_CHANNEL, sent)
+    end = _LinkEnd([transport], peer, _PROBE_CHANNEL, sent)
     if latency is None:
-        latency, _ = end.trips(transport.address < peer, PROBES)
-    return [latency, *end.bursts(size, latency, PROBES)]
+        latency, _ = end.time_pings(transport.address < peer, PROBES)
+    return [latency, *end.measure_bursts(size, latency, PROBES)]
 
 
-def _latency(transport: Transport, peer: int) -> float:
+def measure_latency(transport: Transport, peer: int) -> float:
     """Return the one-way seconds of small messages to ``peer``, which has to call this too."""
-    latency, _ = _End([transport], peer).trips(transport.address < peer, PROBES)
+    latency, _ = _LinkEnd([transport], peer).time_pings(transport.address < peer, PROBES)
     return latency
 
 
-def are_measurements(numbers: object, count: int) -> bool:
+def is_measurement_list(numbers: object, count: int) -> bool:
     """Return whether a received value is a list of ``count`` finite floats, none negative."""
     if not isinstance(numbers, list) or len(numbers) != count:
         return False
@@ -226,7 +230,7 @@ def _has_settled(rates: Sequence[float]) -> bool:
     return len(rates) >= _STEADY and rates[-1] <= _RISE * max(rates[-_STEADY:-1])
 
 
-def _is_full(trials: Sequence[tuple[int, float]]) -> bool:
+def _is_saturated(trials: Sequence[tuple[int, float]]) -> bool:
     """Return whether one connection has filled the line, by the connections and rates of streams.
 
     Two streams of each kind are compared, since a single one may be lucky or unlucky.
@@ -236,7 +240,7 @@ def _is_full(trials: Sequence[tuple[int, float]]) -> bool:
     return len(together) > 1 and max(together) < _LANES_GAIN * min(alone[-2:], default=0.0)
 
 
-class _End:
+class _LinkEnd:
     """One end of the measured link; uses the two channels from ``channel`` on."""
 
     def __init__(
@@ -250,13 +254,15 @@ class _End:
         self.transports = transports
         self.peer = peer
         self.channel = channel
-        self.sending = 0.0  # seconds per byte, of the last message of ``burst``
-        self.streamed_s = 0.0  # from the start of the last ``stream`` until both ends had all of it
+        self.sending = 0.0  # seconds per byte, of the last message of ``measure_burst``
+        self.streamed_s = (
+            0.0  # from the start of the last ``time_stream`` until both ends had all of it
+        )
 
-    def _post(self, most: int, channel: int = 0, lane: int = 0) -> Handle:
-        return self.transports[lane].post_receive(self.peer, self.channel + channel, most)
+    def _post_receive(self, size: int, channel: int = 0, lane: int = 0) -> Handle:
+        return self.transports[lane].post_receive(self.peer, self.channel + channel, size)
 
-    def _take(self, handle: Handle, lane: int = 0) -> bytes:
+    def _receive(self, handle: Handle, lane: int = 0) -> bytes:
         data = bytes(self.transports[lane].wait(handle, _TIMEOUT_S)[:_SMALL])
         self.transports[lane].release(handle)
         return data
@@ -265,144 +271,144 @@ class _End:
         self.transports[lane].send(self.peer, self.channel + channel, [data])
         self.sent.add(len(data), len(data), 0)
 
-    def trips(self, begins: bool, count: int = _PINGS) -> tuple[float, float]:
+    def time_pings(self, leads: bool, count: int = _PINGS) -> tuple[float, float]:
         """Return the median one-way seconds of small messages, and the 90th percentile above
         it."""
         seconds = []
         for _ in range(count + _WARM_PINGS):
-            handle = self._post(_SMALL)
+            handle = self._post_receive(_SMALL)
             start = time.perf_counter()
-            if begins:
+            if leads:
                 self._send(bytes(_SMALL))
-            self._take(handle)
-            if not begins:
+            self._receive(handle)
+            if not leads:
                 self._send(bytes(_SMALL))
             seconds.append((time.perf_counter() - start) / 2)
         seconds = sorted(seconds[_WARM_PINGS:])
         typical = statistics.median(seconds)
         numbers = typical, seconds[int(0.9 * len(seconds))] - typical
-        other = self.swap(*numbers)
-        return numbers if begins else (other[0], other[1])
+        other = self.swap_numbers(*numbers)
+        return numbers if leads else (other[0], other[1])
 
-    def bursts(self, size: int, latency: float, count: int) -> tuple[float, float]:
+    def measure_bursts(self, size: int, latency: float, count: int) -> tuple[float, float]:
         """Return the rates of single messages out and in, in bit/s."""
-        begins = self.transports[0].address < self.peer
-        first = self.burst(begins, size, latency, count)
-        second = self.burst(not begins, size, latency, count)
-        return (first, second) if begins else (second, first)
+        leads = self.transports[0].address < self.peer
+        first = self.measure_burst(leads, size, latency, count)
+        second = self.measure_burst(not leads, size, latency, count)
+        return (first, second) if leads else (second, first)
 
-    def burst(self, sends: bool, size: int, latency: float, count: int) -> float:
+    def measure_burst(self, sends: bool, size: int, latency: float, count: int) -> float:
         """Return the rate of a single message in one direction, in bit/s, at both ends."""
         seconds = []
         payload = bytes(size if sends else 0)
         for _ in range(count):
-            handle = self._post(_SMALL if sends else size, 1)
-            self.swap()  # the other end's receive is posted by now
+            handle = self._post_receive(_SMALL if sends else size, 1)
+            self.swap_numbers()  # the other end's receive is posted by now
             start = time.perf_counter()
             if sends:
                 self._send(payload, 1)
                 self.sending = (time.perf_counter() - start) / size
-                self._take(handle)
+                self._receive(handle)
                 seconds.append(time.perf_counter() - start - 2 * latency)
             else:
-                self._take(handle)
+                self._receive(handle)
                 self._send(bytes(_SMALL), 1)
         self.transports[0].flush(_TIMEOUT_S)
         rate = 8 * size / max(statistics.median(seconds[1:]), 1e-6) if sends else 0.0
-        (peer_rate,) = self.swap(rate)
+        (peer_rate,) = self.swap_numbers(rate)
         return rate or peer_rate
 
-    def swap(self, *values: float) -> list[float]:
+    def swap_numbers(self, *values: float) -> list[float]:
         """Exchange numbers with the peer, which also synchronizes both ends.
 
         They keep all their digits, so that both ends can take the same decisions from them.
         """
-        handle = self._post(_SMALL)
+        handle = self._post_receive(_SMALL)
         self._send(json.dumps([float(value) for value in values]).encode())
-        data = self._take(handle)
+        data = self._receive(handle)
         try:
             numbers: list[float] = json.loads(data)
         except ValueError:
             raise TransportError(f"{self.peer} has sent {data!r} instead of numbers") from None
-        if not are_measurements(numbers, len(values)):
+        if not is_measurement_list(numbers, len(values)):
             raise TransportError(f"{self.peer} has sent the invalid measurements {data!r}")
         return numbers
 
-    def fill(self, begins: bool, count: int, size: int) -> float:
+    def time_one_way(self, sends: bool, count: int, size: int) -> float:
         """Stream in one direction, from the end that begins; returns the seconds at both ends."""
-        seconds = self.stream(count, 0, size) if begins else self.stream(0, count, size)
-        (peer_seconds,) = self.swap(seconds)
+        seconds = self.time_stream(count, 0, size) if sends else self.time_stream(0, count, size)
+        (peer_seconds,) = self.swap_numbers(seconds)
         return max(seconds, peer_seconds)
 
-    def let_adapt(self, begins: bool, latency: float) -> None:
+    def warm_up_lanes(self, leads: bool, latency: float) -> None:
         """Warm up each direction whose sender adapts its number of connections."""
         transport = self.transports[0]
         if not isinstance(transport, SealedTransport):
             return
         adapts = transport.adapts(self.peer)
-        (peer_adapts,) = self.swap(adapts)
-        for sends in (begins, not begins):
+        (peer_adapts,) = self.swap_numbers(adapts)
+        for sends in (leads, not leads):
             sender_adapts = adapts if sends else peer_adapts
             if sender_adapts:
-                self.settled_rate(sends, latency)
+                self.measure_steady_rate(sends, latency)
 
-    def settled_rate(self, sends: bool, latency: float) -> float:
+    def measure_steady_rate(self, sends: bool, latency: float) -> float:
         """Stream in one direction until the rate settles; returns its bit/s at both ends."""
         count = _TRIAL_MESSAGES[0]
-        wanted_s = min(_STREAM_S[0] + _LATENCIES * latency, _STREAM_S[1])
+        target_s = min(_STREAM_S[0] + _LATENCIES * latency, _STREAM_S[1])
         began = time.perf_counter()
         size = _FIRST_SIZE
         rates: list[float] = []  # of the latest streams that were all long enough
         trials: list[tuple[int, float]] = []  # the sender's connections and rate in each stream
         while True:
             lanes = self._lanes_on_trial(latency)
-            self.stream(count if sends else 0, 0 if sends else count, size)
+            self.time_stream(count if sends else 0, 0 if sends else count, size)
             # All of a stream is timed: over several connections, its halves do not arrive in turn.
             seconds = max(self.streamed_s - 2 * latency, 1e-6)
             may_gain = False
             if sends and lanes and self._lanes_on_trial(latency):
                 trials.append((lanes, 8 * count * size / seconds))
-                may_gain = not _is_full(trials)
-            own = seconds if sends else 0.0, time.perf_counter() - began, may_gain
+                may_gain = not _is_saturated(trials)
+            local = seconds if sends else 0.0, time.perf_counter() - began, may_gain
             # Each end takes the larger of both numbers, so they decide alike.
-            seconds, spent_s, goes_on = map(max, own, self.swap(*own))
+            seconds, spent_s, continues = map(max, local, self.swap_numbers(*local))
             rate = 8 * count * size / max(seconds, 1e-6)
-            if seconds >= wanted_s / 2 or size == _LARGEST:
+            if seconds >= target_s / 2 or size == _LARGEST:
                 rates.append(rate)
             else:  # If earlier streams took longer, lost packets held them up.
                 rates.clear()
-            if spent_s > SETTLING_S or (_has_settled(rates) and not goes_on):
+            if spent_s > SETTLING_S or (_has_settled(rates) and not continues):
                 # A loss near its end delays a whole stream, which a busy link would not wait for.
                 return max(rates[-_STEADY:], default=rate)
-            if seconds < wanted_s:
-                size = min(int(size * wanted_s / max(seconds, wanted_s / _GROWTH)), _LARGEST)
+            if seconds < target_s:
+                size = min(int(size * target_s / max(seconds, target_s / _GROWTH)), _LARGEST)
 
     def _lanes_on_trial(self, latency: float) -> int | None:
         transport = self.transports[0]
         # On a short link, one connection recovers from a loss quickly enough.
-        if latency > _LONG_S and isinstance(transport, SealedTransport):
+        if latency > _HIGH_LATENCY_S and isinstance(transport, SealedTransport):
             return transport.lanes_on_trial(self.peer)
         return None
 
-    def stream(self, out: int, into: int, size: int, lanes: int = 1) -> float:
-        """Send ``out`` and receive ``into`` messages, back to back; returns the seconds in which
+    def time_stream(self, outgoing: int, incoming: int, size: int, lanes: int = 1) -> float:
+        """Send ``outgoing`` and receive ``incoming`` messages, back to back; returns the seconds in which
         the timed ones arrived."""
-        handles = [self._post(size, 1, number % lanes) for number in range(into)]
-        self.swap()
+        handles = [self._post_receive(size, 1, number % lanes) for number in range(incoming)]
+        self.swap_numbers()
         posted = start = end = time.perf_counter()
         payload = bytes(size)
-        for number in range(out):
+        for number in range(outgoing):
             self._send(payload, 1, number % lanes)
         for number, handle in enumerate(handles):
-            self._take(handle, number % lanes)
-            if number == into // _SKIPPED - 1:
+            self._receive(handle, number % lanes)
+            if number == incoming // _SKIPPED - 1:
                 start = time.perf_counter()
-        if into:
+        if incoming:
             end = time.perf_counter()
             # on a fast link most may have arrived before the first wait
             start = min(start, end - (end - posted) / (2 * _SKIPPED))
-        self.swap()
+        self.swap_numbers()
         self.streamed_s = time.perf_counter() - posted
         for transport in self.transports[:lanes]:
             transport.flush(_TIMEOUT_S)
-        return end - start if into else 0.0
+        return end - start if incoming else 0.0

@@ -25,19 +25,19 @@ _TCP = {
 }
 
 
-def machine(folder: Path) -> dict[str, Any]:
+def describe_machine(folder: Path) -> dict[str, Any]:
     """Describe this process and its machine as JSON values; ``folder`` is where the run writes."""
-    host_address = _host_address()
+    host_address = _resolve_hostname()
     return {
         "host": socket.gethostname(),
         "named": host_address,
-        **_interface(host_address),
+        **_describe_interface(host_address),
         "addresses": [
             f"{address} ({name}), {interfaces.kind_of(name, address)}"
             for name, address in interfaces.addresses()
             if not address.startswith(("fe80", "::1"))
         ],
-        "tcp": {name: _read(f"/proc/sys/{path}") for name, path in _TCP.items()},
+        "tcp": {name: _read_system_file(f"/proc/sys/{path}") for name, path in _TCP.items()},
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else None,
         "threads": torch.get_num_threads(),
         "load": os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0,
@@ -45,11 +45,11 @@ def machine(folder: Path) -> dict[str, Any]:
         "torch": torch.__version__,
         "kernels": library.level(),
         "why_eager": library.why_missing() or None,
-        "disk_mb_per_s": _disk_rate(folder),
+        "disk_mb_per_s": _measure_disk_speed(folder),
     }
 
 
-def packets() -> tuple[int, int]:
+def read_tcp_counters() -> tuple[int, int]:
     """Return how many TCP packets with data this machine has sent, and how many it has repeated.
 
     Both are zero on systems other than Linux.
@@ -63,32 +63,32 @@ def packets() -> tuple[int, int]:
     return int(counters.get("TCPOrigDataSent", 0)), int(counters.get("RetransSegs", 0))
 
 
-def _host_address() -> str | None:
+def _resolve_hostname() -> str | None:
     """Resolve this machine's own host name."""
     with contextlib.suppress(OSError):
         return socket.gethostbyname(socket.gethostname())
     return None
 
 
-def _interface(host_address: str | None) -> dict[str, Any]:
+def _describe_interface(host_address: str | None) -> dict[str, Any]:
     """Return the address and interface at which gloo listens, and its MTU."""
     name = os.environ.get(interfaces.GLOO)
     address = interfaces.address_of(name) if name else host_address
     name = name or (address and interfaces.interface_of(address))
-    mtu = _read(f"/sys/class/net/{name}/mtu") if name else None
+    mtu = _read_system_file(f"/sys/class/net/{name}/mtu") if name else None
     return {"address": address, "interface": name, "mtu": None if mtu is None else int(mtu)}
 
 
-def _read(path: str) -> str | None:
+def _read_system_file(path: str) -> str | None:
     with contextlib.suppress(OSError):
         return " ".join(Path(path).read_text(encoding="ascii").split())
     return None
 
 
-def _disk_rate(folder: Path) -> float | None:
+def _measure_disk_speed(folder: Path) -> float | None:
     """Return the MB/s at which a file is written and synced; None if none can be written."""
-    near = next(parent for parent in (folder, *folder.absolute().parents) if parent.is_dir())
-    with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=near) as file:
+    existing = next(parent for parent in (folder, *folder.absolute().parents) if parent.is_dir())
+    with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=existing) as file:
         start = time.perf_counter()
         file.write(os.urandom(1 << 20) * (_DISK_BYTES >> 20))
         file.flush()

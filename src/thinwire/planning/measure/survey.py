@@ -17,13 +17,13 @@ from thinwire import ranks
 from thinwire.config.config import KINDS, PRETRAINED, Config
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.network.tls.group import transport_of
-from thinwire.planning.arrange.candidates import Fixed
-from thinwire.planning.arrange.fitting import Fitted
+from thinwire.planning.arrange.candidates import Constraints
+from thinwire.planning.arrange.fitting import Fit
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.work import CodingTimes, MachineCosts, Timing, Work
-from thinwire.planning.measure.link import SETTLING_S, are_measurements, settled_route
-from thinwire.planning.measure.timing import timed
+from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_route
+from thinwire.planning.measure.timing import time_blocks
 from thinwire.planning.simulation import Network, Route
 from thinwire.utils import devices
 from thinwire.utils.console.bar import expected, tracked
@@ -32,14 +32,14 @@ from thinwire.utils.errors import LinkError
 from thinwire.utils.ram import available_memory
 
 #: The share of the free memory that a run may plan with; estimates err, and memory fragments.
-USABLE = 0.92
+USABLE_SHARE = 0.92
 _ALL_PAIRS = 6  # up to this many machines, all pairs are measured, and not only those of the first
 #: A pass takes as long as so many tokens do, which keeps a device 90 % busy with 512 tokens.
 _FIXED_TOKENS = 50
-_WITHIN = 4e9  # bit/s between two processes of a machine
+_LOCAL_BANDWIDTH = 4e9  # bit/s between two processes of a machine
 
 
-def own_devices(config: Config) -> list[torch.device]:
+def local_devices(config: Config) -> list[torch.device]:
     """Return the devices that this machine offers: the one that is named, or all of its kind."""
     first = devices.choose(config.device)
     count = 1 if first.type == "cpu" or ":" in config.device else torch.accelerator.device_count()
@@ -49,44 +49,46 @@ def own_devices(config: Config) -> list[torch.device]:
 def usable_memory(device: torch.device) -> float:
     """Return the bytes of a device with which a run may plan."""
     memory = devices.memory(devices.activate(device))
-    return USABLE * (memory.free if memory else available_memory() or 2**62)
+    return USABLE_SHARE * (memory.free if memory else available_memory() or 2**62)
 
 
-def math_attention(config: Config, device: torch.device) -> tuple[str, ...]:
+def unfused_dtypes(config: Config, device: torch.device) -> tuple[str, ...]:
     """Return the dtypes in which a device has no fused attention kernel for the run's model."""
     if device.type == "cpu" or KINDS[config.model.kind] not in PRETRAINED:
         return ()
     # These modules take long to import, and other kinds of models do without them.
     from thinwire.tasks.pretrained import footprint, model
 
-    return footprint.math_attention(model.configured(config), config, devices.activate(device))
+    return footprint.math_attention_dtypes(
+        model.load_hf_config(config), config, devices.activate(device)
+    )
 
 
-def _offer(config: Config, device: torch.device) -> list[Any]:
+def _describe_device(config: Config, device: torch.device) -> list[Any]:
     """Return the facts about a device that the other machines are sent."""
-    unfused = math_attention(config, device)  # It comes first, since kernels take memory.
+    unfused = unfused_dtypes(config, device)  # It comes first, since kernels take memory.
     free = usable_memory(device)
     has_fixed_segments = devices.has_fixed_segments(device)
     return [str(device), free, devices.has_bf16(device), unfused, has_fixed_segments]
 
 
-def _least_disk(config: Config, rank: int) -> float:
+def gather_min_disk(config: Config, rank: int) -> float:
     """Return the least free space that any machine has for its checkpoints (collective)."""
     run_folder = None if rank else config.out  # Other machines keep theirs where they are started.
     folder = Path(config.checkpoint.dir or run_folder or ".").absolute()
-    found = ranks.gather_json(float(storage._free(folder)))
-    if not are_measurements(found, len(found)):
-        raise LinkError(f"a machine has sent an invalid size of its disk: {found!r:.80}")
-    return float(min(found))
+    sizes = ranks.gather_json(float(storage.free_disk_bytes(folder)))
+    if not is_measurement_list(sizes, len(sizes)):
+        raise LinkError(f"a machine has sent an invalid size of its disk: {sizes!r:.80}")
+    return float(min(sizes))
 
 
-def machines(config: Config) -> tuple[Sites, float]:
+def gather_devices(config: Config) -> tuple[Sites, float]:
     """Return all devices without links and times, and the least free RAM (collective)."""
-    own = [_offer(config, device) for device in own_devices(config)]
-    found = ranks.gather_json([socket.gethostname(), available_memory() or 2**62, own])
-    hosts = [printable(str(host))[:64] for host, _, _ in found]
+    local = [_describe_device(config, device) for device in local_devices(config)]
+    replies = ranks.gather_json([socket.gethostname(), available_memory() or 2**62, local])
+    hosts = [printable(str(host))[:64] for host, _, _ in replies]
     sites = []
-    for rank, (host, (_, _, offered)) in enumerate(zip(hosts, found, strict=True)):
+    for rank, (host, (_, _, offered)) in enumerate(zip(hosts, replies, strict=True)):
         if hosts.count(host) > 1:
             host += f" {hosts[: rank + 1].count(host)}"
         for index, (device, free, has_bf16, unfused, has_fixed_segments) in enumerate(offered):
@@ -102,45 +104,46 @@ def machines(config: Config) -> tuple[Sites, float]:
                     has_fixed_segments=bool(has_fixed_segments),
                 )
             )
-    return Sites(sites, [[0.0] * len(sites)] * len(sites)), min(ram for _, ram, _ in found)
+    return Sites(sites, [[0.0] * len(sites)] * len(sites)), min(ram for _, ram, _ in replies)
 
 
-def with_times(sites: Sites, found: Fitted, rank: int) -> Sites:
+def time_devices(sites: Sites, fit: Fit, rank: int) -> Sites:
     """Time the model on all devices; the machines compute at once, as in training (collective).
 
     A single device is not timed, since there is nothing to share or to choose by its speed.
     """
     if len(sites.sites) == 1:
-        return dataclasses.replace(sites, sites=[_untimed(sites.sites[0], found)])
-    own = zip(own_devices(found.config), sites.machines[rank], strict=True)
+        return dataclasses.replace(sites, sites=[_set_nominal_times(sites.sites[0], fit)])
+    local = zip(local_devices(fit.config), sites.machines[rank], strict=True)
     ranks.barrier()
     times = [
-        timed(
-            found.config, found.model, found.work, devices.activate(device), sites.sites[k].memory
+        time_blocks(
+            fit.config, fit.model, fit.work, devices.activate(device), sites.sites[k].memory
         )
-        for device, k in own
+        for device, k in local
     ]
-    of_sites = itertools.chain(*ranks.gather_json(times))
-    pairs = zip(sites.sites, of_sites, strict=True)
+    gathered = itertools.chain(*ranks.gather_json(times))
+    pairs = zip(sites.sites, gathered, strict=True)
     return dataclasses.replace(
-        sites, sites=[dataclasses.replace(site, times=[*map(_timing, x)]) for site, x in pairs]
+        sites,
+        sites=[dataclasses.replace(site, times=[*map(_parse_timing, x)]) for site, x in pairs],
     )
 
 
-def _untimed(site: Site, found: Fitted) -> Site:
+def _set_nominal_times(site: Site, fit: Fit) -> Site:
     """Return a device with nominal times, under which memory alone limits the usual micro-batch."""
-    sample = 1e-6 * (found.work.extent.usual or 2 * _FIXED_TOKENS)
+    sample = 1e-6 * (fit.work.extent.usual or 2 * _FIXED_TOKENS)
     fixed = 1e-6 * _FIXED_TOKENS
     timing = Timing((fixed, 2 * fixed), (sample, 2 * sample))
-    return dataclasses.replace(site, times=[timing] * len(found.work.blocks))
+    return dataclasses.replace(site, times=[timing] * len(fit.work.blocks))
 
 
-def _timing(values: Sequence[Any]) -> Timing:
+def _parse_timing(values: Sequence[Any]) -> Timing:
     (a, b), (c, d), update = values
     return Timing((float(a), float(b)), (float(c), float(d)), float(update))
 
 
-def with_links(sites: Sites, config: Config, rank: int) -> Sites:
+def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
     """Measure the links between the machines, one after the other (collective)."""
     machines = sites.machines
     measured = []
@@ -154,20 +157,22 @@ def with_links(sites: Sites, config: Config, rank: int) -> Sites:
         for first, second in pairs:
             ranks.barrier()
             if rank in (first, second):
-                route = settled_route(transport, first + second - rank)
+                route = measure_route(transport, first + second - rank)
                 if rank == first:
                     measured.append([first, second, route])
     transport.close()
-    links = [(a, b, Route(*route)) for own in ranks.gather_json(measured) for a, b, route in own]
-    network = Network.of_links(len(machines), links)
+    links = [
+        (a, b, Route(*route)) for reply in ranks.gather_json(measured) for a, b, route in reply
+    ]
+    network = Network.from_links(len(machines), links)
     owners = [number for number, machine in enumerate(machines) for _ in machine]
     rates = {
-        (a, b): _WITHIN
+        (a, b): _LOCAL_BANDWIDTH
         if i == j
         else network.rates.get((i, j), min(network.hosts[i].up, network.hosts[j].down))
         for (a, i), (b, j) in itertools.permutations(enumerate(owners), 2)
     }
-    found = [
+    updated = [
         dataclasses.replace(
             site,
             up=max((rate for (a, _), rate in rates.items() if a == k), default=math.inf),
@@ -175,11 +180,11 @@ def with_links(sites: Sites, config: Config, rank: int) -> Sites:
         )
         for k, site in enumerate(sites.sites)
     ]
-    return Sites(found, [[network.between(i, j) for j in owners] for i in owners], rates)
+    return Sites(updated, [[network.get_latency(i, j) for j in owners] for i in owners], rates)
 
 
-def coding_costs(
-    work: Work, sites: Sites, plans: Sequence[tuple[str, str]], fixed: Fixed, group: Any
+def measure_codecs(
+    work: Work, sites: Sites, plans: Sequence[tuple[str, str]], fixed: Constraints, group: Any
 ) -> MachineCosts:
     """Time the first rank's ``plans`` on every machine, since one may lack kernels (collective).
 
@@ -195,21 +200,21 @@ def coding_costs(
     least_replicas = fixed.replicas or (2 if fixed.every else 1)
     may_cut = len(work.blocks) > 1 and len(sites.sites) >= 2 * least_replicas
     coded = [plan for plan in plans if may_cut and plan[0] != "off"]
-    coded = _received_plans(ranks.gather_json(coded)[0])
+    coded = _parse_plans(ranks.gather_json(coded)[0])
     for plan in tracked("timing the codecs", coded, len(coded)):
-        found = ranks.gather_json([float(seconds) for seconds in costs.times(plan)])
-        for rank, times in enumerate(found):
-            if not are_measurements(times, len(CodingTimes._fields)):
+        replies = ranks.gather_json([float(seconds) for seconds in costs.local_times(plan)])
+        for rank, times in enumerate(replies):
+            if not is_measurement_list(times, len(CodingTimes._fields)):
                 raise LinkError(f"rank {rank} has sent invalid times of its codecs: {times!r:.80}")
-        costs.of_sites[plan] = [
+        costs.site_times[plan] = [
             CodingTimes(*times)
-            for times, machine in zip(found, sites.machines, strict=True)
+            for times, machine in zip(replies, sites.machines, strict=True)
             for _ in machine
         ]
     return costs
 
 
-def _received_plans(value: Any) -> list[tuple[str, str]]:
+def _parse_plans(value: Any) -> list[tuple[str, str]]:
     """Return the pairs of spec strings in a received value; ``Plan`` checks the strings later."""
 
     def is_pair(plan: Any) -> bool:

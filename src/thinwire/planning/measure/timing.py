@@ -20,8 +20,8 @@ from thinwire.config.config import Config
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import Timing, Work, example_inputs
-from thinwire.planning.measure.compute import _mean_seconds, stage_seconds
-from thinwire.planning.widening import widening
+from thinwire.planning.measure.compute import average_timings, time_stage
+from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks import cuts
 from thinwire.tasks.base import Load, Model
 from thinwire.utils import devices
@@ -29,18 +29,18 @@ from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 
 _WINDOW_S = 0.8  # for one size of micro-batch in all blocks; several periods of a CPU quota
-_LONG_S = 0.12  # for a pass of a block, beyond which no larger micro-batch is tried
-_LARGE = 300e6  # bytes of weights, beyond which a CPU times only the smallest block
-_SHORT = 16  # tokens, with which a large block is tried first
+_MAX_PASS_S = 0.12  # for a pass of a block, beyond which no larger micro-batch is tried
+_LARGE_BYTES = 300e6  # bytes of weights, beyond which a CPU times only the smallest block
+_SHORT_TOKENS = 16  # tokens, with which a large block is tried first
 _UNFIT = Timing((1e3, 1e3), (1e3, 1e3))
 
 
-def timed(
+def time_blocks(
     config: Config, model: Model, work: Work, device: torch.device, free: float
 ) -> list[Timing]:
     """Return the times of each block on ``device``, which has ``free`` bytes for that.
 
-    The other arguments are those of ``work_of`` and its results.
+    The other arguments are those of ``estimate_work`` and its results.
     """
     blocks = work.blocks
     last = len(blocks) - 1
@@ -50,34 +50,36 @@ def timed(
         kinds[entering, block.shape, block.weights, block.parameters].append(index)
     sizes = [block.weights + (4 + work.state) * block.parameters for block in blocks]
     smallest = min((alike[0] for alike in kinds.values()), key=sizes.__getitem__)
-    limit = min(free / 2, _LARGE if device.type == "cpu" else math.inf)
+    limit = min(free / 2, _LARGE_BYTES if device.type == "cpu" else math.inf)
     if sizes[smallest] > free:
         return [_UNFIT] * len(blocks)
     times: dict[int, Timing] = {}
-    with widening(config) if device.type == "cpu" else contextlib.nullcontext():
+    with upcast_if_slow(config) if device.type == "cpu" else contextlib.nullcontext():
         # The smallest block comes first, since the times of large ones are scaled from it.
         for first, *others in sorted(kinds.values(), key=lambda alike: smallest not in alike):
             if first == smallest or sizes[first] <= limit:
                 window = _WINDOW_S * max(0.25, (1 + len(others)) / len(blocks))
-                timing = _block(config, model, work, first, device, free - sizes[first], window)
+                timing = _time_block(
+                    config, model, work, first, device, free - sizes[first], window
+                )
             elif first == last:
                 # The head is multiplied only where there are targets.
                 head = work.extent.trained * (sizes[last] / sizes[smallest] - 1)
-                timing = times[smallest].scaled(1 + head * _width_ratio(config))
+                timing = times[smallest].scale(1 + head * _block_bits_ratio(config))
             elif first == 0:
                 timing = times[smallest]  # An embedding is looked up, and not multiplied.
             else:
-                timing = times[smallest].scaled(sizes[first] / sizes[smallest])
+                timing = times[smallest].scale(sizes[first] / sizes[smallest])
             times |= dict.fromkeys((first, *others), timing)
     return [times[index] for index in range(len(blocks))]
 
 
-def _width_ratio(config: Config) -> float:
+def _block_bits_ratio(config: Config) -> float:
     """Return the bits of a value in a block over those of a value in the head."""
     return {"int8": 8.3 / 16, "nf4": 4.55 / 16}.get(config.model.dtype, 1.0)
 
 
-def _block(
+def _time_block(
     config: Config,
     model: Model,
     work: Work,
@@ -87,47 +89,51 @@ def _block(
     window: float,
 ) -> Timing:
     """Time a block on a small and a large micro-batch, and draw a line through both."""
-    stage = model.stand_in(index, device)
-    model.economize([stage])
+    stage = model.build_dummy_stage(index, device)
+    model.reduce_memory([stage])
     eager = dataclasses.replace(config, train=dataclasses.replace(config.train, compile=None))
-    stage = precision.prepared(stage, eager, device)
+    stage = precision.prepare_stage(stage, eager, device)
     block = work.blocks[index]
     usual = work.extent.usual
-    timed_once = functools.partial(
-        stage_seconds, stage, trained=work.extent.trained, warm_ups=0, runs=1
+    time_once = functools.partial(
+        time_stage, stage, trained=work.extent.trained, warm_ups=0, runs=1
     )
     # These trials also warm the block up. Each is a number of samples, and the inputs for them.
     tried: list[tuple[float, list[torch.Tensor]]] = []
-    is_large = block.weights > _LARGE / 8 and device.type == "cpu"
-    for rows, width in _sizes(work, is_large and model.shortened(_SHORT) is not model):
+    is_large = block.weights > _LARGE_BYTES / 8 and device.type == "cpu"
+    for rows, width in _iter_trial_shapes(
+        work, is_large and model.copy_for_length(_SHORT_TOKENS) is not model
+    ):
         load = Load(
             rows,
             work.extent.longest,
-            memory.is_mixed(device, config),
+            memory.is_mixed_precision(device, config),
             is_on_cpu=device.type == "cpu",
-            math_attention=model.math_attention(device),
+            math_attention=model.math_attention_dtypes(device),
         )
         if tried and sum(block.activations(load)) > free:
             break
-        inputs = example_inputs(model.shortened(width), index, config.num_stages, rows, device)
+        inputs = example_inputs(
+            model.copy_for_length(width), index, config.num_stages, rows, device
+        )
         tried.append((rows * width / usual if usual else rows, inputs))
-        if sum(timed_once(inputs)) > _LONG_S and len(tried) > 1:
+        if sum(time_once(inputs)) > _MAX_PASS_S and len(tried) > 1:
             break
     few, small_inputs = tried[0]
     many, large_inputs = tried[-1]
-    small = timed_once(small_inputs, window=window)
-    large = timed_once(large_inputs, window=window)
-    forward_fixed, forward_sample = _line(few, small[0], many, large[0])
-    backward_fixed, backward_sample = _line(few, small[1], many, large[1])
+    small = time_once(small_inputs, window=window)
+    large = time_once(large_inputs, window=window)
+    forward_fixed, forward_sample = _fit_linear_cost(few, small[0], many, large[0])
+    backward_fixed, backward_sample = _fit_linear_cost(few, small[1], many, large[1])
     learned = [p for p in stage.parameters() if p.grad is not None]
     return Timing(
         (forward_fixed, backward_fixed),
         (forward_sample, backward_sample),
-        _update_seconds(learned, device, window / 4),
+        _time_optimizer_step(learned, device, window / 4),
     )
 
 
-def _line(few: float, few_s: float, many: float, many_s: float) -> tuple[float, float]:
+def _fit_linear_cost(few: float, few_s: float, many: float, many_s: float) -> tuple[float, float]:
     """Return the fixed seconds of a pass and those of each sample, from the seconds of a pass with
     ``few`` and with ``many`` samples."""
     sample_s = many_s / many
@@ -138,10 +144,10 @@ def _line(few: float, few_s: float, many: float, many_s: float) -> tuple[float, 
     return many_s - many * sample_s, sample_s
 
 
-def _sizes(work: Work, begins_short: bool) -> Iterator[tuple[int, int]]:
+def _iter_trial_shapes(work: Work, begins_short: bool) -> Iterator[tuple[int, int]]:
     """Yield the rows and the width of ever larger micro-batches."""
     rows = work.least_rows
-    width = _SHORT if begins_short else work.extent.usual
+    width = _SHORT_TOKENS if begins_short else work.extent.usual
     while width < work.extent.usual:
         yield rows, width
         width *= 4
@@ -151,7 +157,7 @@ def _sizes(work: Work, begins_short: bool) -> Iterator[tuple[int, int]]:
     yield work.batch, work.extent.usual
 
 
-def _update_seconds(
+def _time_optimizer_step(
     parameters: Sequence[torch.Tensor], device: torch.device, window: float
 ) -> float:
     """Return the mean seconds of AdamW's step, which is repeated for ``window`` seconds."""
@@ -166,10 +172,10 @@ def _update_seconds(
         return (time.perf_counter() - start,)
 
     step()  # The first step allocates the state.
-    return _mean_seconds(step, 1, window)[0]
+    return average_timings(step, 1, window)[0]
 
 
-def of_measured(
+def from_measurements(
     work: Work, model: Model, replicas: int, measured: Mapping[str, Any]
 ) -> list[Timing]:
     """Return the times of each block on the machine of rank 0, from those of the stages that
@@ -182,9 +188,11 @@ def of_measured(
                 if not all(0 <= seconds < math.inf for seconds in times):
                     raise ValueError("a stage takes no time")
                 speed = rank["speed"] / measured["ranks"][0]["speed"] / stage["rows"]
-                own = speed * times[0], speed * times[1], stage["parameters"]
+                scaled = speed * times[0], speed * times[1], stage["parameters"]
                 sums = stages.get(stage["stage"], [0.0] * 3)
-                stages[stage["stage"]] = [a + b / replicas for a, b in zip(sums, own, strict=True)]
+                stages[stage["stage"]] = [
+                    a + b / replicas for a, b in zip(sums, scaled, strict=True)
+                ]
         parameters = sum(round(sums[2]) for sums in stages.values())
     except (ArithmeticError, LookupError, TypeError, ValueError) as error:
         raise ConfigError(
@@ -192,15 +200,15 @@ def of_measured(
             f"{type(error).__name__} {one_line(error)}"
         ) from None
     # A tied matrix counts at both of its ends.
-    if not 0.5 < parameters / model.parameters < 2 or len(stages) > len(work.blocks):
+    if not 0.5 < parameters / model.num_parameters < 2 or len(stages) > len(work.blocks):
         raise ConfigError(
             f"--links: {parameters:,} parameters were measured, but this run has "
-            f"{model.parameters:,}: measure it with the same settings"
+            f"{model.num_parameters:,}: measure it with the same settings"
         )
-    ends = cuts.even(len(work.blocks), len(stages))  # The blocks of a stage count alike.
-    of_blocks: list[Timing] = []
+    ends = cuts.split_evenly(len(work.blocks), len(stages))  # The blocks of a stage count alike.
+    timings: list[Timing] = []
     for number, stage_index in enumerate(sorted(stages)):
         forward, backward, _ = stages[stage_index]
-        count = len(cuts.span(ends, number))
-        of_blocks += [Timing((0.0, 0.0), (forward, backward)).scaled(1 / count)] * count
-    return of_blocks
+        count = len(cuts.stage_blocks(ends, number))
+        timings += [Timing((0.0, 0.0), (forward, backward)).scale(1 / count)] * count
+    return timings

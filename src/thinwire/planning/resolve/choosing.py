@@ -22,89 +22,91 @@ from thinwire.data.rules import switches
 from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.estimate import step_time, storage
 from thinwire.planning.resolve import budgets
-from thinwire.planning.resolve.placement import TILE_ON_A_V, V, placed
-from thinwire.planning.resolve.replication import unused_settings
-from thinwire.planning.resolve.traffic import small_ones_raw
+from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE, place_tied_stages
+from thinwire.planning.resolve.replication import unused_sync_settings
+from thinwire.planning.resolve.traffic import leave_small_raw
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import BatchSampler, Samples
 from thinwire.tasks.registry import task_of
-from thinwire.utils.console.words import _Detail, listed
+from thinwire.utils.console.words import Detail, listed
 
 _MAX_CACHED_BYTES = 16 << 30  # bytes of references that a rank has without being asked
-_CACHING_FROM = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
+_MIN_VISITS = 1.5  # visits, from which AQ-SGD saves an eighth of a budget's forward bytes
 
 
-def planned(
-    config: Config, data: Data, say: Callable[[str], None] = lambda line: None
+def choose_defaults(
+    config: Config, data: Data, log: Callable[[str], None] = lambda line: None
 ) -> ResolvedConfig:
     """Fill in the settings that the user has left open.
 
     The schemes follow from the numbers of epochs and stages, the schedule from the model, and the
-    exchange from how replicas synchronize. ``say`` is called with the first two choices and their
+    exchange from how replicas synchronize. ``log`` is called with the first two choices and their
     reasons.
     """
     config = config.draft()
     averages = not optim.optimizer(config.train.optimizer).exchanges
     if config.parallel.data == 1 and config.plan.gradients != BY_REPLICAS and not config.plan.auto:
-        say(f"--gradients {config.plan.gradients} is for replicas, of which there is one")
-    unused = unused_settings(config)
+        log(f"--gradients {config.plan.gradients} is for replicas, of which there is one")
+    unused = unused_sync_settings(config)
     if unused:
-        say(f"without --parallel.sync-every nothing depends on {listed(unused)}")
+        log(f"without --parallel.sync-every nothing depends on {listed(unused)}")
     if config.plan.gradients == BY_REPLICAS and config.parallel.data > 1 and averages:
         spec = DEFAULT if config.parallel.sync_every is None else FEEDBACK
         config = dataclasses.replace(config, plan=dataclasses.replace(config.plan, gradients=spec))
     if data.date is not None:  # so that the run has the same samples on another day
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, date=data.date))
-    config = placed(config, data, say)
+    config = place_tied_stages(config, data, log)
     if min_bytes(config):
-        config = small_ones_raw(config, task_of(config).model(config, data), say)
-    return ResolvedConfig.of(_with_backward(_with_forward(config, data, say)))
+        config = leave_small_raw(config, task_of(config).build_model(config, data), log)
+    return ResolvedConfig.of(_choose_backward(_choose_forward(config, data, log)))
 
 
-def _with_forward(config: Config, data: Data, say: Callable[[str], None]) -> Config:
+def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> Config:
     if config.plan.forward != BY_EPOCHS:
         return config
     task = task_of(config)
-    training = task.split(config, data).training
-    epochs, visits = _epochs_and_visits(config, training)
-    model = task.model(config, data)
+    training = task.build_splits(config, data).training
+    epochs, visits = _count_visits(config, training)
+    model = task.build_model(config, data)
     tokens = task.predicts and "token" in task.context
     one_epoch = tw.default_forward(1, tokens=tokens)
     forward = tw.default_forward(visits, resting=False, tokens=tokens)
     if_skipped = tw.default_forward(visits, resting=True, tokens=tokens)
-    skips = if_skipped != forward and may_rest(config, model)  # which traces the model
-    why = _why_so_many_visits(config, epochs, training.variants)
+    skips = if_skipped != forward and can_skip_frozen(config, model)  # which traces the model
+    reason = _explain_visits(config, epochs, training.variants)
     if skips:
         forward = if_skipped
-        why += " and frozen stages can be skipped"
+        reason += " and frozen stages can be skipped"
     caching = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
-    most = max(
-        storage.need_of(caching, model, rank, len(training), training.variants).total
+    largest = max(
+        storage.estimate_storage(caching, model, rank, len(training), training.variants).total
         for rank in range(config.ranks)
     )
-    if most > _MAX_CACHED_BYTES:
+    if largest > _MAX_CACHED_BYTES:
         forward = one_epoch
-        why = f"caching {len(training):,} samples would take {most / 1e9:,.0f} GB a rank"
-    if forward == "tile" and config.pipeline.schedule == V:
+        reason = f"caching {len(training):,} samples would take {largest / 1e9:,.0f} GB a rank"
+    if forward == "tile" and config.pipeline.schedule == V_SCHEDULE:
         forward = TILE_ON_A_V
-        why += f" and {V} crosses each link twice"
+        reason += f" and {V_SCHEDULE} crosses each link twice"
     caches = forward == if_skipped and forward != one_epoch
-    if budgets.apply_to(config) and not (caches and may_rest(config, model)):
-        ends = [rank for link in step_time.links_of(config) for rank in (link.upper, link.lower)]
-        caches = _caching_pays(config, model, training, max(map(ends.count, ends), default=0))
-        forward = budgets.pairs_for(config.num_stages, caches)[-1][0]
-        why = f"{budgets._in_words(forward)} suffice for LoRA in {config.num_stages} stages"
-        if visits >= _CACHING_FROM and not (caches or model.draws):
-            why += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
+    if budgets.is_applicable(config) and not (caches and can_skip_frozen(config, model)):
+        ends = [rank for link in step_time.list_links(config) for rank in (link.upper, link.lower)]
+        caches = should_cache(config, model, training, max(map(ends.count, ends), default=0))
+        forward = budgets.sufficient_pairs(config.num_stages, caches)[-1][0]
+        reason = (
+            f"{budgets.describe_budget(forward)} suffice for LoRA in {config.num_stages} stages"
+        )
+        if visits >= _MIN_VISITS and not (caches or model.is_stochastic):
+            reason += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
     has_links = config.ranks > 1 or config.link.transport == "memory"
     if config.num_stages > 1 and has_links and "forward" not in config.plan.auto.split():
-        say(_Detail(f"forward {forward}, since {why}"))
+        log(Detail(f"forward {forward}, since {reason}"))
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
 
 
-def _epochs_and_visits(config: Config, training: Samples) -> tuple[float, float]:
+def _count_visits(config: Config, training: Samples) -> tuple[float, float]:
     """Return the epochs of a run, and how often a replica sees the same sample in them."""
-    epoch = max(1, sampler_of(config, task_of(config), training).steps_per_epoch)
+    epoch = max(1, build_sampler(config, task_of(config), training).steps_per_epoch)
     epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
     visits = epochs / training.variants if training.variants else 1
     if config.parallel.shards == "shuffled":  # it was at another replica the last time, most often
@@ -112,62 +114,68 @@ def _epochs_and_visits(config: Config, training: Samples) -> tuple[float, float]
     return epochs, visits
 
 
-def _caching_pays(
-    config: Config, model: Model, training: Samples, ends: int, room: storage._Room | None = None
+def should_cache(
+    config: Config,
+    model: Model,
+    training: Samples,
+    ends: int,
+    free: storage.FreeSpace | None = None,
 ) -> bool:
     """Return whether a run with a budget of bits gains from AQ-SGD, and has room for it.
 
-    ``ends`` is the number of ends of links that share the ``room``, which is None if not measured.
+    ``ends`` is the number of ends of links that share the ``free``, which is None if not measured.
     """
     # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
-    if not ends or model.draws or _epochs_and_visits(config, training)[1] < _CACHING_FROM:
+    if not ends or model.is_stochastic or _count_visits(config, training)[1] < _MIN_VISITS:
         return False
-    need = storage._need_at(config, model, ends, len(training))
-    return storage._fits(config, storage._trimmed(need, config, model, training), room)
+    need = storage.estimate_for_ends(config, model, ends, len(training))
+    return storage.has_space(config, storage.subtract_padding(need, config, model, training), free)
 
 
-def _why_so_many_visits(config: Config, epochs: float, variants: int) -> str:
+def _explain_visits(config: Config, epochs: float, variants: int) -> str:
     """Explain how often a replica sees the same sample."""
-    why = "1 epoch is planned" if epochs == 1 else f"{epochs:.3g} epochs are planned"
+    reason = "1 epoch is planned" if epochs == 1 else f"{epochs:.3g} epochs are planned"
     if variants > 1:
-        why += f", each with one of {variants} variants of a sample"
+        reason += f", each with one of {variants} variants of a sample"
     elif not variants:
-        why = "no sample ever comes again: each epoch has new variants of all"
+        reason = "no sample ever comes again: each epoch has new variants of all"
     if config.parallel.data > 1 and config.parallel.shards == "shuffled":
-        why += f", and samples come to any of {config.parallel.data} replicas"
-    return why
+        reason += f", and samples come to any of {config.parallel.data} replicas"
+    return reason
 
 
-def _with_backward(config: Config) -> Config:
+def _choose_backward(config: Config) -> Config:
     plan = config.plan
     if plan.backward != BY_FORWARD:
         return config
-    has_budget = budgets.bits_of(plan.forward) is not None
-    backward = budgets.pairs_for(config.num_stages)[-1][1] if has_budget else PlanConfig.backward
+    has_budget = budgets.parse_budget(plan.forward) is not None
+    backward = (
+        budgets.sufficient_pairs(config.num_stages)[-1][1] if has_budget else PlanConfig.backward
+    )
     return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 
 
-def may_rest(config: Config, model: Model) -> bool:
+def can_skip_frozen(config: Config, model: Model) -> bool:
     """Return whether fully frozen stages can be skipped if the next link's receiver caches."""
-    if model.draws or not config.pipeline.skip_frozen:
+    if model.is_stochastic or not config.pipeline.skip_frozen:
         return False
-    return any(not model.has_gradients(link.edge) for link in step_time.links_of(config))
+    return any(not model.has_gradients(link.edge) for link in step_time.list_links(config))
 
 
-def sampler_of(config: Config, task: Task, training: Samples) -> BatchSampler:
+def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler:
     """Return the sampler for the batches of all replicas of a run."""
     train = config.train
     parallel = config.parallel
-    least = [task.least_rows * config.microbatches_of(k) for k in range(parallel.data)]
+    min_rows = [task.min_rows * config.microbatches_of(k) for k in range(parallel.data)]
     keeps_all = switches(config.data.rules).keeps_last_samples and KINDS[config.model.kind] in TEXTS
     return BatchSampler(
         len(training),
         train.batch,
-        0 if keeps_all else least,
+        0 if keeps_all else min_rows,
         train.seed,
         fixed=train.shuffle == "batches",
         replicas=parallel.data,
         shards=parallel.shards == "fixed",
         shares=config.shares,
-        own=[*map(len, config.data.own_targets)],
+        local_counts=[*map(len, config.data.own_targets)],
     )

@@ -5,14 +5,16 @@ from __future__ import annotations
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
 from thinwire.planning.resolve.traffic import is_codec
 
-_ITS_OWN = "an optimizer such as 1-bit Adam averages over all replicas by itself, in every step"
+_OWN_AVERAGING = (
+    "an optimizer such as 1-bit Adam averages over all replicas by itself, in every step"
+)
 _SAME_CALLS = "the ranks of a tensor-parallel stage must make the same calls, and stay equal"
 _ALL_SIZES = "the steps and the validation are planned for the data of all machines"
 REFUSED = {
-    ("optimizer", "local steps"): _ITS_OWN,
-    ("optimizer", "gradients"): _ITS_OWN,
-    ("optimizer", "keep-going"): _ITS_OWN,
-    ("optimizer", "elastic"): _ITS_OWN,
+    ("optimizer", "local steps"): _OWN_AVERAGING,
+    ("optimizer", "gradients"): _OWN_AVERAGING,
+    ("optimizer", "keep-going"): _OWN_AVERAGING,
+    ("optimizer", "elastic"): _OWN_AVERAGING,
     ("local steps", "liec"): "LIEC compensates its errors in the very next step",
     ("tensor", "compile"): _SAME_CALLS,
     ("tensor", "sparse gradients"): _SAME_CALLS,
@@ -31,25 +33,25 @@ REFUSED = {
 class Refused(ConfigError):
     """Raised for two ``features`` that do not combine, each named as the user has asked for it."""
 
-    def __init__(self, one: str, other: str, reason: str) -> None:
-        super().__init__(f"{one} doesn't go with {other}: {reason}; leave either out")
-        self.features = one, other
+    def __init__(self, first: str, second: str, reason: str) -> None:
+        super().__init__(f"{first} doesn't go with {second}: {reason}; leave either out")
+        self.features = first, second
 
 
-def check(config: Config) -> None:
+def check_features(config: Config) -> None:
     """Raise ConfigError for the first pair in ``REFUSED`` that ``config`` has."""
-    used = _features(config)
-    for (one, other), reason in REFUSED.items():
-        if one in used and other in used:
-            raise Refused(used[one], used[other], reason)
+    used = _list_used_features(config)
+    for (first, second), reason in REFUSED.items():
+        if first in used and second in used:
+            raise Refused(used[first], used[second], reason)
 
 
-def _splits_replicas(config: Config) -> bool:
+def _has_split_replicas(config: Config) -> bool:
     size = config.processes // config.parallel.data
     return any(config.ranks_on(machine).stop % size for machine in range(config.machines or 1))
 
 
-def _features(config: Config) -> dict[str, str]:
+def _list_used_features(config: Config) -> dict[str, str]:
     """Return the features that a run uses, each as the user has asked for it."""
     from thinwire.data_parallel.exchanges import exchange
     from thinwire.data_parallel.exchanges.local import suits_local_steps
@@ -84,7 +86,7 @@ def _features(config: Config) -> dict[str, str]:
         "auto": plan.auto and "an automatic plan",
         "own data": config.data.own and "--data.own",
         "timed rounds": parallel.sync_seconds and "--parallel.sync-seconds",
-        "split replica": _splits_replicas(config) and "a replica on several machines",
+        "split replica": _has_split_replicas(config) and "a replica on several machines",
         "compile": train.compile and "--train.compile",
         "compare": config.compare and "--compare",
         "export": config.export_to and "--export-to",

@@ -35,10 +35,10 @@ ONE_STAGE_A_RANK = ("GPipe", "1F1B")  # torch drives these two with a single loc
 #: These work through micro-batches in rounds.
 ROUNDS = ("Interleaved1F1B", "InterleavedZeroBubble", "Ahead1F1B")
 #: These need a micro-batch for each stage.
-_FILLED = ("1F1B", "InterleavedZeroBubble", "ZBV")
+_NEEDS_FULL_PIPELINE = ("1F1B", "InterleavedZeroBubble", "ZBV")
 
 
-def resolved(config: Config, world_size: int | None = None) -> Config:
+def complete_config(config: Config, world_size: int | None = None) -> Config:
     """Return ``config`` with nproc and the stage counts filled in, after checking all settings.
 
     ``world_size``: as set by torchrun; None without it. Raises ConfigError. Launchers call
@@ -53,22 +53,22 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
     task = task_of(config)
     _check_numbers(config, task)
     _check_paths(config, task)
-    config = _with_machines(config, world_size)
-    _check_task(config)
+    config = _fill_in_machines(config, world_size)
+    _check_task_settings(config)
     config = chat_template.included(config)
-    task.check(config)
+    task.check_config(config)
     requested_pipeline = config.pipeline
-    config = _with_schedule(_with_stages(config, world_size, task), requested_pipeline, task)
+    config = _fill_in_schedule(_fill_in_stages(config, world_size, task), requested_pipeline, task)
     replication.check_replicas(config)
     _check_pipeline(config, task)
-    _check_result(config)
+    _check_push(config)
     link_rate(config.link)
     link_latency(config.link)
     for name, size in (("--ref.budget", config.ref.budget), ("--ref.disk", config.ref.disk)):
         if size is not None:
             parse_size(size, name)
     min_bytes(config)
-    device.check_name(config.device)
+    device.check_device_name(config.device)
     if world_size is None:
         local_ranks = len(config.ranks_on(0))
     else:
@@ -77,42 +77,42 @@ def resolved(config: Config, world_size: int | None = None) -> Config:
     return config
 
 
-def _with_stages(config: Config, world_size: int | None, task: Task) -> Config:
+def _fill_in_stages(config: Config, world_size: int | None, task: Task) -> Config:
     """Fill in the processes per machine and the stages, and make paths absolute."""
     machines = config.machines or 1
     pipeline = config.pipeline
     in_memory = config.link.transport == "memory"
     per_rank = pipeline.stages_per_rank or (2 if pipeline.schedule in V_SHAPED else 1)
-    cut_into = _stages_by_cuts(config, task)
+    cut_stages = _count_cut_stages(config, task)
     default_ranks = max(1, machines // config.pipelines) if machines > 1 else 2
-    if cut_into is not None:
-        default_ranks = max(1, cut_into // per_rank)
-    ranks = _ranks(config, world_size, 1 if in_memory else default_ranks)
+    if cut_stages is not None:
+        default_ranks = max(1, cut_stages // per_rank)
+    ranks = _ranks_per_replica(config, world_size, 1 if in_memory else default_ranks)
     processes = ranks * config.pipelines
     if processes % machines and config.nprocs is None:
         raise ConfigError(
             f"{counted(processes, 'process')} can't be shared by {machines} machines alike; set "
             "--nproc, the processes of each machine, or change the number of machines or replicas"
         )
-    stages = pipeline.stages or cut_into
+    stages = pipeline.stages or cut_stages
     stages = stages or (2 if in_memory and per_rank == 1 else ranks * per_rank)
     if stages % ranks == 0 and pipeline.stages_per_rank is None:
         per_rank = stages // ranks
-    parts = config.checkpoint.dir
+    folder = config.checkpoint.dir
     return dataclasses.replace(
         config,
         nproc=None if config.nprocs else processes // machines,
         parallel=dataclasses.replace(config.parallel, pipeline=None),  # nproc replaces it
         checkpoint=dataclasses.replace(
             config.checkpoint,
-            dir=None if parts is None else str(Path(parts).absolute()),  # wherever it is resumed
+            dir=None if folder is None else str(Path(folder).absolute()),  # wherever it is resumed
         ),
         plugin=tuple(str(Path(file).absolute()) for file in config.plugin),
         pipeline=dataclasses.replace(pipeline, stages=stages, stages_per_rank=per_rank),
     )
 
 
-def _with_schedule(config: Config, requested: PipelineConfig, task: Task) -> Config:
+def _fill_in_schedule(config: Config, requested: PipelineConfig, task: Task) -> Config:
     """Fill in the default schedule if none was set, and whether a V schedule with two stages per
     process may still replace it."""
     if requested.schedule != BY_MODEL:
@@ -133,14 +133,14 @@ def _with_schedule(config: Config, requested: PipelineConfig, task: Task) -> Con
         not has_explicit_stages or config.num_stages == 2 * config.ranks
     )
     try:
-        more = dataclasses.replace(pipeline, stages=2 * config.ranks)
-        task.check_stages(dataclasses.replace(config, pipeline=more))
+        doubled = dataclasses.replace(pipeline, stages=2 * config.ranks)
+        task.check_stages(dataclasses.replace(config, pipeline=doubled))
     except ConfigError:
         is_open = False
     return dataclasses.replace(config, pipeline=dataclasses.replace(pipeline, is_open=is_open))
 
 
-def _with_machines(config: Config, world_size: int | None) -> Config:
+def _fill_in_machines(config: Config, world_size: int | None) -> Config:
     """Fill in the number of machines if they connect by ``--address``, else clear both settings."""
     if world_size is None and config.address is None and (config.machines or 1) > 1:
         raise ConfigError(
@@ -157,7 +157,7 @@ def _with_machines(config: Config, world_size: int | None) -> Config:
     return dataclasses.replace(config, machines=config.machines or 2)
 
 
-def _ranks(config: Config, world_size: int | None, default: int) -> int:
+def _ranks_per_replica(config: Config, world_size: int | None, default: int) -> int:
     """Return the number of processes per replica: as set, by the total number, or ``default``."""
     ranks = config.parallel.pipeline
     replicas = config.pipelines
@@ -198,12 +198,12 @@ def _check_numbers(config: Config, task: Task) -> None:
         raise ConfigError(f"data.validation is 0; keep some {task.noun} for validation, as 0.05")
 
 
-def _check_result(config: Config) -> None:
+def _check_push(config: Config) -> None:
     if config.push is not None and config.export_to is None:
         raise ConfigError("--push uploads the folder of --export-to; name one")
 
 
-def _check_task(config: Config) -> None:
+def _check_task_settings(config: Config) -> None:
     """Raise ConfigError for settings that don't apply to the model's kind."""
     kind = config.model.kind
     for entry in settings():
@@ -219,7 +219,7 @@ def _check_task(config: Config) -> None:
 
 def _check_paths(config: Config, task: Task) -> None:
     for name, value, expected in (
-        ("data.path", config.data.path, task.path),
+        ("data.path", config.data.path, task.path_help),
         ("data.validation", config.data.validation_path, "a file, or a fraction as 0.05"),
         ("export_to", config.export_to, "a new folder"),
         ("out", config.out, "a new folder"),
@@ -234,13 +234,13 @@ def _check_paths(config: Config, task: Task) -> None:
             raise ConfigError(f"--{name}: {value} is not UTF-8; rename it")
 
 
-def _stages_by_cuts(config: Config, task: Task) -> int | None:
+def _count_cut_stages(config: Config, task: Task) -> int | None:
     """Return the number of stages that ``pipeline.cuts`` makes; None if it is not set."""
     cuts = config.pipeline.cuts
     stages = config.pipeline.stages
     if cuts is None:
         return None
-    count = len(task.cuts(config)) + 1
+    count = len(task.parse_cuts(config)) + 1
     if stages not in (None, count):
         raise ConfigError(
             f"pipeline.cuts {cuts} makes {count} stages, but pipeline.stages is {stages}; leave "
@@ -254,20 +254,20 @@ def _check_pipeline(config: Config, task: Task) -> None:
     nproc = config.ranks
     stages = config.num_stages
     name = pipeline.schedule
-    parts = pipeline.microbatches
+    count = pipeline.microbatches
     if config.link.transport == "memory" and nproc != 1:
         raise ConfigError(
             f"link.transport memory keeps all stages in one process, but nproc is {nproc}; "
             "leave --nproc out or use --link.transport gloo"
         )
     if stages != nproc * (pipeline.stages_per_rank or 1):
-        found = f"pipeline.stages {stages}"
+        current = f"pipeline.stages {stages}"
         fix = "--pipeline.stages to a multiple of --nproc"
         if pipeline.cuts is not None:
-            found = f"{counted(stages, 'stage')} by pipeline.cuts"
+            current = f"{counted(stages, 'stage')} by pipeline.cuts"
             fix = f"--nproc {stages}"
         raise ConfigError(
-            f"{found} on {counted(nproc, 'process')} with {pipeline.stages_per_rank} a process "
+            f"{current} on {counted(nproc, 'process')} with {pipeline.stages_per_rank} a process "
             f"doesn't come out even; set {fix}"
         )
     task.check_stages(config)
@@ -292,31 +292,31 @@ def _check_pipeline(config: Config, task: Task) -> None:
     if pipeline.microbatch_tokens is not None:  # Any number of them suits any schedule.
         return
     rows = min(config.shares) if stages > 1 else config.replica_batch
-    if rows < parts:
+    if rows < count:
         replica_text = (
             f" for each of {config.parallel.data} replicas" if config.parallel.data > 1 else ""
         )
         raise ConfigError(
-            f"train.batch {config.train.batch} can't be cut into {counted(parts, 'micro-batch')}"
+            f"train.batch {config.train.batch} can't be cut into {counted(count, 'micro-batch')}"
             f"{replica_text}; raise --train.batch or set --pipeline.microbatches "
             f"{max(1, rows)}"
         )
-    _check_microbatches(name, rows, parts, stages, nproc)
+    _check_microbatches(name, rows, count, stages, nproc)
 
 
-def _check_microbatches(name: str, rows: int, parts: int, stages: int, nproc: int) -> None:
-    if name in _FILLED and parts < stages:
-        counts = f"{counted(parts, 'micro-batch')} for {counted(stages, 'stage')}"
+def _check_microbatches(schedule: str, rows: int, count: int, stages: int, nproc: int) -> None:
+    if schedule in _NEEDS_FULL_PIPELINE and count < stages:
+        counts = f"{counted(count, 'micro-batch')} for {counted(stages, 'stage')}"
         setting = "--train.batch" if rows < stages else "--pipeline.microbatches"
         raise ConfigError(
-            f"{counts}: {name} needs at least as many; "
+            f"{counts}: {schedule} needs at least as many; "
             f"raise {setting} to {stages} or use --pipeline.schedule GPipe"
         )
-    needs_rounds = name in ROUNDS and (name != "Ahead1F1B" or stages > nproc)
-    if needs_rounds and not _has_equal_rounds(parts, nproc):
-        suggested = next(n for n in range(parts, 0, -1) if _has_equal_rounds(n, nproc))
+    needs_rounds = schedule in ROUNDS and (schedule != "Ahead1F1B" or stages > nproc)
+    if needs_rounds and not _has_equal_rounds(count, nproc):
+        suggested = next(n for n in range(count, 0, -1) if _has_equal_rounds(n, nproc))
         raise ConfigError(
-            f"pipeline.schedule {name} on {counted(nproc, 'process')} can't run {parts} "
+            f"pipeline.schedule {schedule} on {counted(nproc, 'process')} can't run {count} "
             f"micro-batches in equal rounds; set --pipeline.microbatches {suggested}"
         )
 
@@ -325,16 +325,16 @@ def _has_equal_rounds(microbatches: int, ranks: int) -> bool:
     return microbatches % max(1, microbatches // ranks) == 0
 
 
-def check_out(config: Config) -> None:
+def check_out_folder(config: Config) -> None:
     """Raise ConfigError if the run's output folder is not empty or can't be used."""
     if config.out is None:
         return
     out = Path(config.out)
     try:
-        if resumed_settings._is_unfinished(out):
+        if resumed_settings.is_unfinished(out):
             raise ConfigError(
                 f"--out {out} is not empty, but has an unfinished run; name a new folder, or go on "
-                f"with: {resumed_settings._resume_line(out)}"
+                f"with: {resumed_settings.resume_command(out)}"
             )
         if any(os.scandir(out)):
             raise ConfigError(

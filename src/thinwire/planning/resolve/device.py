@@ -28,71 +28,71 @@ os._exit(bool(fault))
 _TRIAL_S = 180
 
 
-def check_name(name: str) -> None:
+def check_device_name(name: str) -> None:
     """Raise ConfigError if ``name`` is no device on any machine."""
     if not re.fullmatch(rf"cpu|auto|({'|'.join(_ACCELERATORS)})(:[0-9]{{1,3}})?", name):
-        close = nearest(name.lower().replace("gpu", "auto"), ("cpu", "auto", *_ACCELERATORS))
-        raise ConfigError(f"--device: unknown device '{name}'{close}")
+        hint = nearest(name.lower().replace("gpu", "auto"), ("cpu", "auto", *_ACCELERATORS))
+        raise ConfigError(f"--device: unknown device '{name}'{hint}")
 
 
-def chosen(name: str, local_rank: int = 0) -> torch.device:
+def select_device(name: str, local_rank: int = 0) -> torch.device:
     """Return the device of a process; raises ConfigError if this machine has no such device."""
     from thinwire.utils import devices
 
-    check_name(name)
+    check_device_name(name)
     try:
         return devices.choose(name, local_rank)
     except ValueError as error:
         raise ConfigError(f"--device {name}: {error}") from None
 
 
-def here(name: str) -> str:
+def device_or_auto(name: str) -> str:
     """Return ``name`` if this machine has such a device, else ``auto``."""
     try:
-        chosen(name)
+        select_device(name)
     except ConfigError:
         return "auto"
     return name
 
 
-def check_works(name: str) -> None:
+def probe_device(name: str) -> None:
     """Raise ConfigError unless the device computes as the CPU does.
 
     Another process tries it, since this one would hold some of a GPU's memory for the whole run.
     """
-    if chosen(name).type == "cpu":
+    if select_device(name).type == "cpu":
         return
     command = [sys.executable, "-P", "-c", _TRIAL, name]
     try:
-        done = subprocess.run(command, capture_output=True, timeout=_TRIAL_S, check=False)
-        lines = done.stderr.decode(errors="replace").strip().splitlines()
-        fault = done.returncode and (lines[-1] if lines else f"exit code {done.returncode}")
+        result = subprocess.run(command, capture_output=True, timeout=_TRIAL_S, check=False)
+        lines = result.stderr.decode(errors="replace").strip().splitlines()
+        fault = result.returncode and (lines[-1] if lines else f"exit code {result.returncode}")
     except subprocess.TimeoutExpired:
         fault = f"no answer within {_TRIAL_S} s"
     if fault:
         raise ConfigError(f"--device {name} does not work here ({fault}); use --device cpu")
 
 
-def unused(name: str, is_given: bool = False) -> str | None:
+def unused_gpu_note(name: str, is_explicit: bool = False) -> str | None:
     """Return a line if the run is on the CPU although this machine has an accelerator.
 
     Args:
         name: The setting ``device``.
-        is_given: Whether the user has typed it. Who asks for the CPU needs no note.
+        is_explicit: Whether the user has typed it. Who asks for the CPU needs no note.
     """
     from thinwire.utils import nvidia
 
-    if chosen(name).type != "cpu" or (name == "cpu" and is_given):
+    if select_device(name).type != "cpu" or (name == "cpu" and is_explicit):
         return None
     note = "note: this machine computes on its CPU"
-    kind = chosen("auto").type
+    kind = select_device("auto").type
     if kind != "cpu":
         return f"{note}; --device {kind} would use its accelerator"
     reason = nvidia.why_unseen()
     return f"{note}: {reason}" if reason else None
 
 
-def precision_on(device: torch.device, config: Config) -> str:
+def resolve_precision(device: torch.device, config: Config) -> str:
     """Return the run's ``train.precision``, with ``auto`` decided for ``device``."""
     from thinwire.utils import devices
 

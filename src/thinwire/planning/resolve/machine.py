@@ -16,4 +16,4 @@ def check_machine(config: Config) -> None:
         check_engine()
     except EngineError as error:
         raise ConfigError(one_line(error)) from None
-    device.chosen(config.device)
+    device.select_device(config.device)

@@ -16,68 +16,70 @@ from thinwire.config.config import BY_EPOCHS, Config, ConfigError
 from thinwire.config.plans import plan_of
 from thinwire.planning.estimate import step_time
 from thinwire.planning.resolve.replication import check_replicas
-from thinwire.tasks.base import Data, Model, Tie, averages_parameters, ties_across_ranks
+from thinwire.tasks.base import Data, Model, Tie, is_averaging_weights, ties_across_ranks
 from thinwire.tasks.registry import task_of
-from thinwire.utils.console.words import _Detail
+from thinwire.utils.console.words import Detail
 from thinwire.utils.units import bytes_text
 
-V = "V1F1B"
+V_SCHEDULE = "V1F1B"
 LOOPED = "Interleaved1F1B"
 #: Instead of ``tile`` on a V, where activations cross each link twice and lose something each time.
 TILE_ON_A_V = "tile:bits=6"
 
 
-def as_replicas(config: Config) -> Config:
+def to_data_parallel(config: Config) -> Config:
     """Return the settings with the whole model in each process. Raises ConfigError where these
     can't share a batch."""
     replicas = config.processes
-    parts = math.gcd(config.pipeline.microbatches, max(1, config.train.batch // replicas))
+    count = math.gcd(config.pipeline.microbatches, max(1, config.train.batch // replicas))
     config = dataclasses.replace(
         config,
         parallel=dataclasses.replace(config.parallel, data=replicas),
         pipeline=dataclasses.replace(
-            config.pipeline, stages=1, stages_per_rank=1, microbatches=parts, is_open=False
+            config.pipeline, stages=1, stages_per_rank=1, microbatches=count, is_open=False
         ),
     )
     check_replicas(config)
     return config
 
 
-def placed(config: Config, data: Data, say: Callable[[str], None]) -> Config:
+def place_tied_stages(config: Config, data: Data, log: Callable[[str], None]) -> Config:
     """Put two stages on each process if no schedule was set and this sends less, since stages that
-    share a matrix are in one then; ``say`` gets a line with the choice and its reason."""
+    share a matrix are in one then; ``log`` gets a line with the choice and its reason."""
     if not config.pipeline.is_open or config.train.frozen or config.lora.rank is not None:
         return config  # the embedding is not trained
-    names = [V]
+    names = [V_SCHEDULE]
     if config.pipeline.microbatch_tokens or config.pipeline.microbatches % config.ranks == 0:
         names.append(LOOPED)  # an encoder and its decoder begin in the same process
-    options = [_in_two_stages(config, name) for name in names]
+    options = [_use_two_stages(config, name) for name in names]
     task = task_of(config)
     try:
-        model = task.model(options[0], data)
+        model = task.build_model(options[0], data)
     except ConfigError:  # it has too few blocks
         return config
     if not model.ties:
         return config
-    left = [_tied_bytes(option, ties_across_ranks(option, model.ties)) for option in options]
-    option = options[left.index(min(left))]
-    gradient = _tied_bytes(config, model.ties) - min(left)
+    remaining = [
+        _tied_gradient_bytes(option, ties_across_ranks(option, model.ties)) for option in options
+    ]
+    option = options[remaining.index(min(remaining))]
+    gradient = _tied_gradient_bytes(config, model.ties) - min(remaining)
     if not gradient:
         return config
-    more = _step_bytes(option, model) - _step_bytes(config, model)
-    is_less = more < gradient or averages_parameters(config)
+    extra = _link_bytes_per_step(option, model) - _link_bytes_per_step(config, model)
+    is_less = extra < gradient or is_averaging_weights(config)
     chosen = option if is_less else config
     stages = "the first stage and the last" if option is options[0] else "two stages"
     line = (
         f"schedule {chosen.pipeline.schedule}, since {stages} share a matrix: "
         f"in two processes they send {bytes_text(gradient)} of its gradient a step, in one "
-        f"{bytes_text(abs(more))} {'more' if more > 0 else 'less'} of activations"
+        f"{bytes_text(abs(extra))} {'more' if extra > 0 else 'less'} of activations"
     )
-    say(_Detail(line))
+    log(Detail(line))
     return chosen
 
 
-def _in_two_stages(config: Config, schedule: str) -> Config:
+def _use_two_stages(config: Config, schedule: str) -> Config:
     """Return the settings with two stages on each process, under this schedule."""
     pipeline = dataclasses.replace(
         config.pipeline,
@@ -89,28 +91,28 @@ def _in_two_stages(config: Config, schedule: str) -> Config:
     return dataclasses.replace(config, pipeline=pipeline)
 
 
-def _tied_bytes(config: Config, ties: Sequence[Tie]) -> int:
+def _tied_gradient_bytes(config: Config, ties: Sequence[Tie]) -> int:
     """Return the bytes of the gradients of ``ties`` that cross links per step."""
-    exchange = _plan(config).tied_exchange
+    exchange = _provisional_plan(config).tied_exchange
     return 2 * sum(exchange.nbytes(tie.shape) for tie in ties)
 
 
-def _plan(config: Config) -> tw.Plan:
+def _provisional_plan(config: Config) -> tw.Plan:
     """Return the plan, with a forward scheme about as small as the one that will be chosen."""
     plan = config.plan
     if plan.forward == BY_EPOCHS:
         is_plain = not task_of(config).predicts  # else less than a tile is sent
-        tile = TILE_ON_A_V if is_plain and config.pipeline.schedule == V else "tile"
+        tile = TILE_ON_A_V if is_plain and config.pipeline.schedule == V_SCHEDULE else "tile"
         plan = dataclasses.replace(plan, forward=tile)
     return plan_of(plan)
 
 
-def _step_bytes(config: Config, model: Model) -> float:
+def _link_bytes_per_step(config: Config, model: Model) -> float:
     """Return the bytes that cross all links per step at later visits, in both directions."""
-    plan = _plan(config)
+    plan = _provisional_plan(config)
     total = 0.0
-    for link in step_time.links_of(config):
-        values = model.values(link.edge)
+    for link in step_time.list_links(config):
+        values = model.boundary_numel(link.edge)
         for scheme in plan.schemes(link.edge) or map(tw.scheme, ("raw", "raw")):
-            total += step_time.sample_bytes(values, scheme, room=1.0)
+            total += step_time.sample_bytes(values, scheme, cached=1.0)
     return config.replica_batch * total

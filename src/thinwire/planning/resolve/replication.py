@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 V_SHAPED = ("ZBV", "V1F1B")  # two stages a process, the first and the last in one
 #: The setting for each argument of ``local(…)``.
-_OF_LOCAL_STEPS = {
+_LOCAL_STEP_SETTINGS = {
     "lr": "outer_lr",
     "momentum": "outer_momentum",
     "overlap": "overlap",
@@ -55,19 +55,19 @@ def check_replicas(config: Config) -> None:
     except SpecError as error:
         raise ConfigError(f"parallel.{error}") from None
     if sync_every is not None:
-        _check_tied(config, "--parallel.sync-every")
+        _check_tied_weights(config, "--parallel.sync-every")
 
 
-def unused_settings(config: Config) -> list[str]:
+def unused_sync_settings(config: Config) -> list[str]:
     """Return the settings of local steps that were set though replicas take none."""
-    names = _OF_LOCAL_STEPS.values()
+    names = _LOCAL_STEP_SETTINGS.values()
     if config.parallel.sync_every is not None:
         return []
     default = Config().parallel
     return [f"parallel.{n}" for n in names if getattr(config.parallel, n) != getattr(default, n)]
 
 
-def _check_tied(config: Config, setting: str) -> None:
+def _check_tied_weights(config: Config, setting: str) -> None:
     """Raise ConfigError where replicas that average parameters, as ``setting`` has them do, would
     average the ends of a tied model apart."""
     together = config.pipeline.schedule in V_SHAPED or config.pipeline.is_open
@@ -78,7 +78,7 @@ def _check_tied(config: Config, setting: str) -> None:
         )
 
 
-def refused(setting: str, spec: str, error: Exception) -> ConfigError:
+def build_spec_error(setting: str, spec: str, error: Exception) -> ConfigError:
     """The error for a ``spec`` that can't be read; it may have been meant to be ``auto``, which is
     none."""
     if find_closest(spec.partition(":")[0], (AUTO,)):
@@ -86,7 +86,7 @@ def refused(setting: str, spec: str, error: Exception) -> ConfigError:
     return ConfigError(f"--{setting}: {one_line(error)}")
 
 
-def expanded(config: Config) -> Config:
+def expand_local_steps(config: Config) -> Config:
     """Return the settings with local steps in one spelling, whichever was given.
 
     That is ``parallel.sync_every`` with an exchange in ``plan.gradients``, and not ``local(…)``.
@@ -99,25 +99,25 @@ def expanded(config: Config) -> Config:
     try:
         averaged: Named | None = None if gradients == BY_REPLICAS else exchange(gradients)
         if isinstance(averaged, Local):
-            parallel = _of_local(parallel, averaged)
+            parallel = _merge_local_args(parallel, averaged)
             averaged = averaged.spec
     except SpecError as error:
-        raise refused("gradients", gradients, error) from None
+        raise build_spec_error("gradients", gradients, error) from None
     if parallel.sync_every is None:
         return config
     plan = dataclasses.replace(config.plan, gradients=str(averaged or Local(1).spec))
     return dataclasses.replace(config, parallel=parallel, plan=plan)
 
 
-def _of_local(parallel: ParallelConfig, local: Local) -> ParallelConfig:
+def _merge_local_args(parallel: ParallelConfig, local: Local) -> ParallelConfig:
     """Return ``parallel`` with the arguments of ``local(…)`` that are not its defaults."""
     if parallel.sync_every is not None:
         raise ConfigError(f"--gradients: {local} says when; leave --parallel.sync-every out")
-    usual = type(local)(local.every, local.spec)
+    default = type(local)(local.every, local.spec)
     changes = {"sync_every": local.every}
-    for argument, name in _OF_LOCAL_STEPS.items():
+    for argument, name in _LOCAL_STEP_SETTINGS.items():
         value = getattr(local, argument)
-        if value == getattr(usual, argument):
+        if value == getattr(default, argument):
             continue
         if getattr(parallel, name) not in (value, getattr(ParallelConfig, name)):
             raise ConfigError(f"--gradients: {local} has {argument}; leave --parallel.{name} out")
@@ -157,7 +157,7 @@ def check_optimizer(config: Config) -> None:
     except SpecError as error:
         raise ConfigError(f"--gradients {gradients}: {one_line(error)}") from None
     if averaged.averages == "parameters":
-        _check_tied(config, "--gradients")
+        _check_tied_weights(config, "--gradients")
     if averaged.has_momentum and getattr(chosen, "momentum", None) != 0:
         raise ConfigError(
             f"--gradients: {averaged} has momentum of its own, and so has train.optimizer {name}; "
@@ -165,7 +165,7 @@ def check_optimizer(config: Config) -> None:
         )
 
 
-def check_unequal(config: Config) -> None:
+def check_sync_seconds(config: Config) -> None:
     """Raise ConfigError for an invalid ``parallel.sync_seconds``."""
     parallel = config.parallel
     if isinstance(parallel.sync_seconds, str) and parallel.sync_seconds != AUTO:

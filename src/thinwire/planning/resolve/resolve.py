@@ -1,7 +1,7 @@
 """Resolves the settings of a run, in the same steps for every launcher.
 
 Aliases are expanded, defaults are filled in, and the result is validated. What depends on the data
-is chosen later, by ``choosing.planned``.
+is chosen later, by ``choosing.choose_defaults``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from thinwire.config.config import (
 from thinwire.config.field import PROCESSES
 from thinwire.config.quantities import link_rate
 from thinwire.planning.resolve import consistency, replication, spec_checks
-from thinwire.utils.console.words import _Detail
+from thinwire.utils.console.words import Detail
 
 
 class Launcher(NamedTuple):
@@ -43,43 +43,45 @@ class Launcher(NamedTuple):
 def resolve(
     config: Config,
     launcher: Launcher = Launcher(),  # noqa: B008  a tuple
-    say: Callable[[str], None] | None = None,
+    log: Callable[[str], None] | None = None,
 ) -> ResolvedConfig:
     """Return the complete settings of a run. This loads its plugins, and imports torch.
 
     Args:
         config: The settings as ``by_name.build`` has made them.
         launcher: What starts the run.
-        say: Is given a line for each setting that does not take effect as it was given.
+        log: Is given a line for each setting that does not take effect as it was given.
 
     Raises:
         ConfigError: A setting is invalid, or does not go with another.
     """
-    plugins.load_all(config.plugin, quiet=say is None)
-    say = say or (lambda line: None)
-    config = replication.expanded(config.draft())
+    plugins.load_all(config.plugin, quiet=log is None)
+    log = log or (lambda line: None)
+    config = replication.expand_local_steps(config.draft())
     if launcher.nodes is not None:
-        return ResolvedConfig.of(_for_start(for_several_machines(config, say), launcher.nodes, say))
+        return ResolvedConfig.of(
+            _resolve_for_start(set_network_defaults(config, log), launcher.nodes, log)
+        )
     if config.nprocs is not None:
         raise ConfigError("--nprocs is for thinwire start; use --nproc, or --nprocs none")
     if config.parallel.elastic:
-        say("training is not elastic, since that needs thinwire start")
+        log("training is not elastic, since that needs thinwire start")
     config = dataclasses.replace(
         config, parallel=dataclasses.replace(config.parallel, elastic=None)
     )
     by_address = launcher.world_size is None and config.address and config.machines != 1
     if by_address or (launcher.local_world_size or 0) < (launcher.world_size or 0):
-        config = for_several_machines(config, say)
-    return ResolvedConfig.of(_validated(config, launcher.world_size))
+        config = set_network_defaults(config, log)
+    return ResolvedConfig.of(_complete_and_check(config, launcher.world_size))
 
 
-def _validated(config: Config, world_size: int | None) -> Config:
-    config = consistency.resolved(config, world_size)
+def _complete_and_check(config: Config, world_size: int | None) -> Config:
+    config = consistency.complete_config(config, world_size)
     spec_checks.check_plan(config)
     return config
 
 
-def for_several_machines(config: Config, say: Callable[[str], None]) -> Config:
+def set_network_defaults(config: Config, log: Callable[[str], None]) -> Config:
     """Fill in the defaults of a real network: no emulated link, and regular checkpoints."""
     link = config.link
     checkpoint = config.checkpoint
@@ -89,41 +91,41 @@ def for_several_machines(config: Config, say: Callable[[str], None]) -> Config:
         and not isinstance(link.rate, Typed)
     ):
         line = f"link.rate {link.rate} is left out on a real network"
-        say(_Detail(f"{line}, unless --link.rate asks for it"))
+        log(Detail(f"{line}, unless --link.rate asks for it"))
         link = dataclasses.replace(link, rate="none")
     elif link_rate(link) is not None:
-        say(f"link.rate {link.rate} is emulated on top of the real network; none leaves it out")
+        log(f"link.rate {link.rate} is emulated on top of the real network; none leaves it out")
     if not checkpoint.is_given:
-        together = max(config.parallel.sync_every or 1, 1)
-        checkpoint = dataclasses.replace(checkpoint, every=-(-STEPS_AT_RISK // together) * together)
+        period = max(config.parallel.sync_every or 1, 1)
+        checkpoint = dataclasses.replace(checkpoint, every=-(-STEPS_AT_RISK // period) * period)
     return dataclasses.replace(config, link=link, checkpoint=checkpoint)
 
 
-def _for_start(config: Config, nodes: int, say: Callable[[str], None]) -> Config:
+def _resolve_for_start(config: Config, nodes: int, log: Callable[[str], None]) -> Config:
     """Complete the settings for so many machines; elastic training may have slots for more."""
     if config.compare:
         raise ConfigError("--compare is for thinwire train")
     if config.nprocs is not None:
-        counts = checked_nprocs(config, nodes)
+        counts = parse_nprocs(config, nodes)
         if len({*counts}) == 1:
             config = dataclasses.replace(config, nproc=counts[0], nprocs=None)
     parallel = config.parallel
     is_default = parallel.elastic is None and bool(parallel.sync_every or parallel.keep_going)
     if parallel.data > 1 and (parallel.elastic or is_default):
         try:
-            return _on_machines(config, _machine_slots(config, nodes), elastic=True)
+            return _spread_config(config, _count_machine_slots(config, nodes), elastic=True)
         except ConfigError as error:
             if not is_default:
                 raise
-            rigid = _on_machines(config, nodes, elastic=False)
+            rigid = _spread_config(config, nodes, elastic=False)
             pair = getattr(error, "features", ["several replicas on a machine"])
             obstacle = next(name for name in pair if name != "--parallel.elastic")
-            say(f"training is not elastic, because of {obstacle}: it waits for a lost machine")
+            log(f"training is not elastic, because of {obstacle}: it waits for a lost machine")
             return rigid
-    return _on_machines(config, nodes, elastic=False if parallel.data > 1 else None)
+    return _spread_config(config, nodes, elastic=False if parallel.data > 1 else None)
 
 
-def checked_nprocs(config: Config, nodes: int) -> tuple[int, ...]:
+def parse_nprocs(config: Config, nodes: int) -> tuple[int, ...]:
     """Return the processes that ``nprocs`` gives each of so many machines. Raises ConfigError."""
     assert config.nprocs is not None
     counts = counts_of(config.nprocs, "nprocs")
@@ -135,7 +137,7 @@ def checked_nprocs(config: Config, nodes: int) -> tuple[int, ...]:
     return counts
 
 
-def _machine_slots(config: Config, nodes: int) -> int:
+def _count_machine_slots(config: Config, nodes: int) -> int:
     """Return the number of machines that all replicas need, if ``nodes`` hold whole ones."""
     parallel = config.parallel
     if config.nprocs is not None:
@@ -148,7 +150,7 @@ def _machine_slots(config: Config, nodes: int) -> int:
     return max(nodes, parallel.data, config.machines or 0)
 
 
-def _on_machines(config: Config, machines: int, elastic: bool | None) -> Config:
+def _spread_config(config: Config, machines: int, elastic: bool | None) -> Config:
     spread = dataclasses.replace(
         config,
         machines=machines,
@@ -156,4 +158,4 @@ def _on_machines(config: Config, machines: int, elastic: bool | None) -> Config:
         nproc=config.nproc or (1 if machines == 1 else None),
         parallel=dataclasses.replace(config.parallel, elastic=elastic),
     )
-    return dataclasses.replace(_validated(spread, None), address=None, machines=machines)
+    return dataclasses.replace(_complete_and_check(spread, None), address=None, machines=machines)

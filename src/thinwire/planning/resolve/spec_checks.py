@@ -45,21 +45,21 @@ def check_plan(config: Config) -> None:
     import torch
 
     replication.check_optimizer(config)
-    replication.check_unequal(config)
-    _check_links(config)
+    replication.check_sync_seconds(config)
+    _check_link_schemes(config)
     traffic.tensor_codecs(config)
-    combinations.check(config)
+    combinations.check_features(config)
     if config.train.compile is not None:  # the list takes long to import
         backends = torch.compiler.list_backends(exclude_tags=())
         if config.train.compile not in backends:
-            close = nearest(config.train.compile, backends)
+            hint = nearest(config.train.compile, backends)
             raise ConfigError(
-                f"--train.compile: torch has no backend '{config.train.compile}'{close}; usual is "
+                f"--train.compile: torch has no backend '{config.train.compile}'{hint}; usual is "
                 "inductor"
             )
 
 
-def _check_links(config: Config) -> None:
+def _check_link_schemes(config: Config) -> None:
     """Raise ConfigError for invalid schemes, missing inputs of predictors, and unknown edges."""
     import thinwire as tw
 
@@ -70,15 +70,15 @@ def _check_links(config: Config) -> None:
     for direction, spec in (("forward", forward), ("backward", backward)):
         try:
             if spec not in ("off", BY_FORWARD):
-                lacking = tw.scheme(spec).takes - task_of(config).context
-                if lacking:
+                missing = tw.scheme(spec).takes - task_of(config).context
+                if missing:
                     raise ConfigError(
-                        f"--{direction}: {spec} needs {', '.join(sorted(lacking))}, which "
+                        f"--{direction}: {spec} needs {', '.join(sorted(missing))}, which "
                         f"runs on {task_of(config).noun} do not have; they have "
                         f"{', '.join(sorted(task_of(config).context))}"
                     )
         except tw.SpecError as error:
-            raise replication.refused(direction, spec, error) from None
+            raise replication.build_spec_error(direction, spec, error) from None
     plan = plan_of(dataclasses.replace(config.plan, forward=forward))
     if any(not 0 <= edge < config.num_stages - 1 for edge in plan.edges):
         raise ConfigError(

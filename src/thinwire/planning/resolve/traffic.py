@@ -23,12 +23,12 @@ def tensor_codecs(config: Config) -> list[tw.Codec]:
     from thinwire.pipeline.plan import exact_or
 
     codecs = []
-    for way in ("forward", "backward"):
-        spec = getattr(config.traffic, f"tensor_{way}")
+    for direction in ("forward", "backward"):
+        spec = getattr(config.traffic, f"tensor_{direction}")
         try:
-            codecs.append(stateless(spec or exact_or(getattr(config.plan, way), "int8")))
+            codecs.append(stateless(spec or exact_or(getattr(config.plan, direction), "int8")))
         except tw.SpecError as error:
-            raise ConfigError(f"--plan.traffic.tensor_{way}: {one_line(error)}") from None
+            raise ConfigError(f"--plan.traffic.tensor_{direction}: {one_line(error)}") from None
     return codecs
 
 
@@ -39,7 +39,7 @@ def is_codec(gradients: str) -> bool:
     return gradients == BY_REPLICAS or type(exchange(gradients)) is Requantized
 
 
-def keeps_shards_equal(config: Config) -> bool:
+def has_equal_shards(config: Config) -> bool:
     """Return whether the replicas' exchange gives all tensor-parallel shards of a stage the same
     values for the tensors that are not sharded."""
     from thinwire.optim import optimizer
@@ -48,25 +48,25 @@ def keeps_shards_equal(config: Config) -> bool:
     return is_plain and not config.parallel.is_tolerant
 
 
-def small_ones_raw(config: Config, model: Model, say: Callable[[str], None]) -> Config:
+def leave_small_raw(config: Config, model: Model, log: Callable[[str], None]) -> Config:
     """Return the settings with ``raw`` for the links whose messages are below ``min_bytes``."""
     values = min_bytes(config) / 4
     plan = config.plan
     small = []
     edges = read_edges(plan.edges or "")
     for edge in range(0 if plan.forward == OFF else config.num_stages - 1):
-        if edge not in edges and model.values(edge) * config.microbatch_rows < values:
+        if edge not in edges and model.boundary_numel(edge) * config.microbatch_rows < values:
             edges[edge] = "raw", "raw"
             small.append(f"edge {edge}")
     plan = dataclasses.replace(plan, edges=write_edges(edges))
     averages = config.parallel.data > 1 and plan.gradients != BY_REPLICAS
     # a rank sends each replica an equal part of its gradients
-    if averages and is_codec(plan.gradients) and model.parameters / config.processes < values:
+    if averages and is_codec(plan.gradients) and model.num_parameters / config.processes < values:
         plan = dataclasses.replace(plan, gradients="raw")
         small.append("gradients")
     if model.ties and all(math.prod(tie.shape) < values for tie in model.ties):
         plan = dataclasses.replace(plan, tied="raw")
         small.append("embeddings")
     if small:
-        say(f"not compressed, since below plan.traffic.min_bytes: {listed(small)}")
+        log(f"not compressed, since below plan.traffic.min_bytes: {listed(small)}")
     return dataclasses.replace(config, plan=plan)

@@ -18,7 +18,7 @@ from thinwire.planning.simulation.costs import (
     ReplicaExchange,
     Route,
 )
-from thinwire.planning.simulation.depth import with_depth
+from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.run import SimulatedStep, simulate
 
 __all__ = [
@@ -31,6 +31,6 @@ __all__ = [
     "ReplicaExchange",
     "Route",
     "SimulatedStep",
+    "choose_depth",
     "simulate",
-    "with_depth",
 ]

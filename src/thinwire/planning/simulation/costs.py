@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-_SLOWED = 0.7  # a rate counts as reduced below this share; above, it is noise
+_SLOWED_SHARE = 0.7  # a rate counts as reduced below this share; above, it is noise
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class Compute:
     backward: float
     weight_share: float = 0.5
 
-    def scaled(self, factor: float) -> Compute:
+    def scale(self, factor: float) -> Compute:
         """Return the times on a machine that takes ``factor`` times as long."""
         return Compute(self.forward * factor, self.backward * factor, self.weight_share)
 
@@ -41,15 +41,15 @@ class Message:
 class Edge:
     """The messages on an edge for each micro-batch; ``backward`` None: no gradient is sent.
 
-    ``own``: sent by thinwire, with receives posted ahead; else by torch's own operations, which the
+    ``is_managed``: sent by thinwire, with receives posted ahead; else by torch's own operations, which the
     schedule starts and waits for.
     """
 
     forward: Message
     backward: Message | None
-    own: bool = True
+    is_managed: bool = True
 
-    def message(self, direction: int) -> Message | None:
+    def get_message(self, direction: int) -> Message | None:
         """Return the message in a direction, ``order.FORWARD`` or ``order.BACKWARD``."""
         return self.backward if direction else self.forward
 
@@ -67,9 +67,9 @@ class Route(NamedTuple):
     the other direction is saturated."""
 
     latency: float
-    there: float
+    out: float
     back: float
-    there_busy: float = math.inf
+    out_busy: float = math.inf
     back_busy: float = math.inf
 
 
@@ -90,7 +90,7 @@ class Network:
     sending: float = 0.0
 
     @classmethod
-    def of_links(cls, count: int, links: Iterable[tuple[int, int, Route]]) -> Network:
+    def from_links(cls, count: int, links: Iterable[tuple[int, int, Route]]) -> Network:
         """Create ``count`` hosts from links: two hosts, and their connection.
 
         A host's rate is that of its fastest connection.
@@ -102,10 +102,10 @@ class Network:
         busy: dict[tuple[int, int], float] = {}
         for a, b, route in links:
             latency[a][b] = latency[b][a] = route.latency
-            directions = (a, b, route.there, route.there_busy), (b, a, route.back, route.back_busy)
+            directions = (a, b, route.out, route.out_busy), (b, a, route.back, route.back_busy)
             for source, target, rate, busy_rate in directions:
                 rates[source, target] = rate
-                if busy_rate < _SLOWED * rate:
+                if busy_rate < _SLOWED_SHARE * rate:
                     busy[source, target] = busy_rate
                 up[source] = max(up[source], rate)
                 down[target] = max(down[target], rate)
@@ -114,7 +114,7 @@ class Network:
         ]
         return cls(hosts, latency, rates, busy)
 
-    def between(self, source: int, target: int) -> float:
+    def get_latency(self, source: int, target: int) -> float:
         """Return the one-way seconds from one host to another."""
         if isinstance(self.latency, (int, float)):
             return 0.0 if source == target else float(self.latency)
@@ -163,10 +163,10 @@ class Job:
     ahead: int | None = None
     sizes: Sequence[float] = ()
 
-    def _size(self, microbatch: int) -> float:
+    def relative_size(self, microbatch: int) -> float:
         return self.sizes[microbatch] if self.sizes else 1.0
 
-    def _with_tokens(self, tokens: Sequence[int]) -> Job:
+    def size_by_tokens(self, tokens: Sequence[int]) -> Job:
         """Return the same work in micro-batches of so many tokens; further ones stay empty."""
         mean = sum(tokens) / self.microbatches
         sizes = [count / mean for count in tokens]

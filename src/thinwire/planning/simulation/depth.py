@@ -13,23 +13,23 @@ from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH
 from thinwire.planning.simulation.costs import Job
 from thinwire.planning.simulation.run import simulate
 
-_AS_FAST = 1.005  # a depth that takes less memory is preferred within this
+_TOLERANCE = 1.005  # a depth that takes less memory is preferred within this
 _DEPTHS = (USUAL_DEPTH, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
 
 
-def with_depth(job: Job, room: Sequence[float] | None = None) -> Job:
+def choose_depth(job: Job, capacity: Sequence[float] | None = None) -> Job:
     """Return ``job`` at the least depth that is about as fast as the best; as it is where there is
-    none to choose. ``room``: by stage, how many micro-batches it has memory for."""
+    none to choose. ``capacity``: by stage, how many micro-batches it has memory for."""
     if job.schedule != AHEAD or not 1 < job.ranks == len(job.compute):
         return job
     seconds: dict[int, float] = {}
     for depth in _DEPTHS:
         step = simulate(dataclasses.replace(job, ahead=depth))
-        pairs = zip(step.in_flight, room or [math.inf] * job.ranks, strict=True)
-        if seconds and any(held > most for held, most in pairs):
+        pairs = zip(step.in_flight, capacity or [math.inf] * job.ranks, strict=True)
+        if seconds and any(held > limit for held, limit in pairs):
             break
         seconds[depth] = step.seconds
         if depth >= job.microbatches - 1:
             break
-    enough = _AS_FAST * min(seconds.values())
+    enough = _TOLERANCE * min(seconds.values())
     return dataclasses.replace(job, ahead=next(d for d, s in seconds.items() if s <= enough))

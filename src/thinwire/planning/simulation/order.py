@@ -24,7 +24,7 @@ BACKWARD = 1
 _NO_LOSS = torch.zeros(())
 
 
-class What(Enum):
+class ActionKind(Enum):
     """The kinds of actions."""
 
     #: Compute on a micro-batch. The last two are the halves of a split backward pass.
@@ -56,7 +56,7 @@ class Transfer(NamedTuple):
 class Action(NamedTuple):
     """One action of a rank: compute of a stage on a micro-batch, or a transfer."""
 
-    what: What
+    kind: ActionKind
     stage: int
     microbatch: int
     transfer: Transfer | None = None
@@ -75,11 +75,11 @@ def order(
 
     Raises ValueError if the schedule does not support these numbers.
     """
-    stages_of = [stages_of_rank(schedule, rank, ranks, num_stages) for rank in range(ranks)]
-    owner = {stage: rank for rank, stages in enumerate(stages_of) for stage in stages}
+    rank_stages = [stages_of_rank(schedule, rank, ranks, num_stages) for rank in range(ranks)]
+    owner = {stage: rank for rank, stages in enumerate(rank_stages) for stage in stages}
     by_rank = []
     engine_schedule = None
-    for indices in stages_of:
+    for indices in rank_stages:
         actions: list[Action] = []
         stages = [_DummyStage(index, owner, actions, in_memory) for index in indices]
         if engine_schedule is None or schedule in SINGLE:
@@ -88,7 +88,7 @@ def order(
             )
         run_on(engine_schedule, stages)
         last = any(stage.is_last for stage in stages)
-        with torch.enable_grad(), _recording():
+        with torch.enable_grad(), _record_p2p_ops():
             engine_schedule.step(
                 target=torch.zeros(microbatches) if last else None, return_outputs=False
             )
@@ -96,17 +96,17 @@ def order(
     return tuple(by_rank)
 
 
-def in_flight(actions: Sequence[Action]) -> dict[int, int]:
+def peak_in_flight(actions: Sequence[Action]) -> dict[int, int]:
     """Return, by stage, the most micro-batches whose activations a rank holds at once."""
     stored: dict[int, int] = {}
-    most: dict[int, int] = {}
+    peak: dict[int, int] = {}
     for action in actions:
-        if action.what is What.FORWARD:
+        if action.kind is ActionKind.FORWARD:
             stored[action.stage] = stored.get(action.stage, 0) + 1
-            most[action.stage] = max(most.get(action.stage, 0), stored[action.stage])
-        elif action.what in (What.BACKWARD, What.BACKWARD_WEIGHT):
+            peak[action.stage] = max(peak.get(action.stage, 0), stored[action.stage])
+        elif action.kind in (ActionKind.BACKWARD, ActionKind.BACKWARD_WEIGHT):
             stored[action.stage] -= 1
-    return most
+    return peak
 
 
 class _DummyStage:
@@ -131,61 +131,61 @@ class _DummyStage:
         self._actions = actions
         self._in_memory = in_memory
 
-    def _ops(self, what: What, other: int, microbatch: int) -> list[_Op]:
+    def _record_transfer(self, kind: ActionKind, neighbor: int, microbatch: int) -> list[_Op]:
         """Return the operation that moves a micro-batch to or from a neighbour on another rank."""
-        own_index = self.stage_index
-        if not 0 <= other < self.num_stages or self._owner[other] == self.group_rank:
+        index = self.stage_index
+        if not 0 <= neighbor < self.num_stages or self._owner[neighbor] == self.group_rank:
             return []
-        is_forward = (other > own_index) == (what is What.SEND)
+        is_forward = (neighbor > index) == (kind is ActionKind.SEND)
         direction = FORWARD if is_forward else BACKWARD
         action = Action(
-            what, own_index, microbatch, Transfer(min(own_index, other), direction, microbatch)
+            kind, index, microbatch, Transfer(min(index, neighbor), direction, microbatch)
         )
         self._actions.append(action)
-        return [_Op(action, self._owner[other], self._actions)]
+        return [_Op(action, self._owner[neighbor], self._actions)]
 
     def get_fwd_recv_ops(self, microbatch: int) -> list[_Op]:
-        return self._ops(What.RECEIVE, self.stage_index - 1, microbatch)
+        return self._record_transfer(ActionKind.RECEIVE, self.stage_index - 1, microbatch)
 
     def get_fwd_send_ops(self, microbatch: int) -> list[_Op]:
-        return self._ops(What.SEND, self.stage_index + 1, microbatch)
+        return self._record_transfer(ActionKind.SEND, self.stage_index + 1, microbatch)
 
     def get_bwd_recv_ops(self, microbatch: int) -> list[_Op]:
-        return self._ops(What.RECEIVE, self.stage_index + 1, microbatch)
+        return self._record_transfer(ActionKind.RECEIVE, self.stage_index + 1, microbatch)
 
     def get_bwd_send_ops(self, microbatch: int) -> list[_Op]:
-        return self._ops(What.SEND, self.stage_index - 1, microbatch)
+        return self._record_transfer(ActionKind.SEND, self.stage_index - 1, microbatch)
 
     def forward_one_chunk(self, microbatch: int, *_: Any, **__: Any) -> None:
-        self._actions.append(Action(What.FORWARD, self.stage_index, microbatch))
+        self._actions.append(Action(ActionKind.FORWARD, self.stage_index, microbatch))
 
     def backward_one_chunk(
         self, microbatch: int, *_: Any, full_backward: bool = True, **__: Any
     ) -> None:
-        what = What.BACKWARD if full_backward else What.BACKWARD_INPUT
-        self._actions.append(Action(what, self.stage_index, microbatch))
+        kind = ActionKind.BACKWARD if full_backward else ActionKind.BACKWARD_INPUT
+        self._actions.append(Action(kind, self.stage_index, microbatch))
 
     def backward_weight_one_chunk(self, microbatch: int, **_: Any) -> None:
-        self._actions.append(Action(What.BACKWARD_WEIGHT, self.stage_index, microbatch))
+        self._actions.append(Action(ActionKind.BACKWARD_WEIGHT, self.stage_index, microbatch))
 
     def set_local_fwd_input(self, _: Any, microbatch: int) -> None:
-        self._take_from(self.stage_index - 1, FORWARD, microbatch)
+        self._record_handover(self.stage_index - 1, FORWARD, microbatch)
 
     def set_local_bwd_input(self, _: Any, microbatch: int) -> None:
-        self._take_from(self.stage_index + 1, BACKWARD, microbatch)
+        self._record_handover(self.stage_index + 1, BACKWARD, microbatch)
 
-    def _take_from(self, other: int, way: int, microbatch: int) -> None:
+    def _record_handover(self, neighbor: int, direction: int, microbatch: int) -> None:
         """Record that a neighbour on the same rank hands over its result."""
         if self._in_memory:
-            transfer = Transfer(min(self.stage_index, other), way, microbatch)
-            self._actions.append(Action(What.SEND, other, microbatch, transfer))
-            self._actions.append(Action(What.RECEIVE, self.stage_index, microbatch, transfer))
+            transfer = Transfer(min(self.stage_index, neighbor), direction, microbatch)
+            self._actions.append(Action(ActionKind.SEND, neighbor, microbatch, transfer))
+            self._actions.append(Action(ActionKind.RECEIVE, self.stage_index, microbatch, transfer))
 
-    def _nothing(self, *_: Any, **__: Any) -> None:
+    def _ignore(self, *_: Any, **__: Any) -> None:
         """Ignore other requests of the schedule."""
 
-    clear_runtime_states = perform_reduce_grad = release_fwd_send_outputs = _nothing
-    get_local_bwd_output = _nothing
+    clear_runtime_states = perform_reduce_grad = release_fwd_send_outputs = _ignore
+    get_local_bwd_output = _ignore
 
 
 class _Group:
@@ -202,31 +202,33 @@ class _Op:
     tag = 0
 
     def __init__(self, action: Action, peer: int, actions: list[Action]) -> None:
-        self._note = action
+        self._action = action
         self.peer = peer
         self.group_peer = peer
         self._actions = actions
 
-    def begin(self) -> _Op:
-        sends = self._note.what is What.SEND
+    def record_start(self) -> _Op:
+        sends = self._action.kind is ActionKind.SEND
         self._actions.append(
-            self._note._replace(what=What.BEGUN_SEND if sends else What.BEGUN_RECEIVE)
+            self._action._replace(kind=ActionKind.BEGUN_SEND if sends else ActionKind.BEGUN_RECEIVE)
         )
         return self
 
     def wait(self) -> None:
-        sends = self._note.what is What.SEND
+        sends = self._action.kind is ActionKind.SEND
         self._actions.append(
-            self._note._replace(what=What.AWAITED_SEND if sends else What.AWAITED_RECEIVE)
+            self._action._replace(
+                kind=ActionKind.AWAITED_SEND if sends else ActionKind.AWAITED_RECEIVE
+            )
         )
 
 
 @contextlib.contextmanager
-def _recording() -> Iterator[None]:
+def _record_p2p_ops() -> Iterator[None]:
     """Record torch's batched operations instead of starting them."""
     engine: Any = dist
     real = engine.batch_isend_irecv
-    engine.batch_isend_irecv = lambda ops: [op.begin() for op in ops]
+    engine.batch_isend_irecv = lambda ops: [op.record_start() for op in ops]
     try:
         yield
     finally:

@@ -16,9 +16,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from thinwire.planning.simulation.costs import Edge, Job
-from thinwire.planning.simulation.order import FORWARD, Action, Transfer, What, in_flight, order
+from thinwire.planning.simulation.order import (
+    FORWARD,
+    Action,
+    ActionKind,
+    Transfer,
+    order,
+    peak_in_flight,
+)
 
-_BUFFERED = 200e3  # bytes that the kernel buffers before sending
+_BUFFERED_BYTES = 200e3  # bytes that the kernel buffers before sending
 _STEPS = 2  # only the last one is measured, as the first starts with idle links
 
 
@@ -48,8 +55,8 @@ def simulate(job: Job) -> SimulatedStep:
     for _ in range(_STEPS):
         simulator.begin_step()
         began = ended
-        ended = simulator.run()
-    windows = {stage: most for rank in actions for stage, most in in_flight(rank).items()}
+        ended = simulator.run_step()
+    windows = {stage: peak for rank in actions for stage, peak in peak_in_flight(rank).items()}
     held = [windows[stage] for stage in range(len(job.compute))]
     return SimulatedStep(ended - began, simulator.sent, held, simulator.exchange_s)
 
@@ -59,56 +66,56 @@ _RUN, _POST, _SEND, _RECEIVE, _SENT = range(5)
 Operation = tuple[int, float, int]
 
 
-def _operations(
-    actions: Sequence[Action], job: Job, number: dict[Transfer, int]
+def _iter_operations(
+    actions: Sequence[Action], job: Job, indices: dict[Transfer, int]
 ) -> Iterator[Operation]:
     """Yield the operations for a rank's actions that take time or transfer data."""
     edges = job.edges
     needed = {  # the inputs of a stage's compute that compressed links deliver
         (n.transfer.direction, n.stage, n.microbatch): n.transfer
         for n in actions
-        if n.what is What.RECEIVE and n.transfer and edges[n.transfer.edge].own
+        if n.kind is ActionKind.RECEIVE and n.transfer and edges[n.transfer.edge].is_managed
     }
     for action in actions:
         transfer = action.transfer
-        size = job._size(action.microbatch)
+        size = job.relative_size(action.microbatch)
         if transfer is None:
-            direction = FORWARD if action.what is What.FORWARD else 1
+            direction = FORWARD if action.kind is ActionKind.FORWARD else 1
             arriving = needed.get((direction, action.stage, action.microbatch))
-            if arriving is not None and action.what is not What.BACKWARD_WEIGHT:
-                message = edges[arriving.edge].message(direction)
+            if arriving is not None and action.kind is not ActionKind.BACKWARD_WEIGHT:
+                message = edges[arriving.edge].get_message(direction)
                 if message is not None:
-                    yield _RECEIVE, message.decode * size, number[arriving]
+                    yield _RECEIVE, message.decode * size, indices[arriving]
                     ahead = arriving._replace(microbatch=action.microbatch + job.window)
-                    if ahead in number:
-                        yield _POST, 0.0, number[ahead]
-            yield _RUN, _seconds(action, job) * size, 0
+                    if ahead in indices:
+                        yield _POST, 0.0, indices[ahead]
+            yield _RUN, _compute_seconds(action, job) * size, 0
             continue
-        message = edges[transfer.edge].message(transfer.direction)
+        message = edges[transfer.edge].get_message(transfer.direction)
         if message is None:
             continue
-        index = number[transfer]
-        if edges[transfer.edge].own:
-            if action.what is What.SEND:
+        index = indices[transfer]
+        if edges[transfer.edge].is_managed:
+            if action.kind is ActionKind.SEND:
                 yield _SEND, message.encode * size, index
-        elif action.what is What.BEGUN_SEND:
+        elif action.kind is ActionKind.BEGUN_SEND:
             yield _SEND, 0.0, index
-        elif action.what is What.BEGUN_RECEIVE:
+        elif action.kind is ActionKind.BEGUN_RECEIVE:
             yield _POST, 0.0, index
-        elif action.what is What.AWAITED_RECEIVE:
+        elif action.kind is ActionKind.AWAITED_RECEIVE:
             yield _RECEIVE, 0.0, index
-        elif action.what is What.AWAITED_SEND:
+        elif action.kind is ActionKind.AWAITED_SEND:
             yield _SENT, 0.0, index
 
 
-def _seconds(action: Action, job: Job) -> float:
+def _compute_seconds(action: Action, job: Job) -> float:
     compute = job.compute[action.stage]
-    match action.what:
-        case What.FORWARD:
+    match action.kind:
+        case ActionKind.FORWARD:
             return compute.forward
-        case What.BACKWARD:
+        case ActionKind.BACKWARD:
             return compute.backward
-        case What.BACKWARD_INPUT:
+        case ActionKind.BACKWARD_INPUT:
             return compute.backward * (1 - compute.weight_share)
         case _:
             return compute.backward * compute.weight_share
@@ -121,29 +128,32 @@ class _Simulator:
         self.job = job
         self.size = job.ranks * job.replicas
         self.slowness = list(job.slowness or [1.0] * self.size)
-        self.hosts_a_replica = len(job.compute) if job.in_memory else job.ranks
+        self.replica_hosts = len(job.compute) if job.in_memory else job.ranks
         number: dict[Transfer, int] = {}
         ends: list[tuple[int, int]] = []
         for rank, rank_actions in enumerate(actions):
             for action in rank_actions:
-                if action.what is What.SEND and action.transfer is not None:
+                if action.kind is ActionKind.SEND and action.transfer is not None:
                     number[action.transfer] = len(number)
                     ends.append((action.stage if job.in_memory else rank, -1))
         for rank, rank_actions in enumerate(actions):
             for action in rank_actions:
-                if action.what is What.RECEIVE and action.transfer is not None:
+                if action.kind is ActionKind.RECEIVE and action.transfer is not None:
                     at = number[action.transfer]
                     ends[at] = ends[at][0], action.stage if job.in_memory else rank
         self.ends = ends
         self.count = len(number)
         self.nbytes = [
-            _nbytes(job.edges, transfer) * job._size(transfer.microbatch) for transfer in number
+            _transfer_bytes(job.edges, transfer) * job.relative_size(transfer.microbatch)
+            for transfer in number
         ]
-        self.programs = [list(_operations(rank_actions, job, number)) for rank_actions in actions]
-        self.early = [  # standing receives, posted in the step before
+        self.programs = [
+            list(_iter_operations(rank_actions, job, number)) for rank_actions in actions
+        ]
+        self.preposted = [  # standing receives, posted in the step before
             at
             for transfer, at in number.items()
-            if job.edges[transfer.edge].own and transfer.microbatch < job.window
+            if job.edges[transfer.edge].is_managed and transfer.microbatch < job.window
         ]
         hosts = job.network.hosts
         self.up_free = [0.0] * len(hosts)
@@ -165,7 +175,7 @@ class _Simulator:
         self.left: list[float] = [math.nan] * total
         self.waiting: dict[int, int] = {}  # by transfer, the rank that waits for its arrival
         self.draining: dict[int, int] = {}  # … or to have left
-        self.at = [0] * self.size
+        self.cursor = [0] * self.size
         # Each event has a time, a sequence number, a transfer, and whether it is a notice.
         self.queue: list[tuple[float, int, int, bool]] = []
         self.events = 0
@@ -173,46 +183,46 @@ class _Simulator:
             root = replica * self.job.ranks
             for rank in range(root, root + self.job.ranks):
                 if self.job.together:
-                    begins = self.now[root] + self.job.network.between(root, rank)
+                    begins = self.now[root] + self.job.network.get_latency(root, rank)
                     self.now[rank] = max(self.now[rank], begins)
                 self.now[rank] += self.job.overhead
         for replica in range(self.job.replicas):
-            for at in self.early:
+            for at in self.preposted:
                 self.known_at[replica * self.count + at] = 0.0
 
-    def run(self) -> float:
+    def run_step(self) -> float:
         """Run the step on all ranks, and return the time at which the last one finishes."""
         for rank in range(self.size):
-            self._advance(rank)
+            self._advance_rank(rank)
         while self.queue:
             time, _, transfer, is_notice = heapq.heappop(self.queue)
             if is_notice:
-                self._announce(time, transfer)
+                self._notify_sender(time, transfer)
                 continue
-            self._carry(time, transfer)
+            self._route_transfer(time, transfer)
             for waits, times in ((self.waiting, self.arrived), (self.draining, self.left)):
                 if transfer in waits:
                     rank = waits.pop(transfer)
                     self.now[rank] = max(self.now[rank], times[transfer])
-                    self._advance(rank)
+                    self._advance_rank(rank)
         if self.job.exchange is not None:
-            self._exchange()
+            self._average_replicas()
         if self.job.tied:
-            self._sum_tied()
+            self._sum_tied_gradients()
         if self.job.together:
-            self._share_results()
+            self._share_loss_and_norm()
         return max(self.now)
 
-    def _advance(self, rank: int) -> None:
+    def _advance_rank(self, rank: int) -> None:
         """Run a rank's operations up to a transfer for which it must wait."""
         replica, position = divmod(rank, self.job.ranks)
         program = self.programs[position]
         first = replica * self.count
         slowness = self.slowness[rank]
         now = self.now[rank]
-        at = self.at[rank]
-        while at < len(program):
-            kind, seconds, transfer = program[at]
+        cursor = self.cursor[rank]
+        while cursor < len(program):
+            kind, seconds, transfer = program[cursor]
             transfer += first
             if kind == _RUN:
                 now += seconds * slowness
@@ -222,9 +232,9 @@ class _Simulator:
                 self.sent_at[transfer] = now
                 self.events += 1
                 self.issued[transfer] = self.events
-                self._begin(transfer)
+                self._enqueue_if_ready(transfer)
             elif kind == _POST:
-                self._post(now, transfer)
+                self._post_receive(now, transfer)
             else:
                 times, waits = (
                     (self.arrived, self.waiting) if kind == _RECEIVE else (self.left, self.draining)
@@ -234,22 +244,22 @@ class _Simulator:
                     waits[transfer] = rank
                     break
                 now = max(now, done) + seconds
-            at += 1
+            cursor += 1
         self.now[rank] = now
-        self.at[rank] = at
+        self.cursor[rank] = cursor
 
-    def _post(self, when: float, transfer: int) -> None:
+    def _post_receive(self, when: float, transfer: int) -> None:
         self.events += 1
         heapq.heappush(self.queue, (when, self.events, transfer, True))
 
-    def _announce(self, when: float, transfer: int) -> None:
+    def _notify_sender(self, when: float, transfer: int) -> None:
         """Notify the sender of a posted receive, behind everything queued in that direction."""
-        sender, receiver = self._hosts(transfer)
+        sender, receiver = self._transfer_hosts(transfer)
         left = max(when, self.last_left.get((receiver, sender), 0.0))
-        self.known_at[transfer] = left + self.job.network.between(receiver, sender)
-        self._begin(transfer)
+        self.known_at[transfer] = left + self.job.network.get_latency(receiver, sender)
+        self._enqueue_if_ready(transfer)
 
-    def _begin(self, transfer: int) -> None:
+    def _enqueue_if_ready(self, transfer: int) -> None:
         """Queue a transfer once both of its ends are ready."""
         sent = self.sent_at[transfer]
         announced = self.known_at[transfer]
@@ -259,15 +269,15 @@ class _Simulator:
                 self.queue, (max(sent, announced), self.issued[transfer], transfer, False)
             )
 
-    def _hosts(self, transfer: int) -> tuple[int, int]:
-        replica, at = divmod(transfer, self.count)
-        source, target = self.ends[at]
-        first = replica * self.hosts_a_replica
+    def _transfer_hosts(self, transfer: int) -> tuple[int, int]:
+        replica, index = divmod(transfer, self.count)
+        source, target = self.ends[index]
+        first = replica * self.replica_hosts
         return first + source, first + target
 
-    def _carry(self, ready: float, transfer: int) -> None:
+    def _route_transfer(self, ready: float, transfer: int) -> None:
         """Pass a transfer through the queues on its route."""
-        source, target = self._hosts(transfer)
+        source, target = self._transfer_hosts(transfer)
         nbytes = self.nbytes[transfer % self.count]
         network = self.job.network
         self.sent[source] += nbytes
@@ -278,17 +288,19 @@ class _Simulator:
         if route in network.rates:
             start = max(start, self.route_free.get(route, 0.0))
             slowed = max(0.0, self.last_left.get((target, source), 0.0) - start)
-            seconds = _seconds_of(bits, network.rates[route], network.busy.get(route), slowed)
+            seconds = _send_seconds(bits, network.rates[route], network.busy.get(route), slowed)
             end = self.route_free[route] = max(end, start + seconds)
         self.last_left[route] = end
         # a send completes once the kernel has buffered the rest of it
-        self.left[transfer] = start + (end - start) * max(0.0, 1 - _BUFFERED / max(nbytes, 1.0))
-        latency = network.between(source, target)
+        self.left[transfer] = start + (end - start) * max(
+            0.0, 1 - _BUFFERED_BYTES / max(nbytes, 1.0)
+        )
+        latency = network.get_latency(source, target)
         start = max(start + latency, self.down_free[target])
         end = max(end + latency, start + bits / network.hosts[target].down)
         self.arrived[transfer] = self.down_free[target] = end
 
-    def _exchange(self) -> None:
+    def _average_replicas(self) -> None:
         """Average over replicas: each round waits for the slowest of those with the same stages."""
         job = self.job
         assert job.exchange is not None
@@ -297,7 +309,7 @@ class _Simulator:
             members = range(position, self.size, job.ranks)
             hosts = [job.network.hosts[rank] for rank in members]
             slowest = min(min(host.up, host.down) for host in hosts)
-            farthest = max(job.network.between(position, rank) for rank in members)
+            farthest = max(job.network.get_latency(position, rank) for rank in members)
             seconds = 8 * job.exchange.nbytes / slowest + job.exchange.rounds * farthest
             seconds /= job.exchange.every
             ready = max(self.now[rank] for rank in members)
@@ -307,7 +319,7 @@ class _Simulator:
             longest = max(longest, seconds)
         self.exchange_s = longest
 
-    def _sum_tied(self) -> None:
+    def _sum_tied_gradients(self) -> None:
         """Sum the gradients of tied parameters at both ends of each replica, in two rounds."""
         job = self.job
         network = self.job.network
@@ -318,13 +330,13 @@ class _Simulator:
                 min(network.hosts[a].up, network.hosts[b].down, network.rates.get((a, b), math.inf))
                 for a, b in directions
             )
-            latency = sum(network.between(*way) for way in directions)
+            latency = sum(network.get_latency(*pair) for pair in directions)
             ended = max(self.now[rank] for rank in ends) + 8 * job.tied / rate + latency
             for rank in ends:
                 self.now[rank] = ended
                 self.sent[rank] += job.tied
 
-    def _share_results(self) -> None:
+    def _share_loss_and_norm(self) -> None:
         """Exchange loss and norm among the ranks of each replica, and wait for them."""
         ranks = self.job.ranks
         for first in range(0, self.size, ranks):
@@ -332,19 +344,19 @@ class _Simulator:
             done = [self.now[rank] for rank in group]
             for rank in group:
                 self.now[rank] = max(
-                    at + self.job.network.between(other, rank)
+                    at + self.job.network.get_latency(other, rank)
                     for other, at in zip(group, done, strict=True)
                 )
 
 
-def _seconds_of(bits: float, rate: float, busy: float | None, slowed: float) -> float:
-    """Return the seconds for sending ``bits`` at a rate that is ``busy`` for the first ``slowed``
+def _send_seconds(bits: float, rate: float, busy_rate: float | None, busy_s: float) -> float:
+    """Return the seconds for sending ``bits`` at a rate that is ``busy_rate`` for the first ``busy_s``
     seconds."""
-    if busy is None or bits <= slowed * busy:
-        return bits / (busy or rate)
-    return slowed + (bits - slowed * busy) / rate
+    if busy_rate is None or bits <= busy_s * busy_rate:
+        return bits / (busy_rate or rate)
+    return busy_s + (bits - busy_s * busy_rate) / rate
 
 
-def _nbytes(edges: Sequence[Edge], transfer: Transfer) -> float:
-    message = edges[transfer.edge].message(transfer.direction)
+def _transfer_bytes(edges: Sequence[Edge], transfer: Transfer) -> float:
+    message = edges[transfer.edge].get_message(transfer.direction)
     return 0.0 if message is None else message.nbytes

@@ -16,9 +16,9 @@ from thinwire.utils.errors import EngineError
 
 _FEATURES = 3
 _ROWS = 4
-_PARTS = 2
+_MICROBATCHES = 2
 _STEPS = 2
-_CLOSE = 1e-5
+_TOLERANCE = 1e-5
 
 
 def check_engine() -> None:
@@ -38,7 +38,7 @@ def check_engine() -> None:
             order.__wrapped__(name, 2, 2 if name in engine.SINGLE else 4, 4)
         if not dist.is_initialized():
             with process_group(), torch.random.fork_rng(devices=[]):
-                _train()
+                _train_tiny_pipeline()
     except EngineError:
         raise
     except Exception as error:  # noqa: BLE001  whatever torch raises, it is the reason
@@ -48,17 +48,19 @@ def check_engine() -> None:
         log.setLevel(level)
 
 
-def _train() -> None:
+def _train_tiny_pipeline() -> None:
     """Train two stages for some steps, with evaluations between them, and check the gradients."""
-    whole = nn.Sequential(*(nn.Linear(_FEATURES, _FEATURES) for _ in range(2)))
+    model = nn.Sequential(*(nn.Linear(_FEATURES, _FEATURES) for _ in range(2)))
     x = torch.linspace(-1, 1, _ROWS * _FEATURES).view(_ROWS, _FEATURES)
-    examples = [torch.empty(_ROWS // _PARTS, _FEATURES, requires_grad=n > 0) for n in range(3)]
+    examples = [
+        torch.empty(_ROWS // _MICROBATCHES, _FEATURES, requires_grad=n > 0) for n in range(3)
+    ]
     stages = [
         PipelineStage(module, n, 2, input_args=examples[n], output_args=examples[n + 1])
-        for n, module in enumerate(whole)
+        for n, module in enumerate(model)
     ]
     loss = nn.MSELoss()
-    schedule = build_schedule("LoopedBFS", stages, _PARTS, loss)
+    schedule = build_schedule("LoopedBFS", stages, _MICROBATCHES, loss)
     pipeline = Pipeline(schedule, stages, Plan("raw", "raw"), transport=MemoryTransport())
     try:
         for _ in range(_STEPS):
@@ -66,8 +68,8 @@ def _train() -> None:
             pipeline.eval(x, target=x)
     finally:
         pipeline.close()
-    parameters = list(whole.parameters())
-    expected = torch.autograd.grad(_STEPS * loss(whole(x), x), parameters)
-    for parameter, right in zip(parameters, expected, strict=True):
-        if parameter.grad is None or not torch.allclose(parameter.grad, right, atol=_CLOSE):
+    parameters = list(model.parameters())
+    expected = torch.autograd.grad(_STEPS * loss(model(x), x), parameters)
+    for parameter, gradient in zip(parameters, expected, strict=True):
+        if parameter.grad is None or not torch.allclose(parameter.grad, gradient, atol=_TOLERANCE):
             engine.refuse("stages in a trial did not get the gradients of the whole model")

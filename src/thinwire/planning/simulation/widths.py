@@ -23,7 +23,7 @@ from thinwire.data_parallel.exchanges.knapsack import fewest_bytes
 from thinwire.pipeline import OFF
 from thinwire.planning.resolve import budgets
 from thinwire.planning.simulation.costs import Edge, Job, Message
-from thinwire.planning.simulation.depth import with_depth
+from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.run import simulate
 from thinwire.schemes import scheme
 from thinwire.schemes.delta import FIRST_VISIT
@@ -40,38 +40,38 @@ VALUES = ("bf16", "int8", "int6", "tile", "tile:bits=3")
 GRADIENTS = ("bf16", "int8", "int6", "int4", "int3")
 #: For several links in sequence, where biased errors would add up: stochastic rounding has no bias.
 GRADIENTS_FAR = (*GRADIENTS[:3], "int4:round=stochastic", "int3:round=stochastic")
-_FIRST = (str(FIRST_VISIT), "int6", "int4")
+_FIRST_CODECS = (str(FIRST_VISIT), "int6", "int4")
 #: Relative errors: the limit, the estimate for four bits in groups, and the estimated size of
 #: changes relative to values. The estimates are used until errors have been measured. The limit
 #: admits three bits, which reach a loss sooner than four where the link bounds, but not two.
-_MOST_ERROR = 0.25
-_OF_FOUR_BITS = 0.1
-_OF_CHANGES = 0.3
+_MAX_ERROR = 0.25
+_INT4_ERROR = 0.1
+_CHANGE_RATIO = 0.3
 _UNTRIED_BITS = 4  # the minimum until then
 #: A ladder of budgets ends where training was found to be unharmed, and has no limit of the error.
 #: This nominal error at no bits only makes more bits preferable where they cost little time.
-_OF_BUDGETS = 0.4
+_BUDGET_ERROR = 0.4
 #: How much longer a step may take to avoid a squared error. Larger than what small models need to
 #: reach the same loss (benchmarks/quality), since others gain less from longer training.
-_COST = 1.0
+_ERROR_WEIGHT = 1.0
 #: The limits of the search: transfer times to begin with, sweeps over all edges, and seconds.
 _LOADS = 12
 _SWEEPS = 3
-_PATIENCE_S = 1.0
-_AS_GOOD = 1.002
-_NEXT_TO_NOTHING = 0.01  # of a plan's squared errors
+_TIMEOUT_S = 1.0
+_TOLERANCE = 1.002
+_NEGLIGIBLE = 0.01  # of a plan's squared errors
 #: The speed-up that compression must give on a link, and on all of them, to be used: more than the
 #: error of the simulation.
-_WORTH = 1.01
-_WORTH_AT_ALL = 1.1
+_MIN_EDGE_GAIN = 1.01
+_MIN_TOTAL_GAIN = 1.1
 
 Pair = tuple[str, str]
 Pairs = dict[int, Pair]
-LEFT: Pair = OFF, OFF
+OFF_PAIR: Pair = OFF, OFF
 
 
 @dataclasses.dataclass
-class Widths:
+class CodecChooser:
     """The measurements of a pipeline's edges, from which the codecs follow.
 
     ``job``: a step, whose edges are filled in. ``ladders``: the forward and backward schemes to
@@ -90,27 +90,27 @@ class Widths:
     first_errors: dict[int, tuple[str, float]] = dataclasses.field(default_factory=dict)
     _counts_first: bool = False
 
-    def seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
+    def step_seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
         """Return the duration of a step under these pairs; ``first``: all samples are new."""
-        return simulate(self.job_of(pairs, first)).seconds
+        return simulate(self.build_job(pairs, first)).seconds
 
-    def job_of(self, pairs: Mapping[int, Pair], first: bool = False) -> Job:
+    def build_job(self, pairs: Mapping[int, Pair], first: bool = False) -> Job:
         """Return a step under these pairs."""
         edges = [Edge(Message(0.0), Message(0.0))] * len(self.raw)
         for number, pair in pairs.items():
-            edges[number] = self.edge(number, pair, first)
-        compressed = any(pair != LEFT for pair in pairs.values())
+            edges[number] = self.build_edge(number, pair, first)
+        compressed = any(pair != OFF_PAIR for pair in pairs.values())
         overhead = self.overhead if compressed else 0.0
         return dataclasses.replace(self.job, edges=edges, overhead=overhead)
 
-    def edge(self, number: int, pair: Pair, first: bool = False) -> Edge:
+    def build_edge(self, number: int, pair: Pair, first: bool = False) -> Edge:
         """Return the messages on an edge under a pair of schemes."""
-        if pair == LEFT:
-            return Edge(self.raw[number], self.raw[number], own=False)
-        return Edge(self._forward(number, pair[0], first), self.coded[pair[1]][number])
+        if pair == OFF_PAIR:
+            return Edge(self.raw[number], self.raw[number], is_managed=False)
+        return Edge(self._forward_message(number, pair[0], first), self.coded[pair[1]][number])
 
-    def _forward(self, edge: int, spec: str, first: bool) -> Message:
-        usual, new = _split_first(spec)
+    def _forward_message(self, edge: int, spec: str, first: bool) -> Message:
+        usual, new = _split_first_codec(spec)
         message = self.coded[spec if spec in self.coded else usual][edge]
         if first and new is not None:
             nbytes = codec(new).row_nbytes(int(self.raw[edge].nbytes / 4), torch.float32)
@@ -118,62 +118,65 @@ class Widths:
         return message
 
     def choose(
-        self, pairs: Mapping[int, Pair], may_leave: bool = False, is_first: bool = True
+        self, pairs: Mapping[int, Pair], can_disable: bool = False, is_first: bool = True
     ) -> Pairs:
         """Return better pairs than these.
 
-        ``may_leave``: edges may be switched to torch's own operations, or back; ``is_first``:
+        ``can_disable``: edges may be switched to torch's own operations, or back; ``is_first``:
         samples are new, else the codec of their first visits stays.
         """
         # A budget comes with the bits of its first visits, which are not chosen apart.
-        self._counts_first = is_first and all(map(budgets.bits_of, self.ladders[0]))
-        edges = [edge for edge, pair in pairs.items() if may_leave or pair != LEFT]
+        self._counts_first = is_first and all(map(budgets.parse_budget, self.ladders[0]))
+        edges = [edge for edge, pair in pairs.items() if can_disable or pair != OFF_PAIR]
         if self.job.ahead is None:  # until a run has chosen it
-            coarsest = self.job_of({**pairs, **self._within(edges, 0.0)})
-            self.job = dataclasses.replace(self.job, ahead=with_depth(coarsest).ahead)
-        deadline = time.monotonic() + _PATIENCE_S
-        candidates = ({**pairs, **self._within(edges, seconds)} for seconds in self._loads(edges))
-        best = min(candidates, key=self._cost, default=dict(pairs))
+            coarsest = self.build_job({**pairs, **self._finest_within(edges, 0.0)})
+            self.job = dataclasses.replace(self.job, ahead=choose_depth(coarsest).ahead)
+        deadline = time.monotonic() + _TIMEOUT_S
+        candidates = (
+            {**pairs, **self._finest_within(edges, seconds)}
+            for seconds in self._list_send_times(edges)
+        )
+        best = min(candidates, key=self._penalized_time, default=dict(pairs))
         for _ in range(_SWEEPS):
             before = dict(best)
             for edge, direction in itertools.product(edges, range(2)):
                 if time.monotonic() < deadline:
-                    self._improve(best, edge, self._fine(edge, direction), direction)
+                    self._tune_scheme(best, edge, self._allowed_schemes(edge, direction), direction)
             if best == before:
                 break
-        if may_leave:
-            best_cost = self._cost(best)
-            uncompressed = dict.fromkeys(best, LEFT)
-            if self._cost(uncompressed) <= _WORTH_AT_ALL * best_cost:
+        if can_disable:
+            best_cost = self._penalized_time(best)
+            uncompressed = dict.fromkeys(best, OFF_PAIR)
+            if self._penalized_time(uncompressed) <= _MIN_TOTAL_GAIN * best_cost:
                 return uncompressed
             for edge in best:
-                if self._cost({**best, edge: LEFT}) <= _WORTH * best_cost:
-                    best[edge] = LEFT
-        best = self._with_fewest_bytes(best)
+                if self._penalized_time({**best, edge: OFF_PAIR}) <= _MIN_EDGE_GAIN * best_cost:
+                    best[edge] = OFF_PAIR
+        best = self._minimize_bytes(best)
         if is_first:
-            return self._with_first_visits(best)
+            return self._add_first_codecs(best)
         for edge, pair in best.items():
-            first_codec = _split_first(pairs[edge][0])[1]
-            if first_codec is not None and pair != LEFT:
-                best[edge] = _first(pair, first_codec)
+            first_codec = _split_first_codec(pairs[edge][0])[1]
+            if first_codec is not None and pair != OFF_PAIR:
+                best[edge] = _replace_first_codec(pair, first_codec)
         return best
 
-    def _loads(self, edges: Sequence[int]) -> list[float]:
+    def _list_send_times(self, edges: Sequence[int]) -> list[float]:
         """Return some of the transfer times that messages of these edges can have under any
         scheme."""
         loads = {
-            self._load(edge, direction, spec)
+            self._send_time(edge, direction, spec)
             for edge, direction in itertools.product(edges, range(2))
-            for spec in self._fine(edge, direction)
+            for spec in self._allowed_schemes(edge, direction)
         }
         ordered = sorted(loads)
         return [*ordered[:: 1 + len(ordered) // _LOADS], *ordered[-1:]]
 
-    def _load(self, edge: int, direction: int, spec: str) -> float:
+    def _send_time(self, edge: int, direction: int, spec: str) -> float:
         """Return the seconds for which a scheme's message occupies its link."""
-        return self._seconds(edge, direction, self.coded[spec][edge].nbytes)
+        return self._link_seconds(edge, direction, self.coded[spec][edge].nbytes)
 
-    def _seconds(self, edge: int, direction: int, nbytes: float) -> float:
+    def _link_seconds(self, edge: int, direction: int, nbytes: float) -> float:
         network = self.job.network
         ranks = self.job.ranks
         source = (edge + direction) % ranks
@@ -185,110 +188,121 @@ class Widths:
         )
         return 8 * nbytes / rate
 
-    def _within(self, edges: Sequence[int], seconds: float) -> Pairs:
+    def _finest_within(self, edges: Sequence[int], seconds: float) -> Pairs:
         """Return, for each edge, the finest schemes whose messages take at most ``seconds``, or the
         coarsest."""
         pairs = {}
         for edge in edges:
             pair = []
             for direction in range(2):
-                fine = self._fine(edge, direction)
+                fine = self._allowed_schemes(edge, direction)
                 fast_enough = [
-                    spec for spec in fine if self._load(edge, direction, spec) <= seconds
+                    spec for spec in fine if self._send_time(edge, direction, spec) <= seconds
                 ]
                 pair.append(fast_enough[0] if fast_enough else fine[-1])
             pairs[edge] = pair[0], pair[1]
         return pairs
 
-    def _improve(self, pairs: Pairs, edge: int, specs: Sequence[str], direction: int) -> None:
+    def _tune_scheme(self, pairs: Pairs, edge: int, specs: Sequence[str], direction: int) -> None:
         """Move one direction of an edge along its schemes while that lowers the cost.
 
         Finer schemes are taken if they are as good.
         """
-        cost = self._cost(pairs)
-        for step, margin in ((1, 1 / _AS_GOOD), (-1, _AS_GOOD)):
+        cost = self._penalized_time(pairs)
+        for step, margin in ((1, 1 / _TOLERANCE), (-1, _TOLERANCE)):
             index = specs.index(pairs[edge][direction]) + step
             while 0 <= index < len(specs):
                 pair = pairs[edge]
                 candidate = (pair[0], specs[index]) if direction else (specs[index], pair[1])
-                new_cost = self._cost({**pairs, edge: candidate})
+                new_cost = self._penalized_time({**pairs, edge: candidate})
                 if new_cost > margin * cost:
                     break
                 pairs[edge] = candidate
                 cost = new_cost
                 index += step
 
-    def _with_fewest_bytes(self, chosen: Pairs) -> Pairs:
+    def _minimize_bytes(self, chosen: Pairs) -> Pairs:
         """Send less where that loses next to nothing beside what the whole plan loses, by the
         choice that L-GreCo makes for gradients. No message becomes larger."""
         rows = []
         for edge, pair in chosen.items():
-            if pair == LEFT:
+            if pair == OFF_PAIR:
                 continue
             for direction in range(2):
-                fine = self._fine(edge, direction)
+                fine = self._allowed_schemes(edge, direction)
                 rows.append((edge, direction, fine[fine.index(pair[direction]) :]))
         choice = fewest_bytes(
             [[self.coded[spec][edge].nbytes for spec in specs] for edge, _, specs in rows],
-            [[self._error(edge, way, spec) ** 2 for spec in specs] for edge, way, specs in rows],
+            [
+                [self._coding_error(edge, side, spec) ** 2 for spec in specs]
+                for edge, side, specs in rows
+            ],
             [0] * len(rows),
-            _NEXT_TO_NOTHING,
+            _NEGLIGIBLE,
         )
-        taken = {row[:2]: row[2][k] for row, k in zip(rows, choice, strict=True)}
+        picked = {row[:2]: row[2][k] for row, k in zip(rows, choice, strict=True)}
         fewer = {
-            edge: (taken.get((edge, 0), forward), taken.get((edge, 1), backward))
+            edge: (picked.get((edge, 0), forward), picked.get((edge, 1), backward))
             for edge, (forward, backward) in chosen.items()
         }
-        return fewer if self.seconds(fewer) <= _AS_GOOD * self.seconds(chosen) else chosen
+        return (
+            fewer if self.step_seconds(fewer) <= _TOLERANCE * self.step_seconds(chosen) else chosen
+        )
 
-    def _with_first_visits(self, chosen: Pairs) -> Pairs:
+    def _add_first_codecs(self, chosen: Pairs) -> Pairs:
         """Add codecs for first visits: the finest that are hidden behind compute or the slowest
         link."""
         if len(self.ladders[0]) == 1:  # the user chose the scheme
             return chosen
         loads: dict[int, dict[str, float]] = {}
         for edge, (forward, _) in chosen.items():
-            if _split_first(forward)[1] is not None:
-                fine = _tolerable(_FIRST, *self.first_errors.get(edge, ("", 0.0)))
-                pairs = {spec: _first(chosen[edge], spec) for spec in fine}
+            if _split_first_codec(forward)[1] is not None:
+                fine = _filter_by_error(_FIRST_CODECS, *self.first_errors.get(edge, ("", 0.0)))
+                pairs = {spec: _replace_first_codec(chosen[edge], spec) for spec in fine}
                 loads[edge] = {
-                    spec: self._seconds(edge, 0, self.edge(edge, pair, first=True).forward.nbytes)
+                    spec: self._link_seconds(
+                        edge, 0, self.build_edge(edge, pair, first=True).forward.nbytes
+                    )
                     for spec, pair in pairs.items()
                 }
         hidden = max(compute.forward + compute.backward for compute in self.job.compute)
         limit = max([hidden, *(min(by_codec.values()) for by_codec in loads.values())])
         for edge, by_codec in loads.items():
             spec = next(spec for spec, load in by_codec.items() if load <= limit)
-            chosen[edge] = _first(chosen[edge], spec)
+            chosen[edge] = _replace_first_codec(chosen[edge], spec)
         return chosen
 
-    def _cost(self, pairs: Mapping[int, Pair]) -> float:
+    def _penalized_time(self, pairs: Mapping[int, Pair]) -> float:
         """Return the seconds of a step, increased by the effect of the coding error."""
         lost = sum(
-            self._error(edge, direction, pair[direction]) ** 2
+            self._coding_error(edge, direction, pair[direction]) ** 2
             for edge, pair in pairs.items()
             for direction in range(2)
-            if pair != LEFT
+            if pair != OFF_PAIR
         )
-        return self.seconds(pairs, self._counts_first) * (1 + _COST * lost)
+        return self.step_seconds(pairs, self._counts_first) * (1 + _ERROR_WEIGHT * lost)
 
-    def _error(self, edge: int, direction: int, spec: str) -> float:
+    def _coding_error(self, edge: int, direction: int, spec: str) -> float:
         """Return a scheme's relative error, measured or estimated."""
-        bits = budgets.bits_of(spec)
+        bits = budgets.parse_budget(spec)
         if bits is not None:
-            return _OF_BUDGETS * math.pow(2, -bits)
+            return _BUDGET_ERROR * math.pow(2, -bits)
         used, error = self.errors.get((edge, direction), ("", 0.0))
         if used:
-            return _scaled(error, used, spec)
-        estimate = _OF_FOUR_BITS if _split_first(spec)[1] is None else _OF_FOUR_BITS * _OF_CHANGES
-        return _scaled(estimate, "int4", spec)
+            return _extrapolate_error(error, used, spec)
+        estimate = (
+            _INT4_ERROR if _split_first_codec(spec)[1] is None else _INT4_ERROR * _CHANGE_RATIO
+        )
+        return _extrapolate_error(estimate, "int4", spec)
 
-    def _fine(self, edge: int, direction: int) -> list[str]:
+    def _allowed_schemes(self, edge: int, direction: int) -> list[str]:
         """Return the schemes for a direction whose error is within the limit, the finest first."""
-        return _tolerable(self.ladders[direction], *self.errors.get((edge, direction), ("", 0.0)))
+        return _filter_by_error(
+            self.ladders[direction], *self.errors.get((edge, direction), ("", 0.0))
+        )
 
 
-def covering(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
+def covering_pairs(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
     """Return pairs that together include each scheme of the ladders, to measure their cost."""
     forward, backward = ladders
     return [
@@ -297,34 +311,34 @@ def covering(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
     ]
 
 
-def _tolerable(specs: Sequence[str], used: str, error: float) -> list[str]:
+def _filter_by_error(specs: Sequence[str], used: str, error: float) -> list[str]:
     """Return those of ``specs`` whose error is within the limit, given that ``used`` had
     ``error``."""
 
     def is_tolerable(spec: str) -> bool:
-        if budgets.bits_of(spec) is not None:
+        if budgets.parse_budget(spec) is not None:
             return True
         if used:
-            return _scaled(error, used, spec) <= _MOST_ERROR
-        return bits_of(spec) >= _UNTRIED_BITS
+            return _extrapolate_error(error, used, spec) <= _MAX_ERROR
+        return nominal_bits(spec) >= _UNTRIED_BITS
 
     return [spec for spec in specs if is_tolerable(spec)] or [specs[0]]
 
 
-def _scaled(error: float, used: str, spec: str) -> float:
+def _extrapolate_error(error: float, used: str, spec: str) -> float:
     """Estimate the error of ``spec`` from that of ``used``."""
-    return error * math.pow(2, _exact_bits(used) - _exact_bits(spec))
+    return error * math.pow(2, _effective_bits(used) - _effective_bits(spec))
 
 
-def _first(pair: Pair, spec: str) -> Pair:
+def _replace_first_codec(pair: Pair, spec: str) -> Pair:
     """Return the pair with another codec for first visits."""
-    if budgets.bits_of(pair[0]) is not None:  # It has its own.
+    if budgets.parse_budget(pair[0]) is not None:  # It has its own.
         return pair
     return str(scheme(pair[0]).with_first(codec(spec))), pair[1]
 
 
 @functools.cache
-def _split_first(spec: str) -> tuple[str, str | None]:
+def _split_first_codec(spec: str) -> tuple[str, str | None]:
     """Return a scheme with the default codec for first visits, and its own one; None if it is
     stateless."""
     parsed = None if spec == OFF else scheme(spec)
@@ -333,7 +347,7 @@ def _split_first(spec: str) -> tuple[str, str | None]:
     return str(parsed.with_first(FIRST_VISIT)), str(parsed.codec_at(0))
 
 
-def bits_of(spec: str) -> float:
+def nominal_bits(spec: str) -> float:
     """Return the approximate bits for each value under a scheme of the ladders."""
     match = re.search(r"(?:int|bits=)(\d)", spec)
     if match:
@@ -341,6 +355,6 @@ def bits_of(spec: str) -> float:
     return 4.0 if "tile" in spec else 16.0
 
 
-def _exact_bits(spec: str) -> float:
+def _effective_bits(spec: str) -> float:
     """Return the bits that determine the error: a cast loses as much as ten bits in groups do."""
-    return min(bits_of(spec), 10.0)
+    return min(nominal_bits(spec), 10.0)

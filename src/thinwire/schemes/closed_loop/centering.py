@@ -71,7 +71,7 @@ class CenteringSender(_CenteringEnd, LoopSender):
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
         shape, rows, coder = tuple(x.shape), len(visit.lengths), self.coding.first
-        if not self._has_tokens(shape, visit):
+        if not self.has_tokens(shape, visit):
             return super().encode(x, microbatch, visit, out)
         if len(self._memory) < x.numel() or self._memory.device != x.device:
             self._memory = torch.empty(x.numel(), dtype=torch.float32, device=x.device)
@@ -97,7 +97,7 @@ class CenteringSender(_CenteringEnd, LoopSender):
 
 class CenteringReceiver(_CenteringEnd, LoopReceiver):
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
-        if not sections or not self._has_tokens(sections[0].shape, visit):
+        if not sections or not self.has_tokens(sections[0].shape, visit):
             return super().decode(sections, microbatch, visit)
         rows, coder, head = len(visit.lengths), self.coding.first, sections[0]
         shape = expect_sections(sections, (Kind.VALUE,), rows, "a centered tensor")

@@ -13,7 +13,7 @@ from thinwire.codecs import Codec
 from thinwire.codecs.reference_format import REFERENCE_FORMATS
 from thinwire.frame import Kind
 from thinwire.native.delta_reference import StorageFormat
-from thinwire.schemes.base import RAW, End, FastMessage, Form, Visit, _limit
+from thinwire.schemes.base import RAW, End, FastMessage, Form, Visit, limit_cache
 from thinwire.schemes.closed_loop.baseline import Baseline
 from thinwire.schemes.closed_loop.coding import CHANGES, KIND_OF, KINDS, LoopCoding, least_share
 from thinwire.schemes.closed_loop.fast_change import FastChange, FastFirst, FastFormat, Rows
@@ -40,7 +40,7 @@ class LoopEnd(End):
         self.coding, self.ref_format = coding, REFERENCE_FORMATS[coding.ref or "fp32"]
         self.store = None if coding.ref is None else ReferenceStore(self.ref_format)
         self.learned = coding.expectations(self.fits)
-        self._values: dict[int, Tensor] = {}  # transmitted values, if there is no store
+        self.sent_values: dict[int, Tensor] = {}  # transmitted values, if there is no store
         self._plan: list[list[Kind]] = []
         self._spare: dict[int, list[Tensor]] = {}  # by length
         self._visits: tuple[Visit, ...] = ()
@@ -48,7 +48,7 @@ class LoopEnd(End):
         self._expected_formats: dict[tuple[Any, ...], ExpectedFormat | None] = {}
         self._spare_rows: Rows | None = None
         self._repaired: set[int] = set()
-        self._dense = self.measuring = False
+        self.is_dense = self.measuring = False
         self._names = {kind: str(coding.codec_of(kind)) for kind in KINDS}
 
     def coder(self, kind: Kind) -> Codec:
@@ -72,12 +72,12 @@ class LoopEnd(End):
 
     @property
     def _raw(self) -> tuple[Kind, ...]:
-        return _DENSE if self._dense else ()
+        return _DENSE if self.is_dense else ()
 
-    def _has_tokens(self, shape: tuple[int, ...], visit: Visit) -> bool:
+    def has_tokens(self, shape: tuple[int, ...], visit: Visit) -> bool:
         """Return whether a tensor consists of whole tokens, which are compressed in this step."""
         has_tokens = len(shape) == 3 and shape[2] > 0 and visit.values > 0
-        return has_tokens and not self._dense and not any(n % shape[2] for n in visit.lengths)
+        return has_tokens and not self.is_dense and not any(n % shape[2] for n in visit.lengths)
 
     def begin_step(self, visits: Sequence[Visit], dense: bool = False) -> None:
         if self.store is None:
@@ -86,11 +86,11 @@ class LoopEnd(End):
             self._plan_visits(self.store, visits, dense)
         if self.learned is not None:
             self.learned.begin()
-        self._dense = dense
+        self.is_dense = dense
         self._visits = tuple(visits)
-        self._values.clear()
+        self.sent_values.clear()
         for cache in (self._spare, self._fast_formats, self._expected_formats):
-            _limit(cache)
+            limit_cache(cache)
 
     def succeed(self, other: End) -> None:
         assert isinstance(other, LoopEnd)
@@ -263,7 +263,7 @@ class LoopEnd(End):
             return None
         lengths = lengths_at(visit, rows)
         group = RowGroup(microbatch, kind, rows, shape, visit.context, visit.scale, lengths)
-        if self._dense:
+        if self.is_dense:
             return Baseline(group, self.learned.without(group), None, None, False)
         change, base = kind in CHANGES, None
         if change:
@@ -301,11 +301,11 @@ class LoopEnd(End):
 
     def hold(self, microbatch: int, y: Tensor) -> None:
         """Store the transmitted values ``y`` float32 [rows, n] for the backward link."""
-        self._values[microbatch] = y
+        self.sent_values[microbatch] = y
 
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
         if self.store is None:
-            return self._values.get(microbatch)
+            return self.sent_values.get(microbatch)
         rows = self._held_rows(microbatch)
         valid = self._visits[microbatch].valid
         return None if rows is None else self.ref_format.read(rows, valid, width)

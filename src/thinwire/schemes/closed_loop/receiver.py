@@ -36,7 +36,7 @@ class LoopReceiver(LoopEnd, Receiver):
         extra = [section for section in sections if section.kind in _EXTRA]
         sections = [section for section in sections if section.kind not in _EXTRA]
         shape = expect_sections(sections, KINDS, len(keys), "a delta-coded tensor")
-        self._check(sections, self.kinds(microbatch, visit), visit)
+        self.check_sections(sections, self.kinds(microbatch, visit), visit)
         head = sections[0]
         result = torch.empty(shape, dtype=head.dtype, device=head.payload.device)
         result = result.view(len(keys), result.numel() // max(len(keys), 1))
@@ -65,7 +65,7 @@ class LoopReceiver(LoopEnd, Receiver):
         outliers = [section for section in extra if section.kind == Kind.APART]
         if len(outliers) > 1 or any(section.rows != [] for section in extra):
             raise FrameError("invalid sections beside the rows")
-        if extra and (self.learned is None or self._dense):
+        if extra and (self.learned is None or self.is_dense):
             raise FrameError("sections beside the rows, which this end does not expect")
         try:
             return Outliers.parsed(outliers[0].payload, shape) if outliers else None
@@ -155,7 +155,7 @@ class LoopReceiver(LoopEnd, Receiver):
         """Return the references of ``keys``, a copy [keys, width] within the range of ``dtype``."""
         return saturated(self.ref_format.read(self.references.rows(keys), lengths, width), dtype)
 
-    def _check(self, sections: list[Section], planned: list[Kind], visit: Visit) -> None:
+    def check_sections(self, sections: list[Section], planned: list[Kind], visit: Visit) -> None:
         """Refuse sections that were coded relative to another state, before any state changes."""
         keys = self.keys_of(visit)
         for section in sections:

@@ -43,7 +43,7 @@ class LoopSender(LoopEnd, Sender):
     ) -> list[Section]:
         keys = self.keys_of(visit)
         message = _Message(x, as_rows(x), microbatch, visit, keys, Space(out))
-        if self.learned is not None and not self._dense and not self.coding.only_centers:
+        if self.learned is not None and not self.is_dense and not self.coding.only_centers:
             message.outliers = Outliers.of(valid(message.values, visit.valid), message.shape)
         kinds = self.kinds(microbatch, visit)
         coded: list[_Coded] = []
@@ -102,7 +102,7 @@ class LoopSender(LoopEnd, Sender):
 
     def _extra_sections(self, message: _Message) -> list[Section]:
         """Return the sections beside the rows: outliers, and new maps for predictions."""
-        if self.learned is None or self._dense:
+        if self.learned is None or self.is_dense:
             return []
         sections = [(Kind.MAP, payload) for payload in self.learned.offers()]
         if message.outliers is not None:

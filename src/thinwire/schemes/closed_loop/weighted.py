@@ -22,7 +22,7 @@ from torch import Tensor
 
 from thinwire.codecs.base import saturated, unfit_value
 from thinwire.codecs.budget import Reader, nibbles
-from thinwire.codecs.entropy import Entropy, _step_of
+from thinwire.codecs.entropy import Entropy, read_step_size
 from thinwire.frame import Kind, Section
 from thinwire.native import weighting
 from thinwire.native.tensors import DTYPES
@@ -79,7 +79,7 @@ class _WeightedEnd(LoopEnd):
     @property
     def _state(self) -> WeightedExpectations:
         learned = self.learned
-        state = learned._original if isinstance(learned, FrozenExpectations) else learned
+        state = learned.original if isinstance(learned, FrozenExpectations) else learned
         assert isinstance(state, WeightedExpectations)
         return state
 
@@ -103,14 +103,14 @@ class _WeightedEnd(LoopEnd):
         """There is no fast path, since the size of a message is not known in advance."""
 
     def transmitted(self, microbatch: int, width: int) -> Tensor | None:
-        return self._values.get(microbatch)
+        return self.sent_values.get(microbatch)
 
     transmitted_rows = End.transmitted_rows
 
-    def _has_tokens(self, shape: tuple[int, ...], visit: Visit) -> bool:
+    def has_tokens(self, shape: tuple[int, ...], visit: Visit) -> bool:
         # A model may hand over further tensors, whose second dimension is something else.
         known = (visit.context[name] for name in self.coding.takes)
-        return super()._has_tokens(shape, visit) and all(
+        return super().has_tokens(shape, visit) and all(
             x.dim() == 1 or x.shape[1] >= shape[1] for x in known
         )
 
@@ -131,7 +131,7 @@ class _WeightedEnd(LoopEnd):
         for row, (key, length) in enumerate(zip(self.keys_of(visit), visit.lengths, strict=True)):
             y[row, length:] = 0
             if is_change[row]:
-                self.ref_format._read_row(self.references.rows([key])[0], y[row, :length])
+                self.ref_format.read_row(self.references.rows([key])[0], y[row, :length])
         statistics = self._statistics(width)
         slots = statistics.slots_of(ids)
         prediction = Prediction(
@@ -161,7 +161,7 @@ class _WeightedEnd(LoopEnd):
         """Return the codec with the bits that the headers and the weights leave for the values."""
         total = sum(self._budgets(message).values())
         left = max(total - 8 * _FRAME_BYTES - 4 * len(message.ids), _LEAST_SHARE * total)
-        return Entropy(1)._with(bits=left / message.visit.values)
+        return Entropy(1).copy_with(bits=left / message.visit.values)
 
     def _complete(
         self, message: _Message, z: Tensor, codes: NDArray[np.uint8], coded: Tensor
@@ -175,13 +175,13 @@ class _WeightedEnd(LoopEnd):
         prediction = message.prediction
         tokens = message.y.view(-1, z.shape[1])
         if not weighting.restore(
-            z, _step_of(coded), prediction, message.factors(codes, -1), tokens
+            z, read_step_size(coded), prediction, message.factors(codes, -1), tokens
         ):
             raise NonFiniteError("the payload holds values beyond float32")
         rows = [row for row, kind in enumerate(message.kinds) if kind != Kind.VALUE]
         if rows:
             values = [message.y[row, : visit.lengths[row]] for row in rows]
-            references = [self.ref_format._keep_row(row) for row in values]
+            references = [self.ref_format.keep_row(row) for row in values]
             self.references.put(keys_at(self.keys_of(visit), rows), references, [*map(len, values)])
         if self.keeps:
             self.hold(message.number, message.y)
@@ -203,7 +203,7 @@ class WeightedSender(_WeightedEnd, LoopSender):
         self._awaited.clear()
         self._observed.clear()
 
-    def _note_gradient(self, microbatch: int, gradient: Tensor) -> None:
+    def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:
         shape, *tokens = self._awaited.pop(microbatch, [None])
         observation = sensitivities.observe(gradient, *tokens) if gradient.shape == shape else None
         if observation is not None:
@@ -219,7 +219,7 @@ class WeightedSender(_WeightedEnd, LoopSender):
         self, x: Tensor, microbatch: int, visit: Visit, out: Tensor | None = None
     ) -> list[Section]:
         shape = tuple(x.shape)
-        if not self._has_tokens(shape, visit):
+        if not self.has_tokens(shape, visit):
             return super().encode(x, microbatch, visit, out)
         rows, positions, width = shape
         message = self._message(shape, microbatch, visit)
@@ -276,7 +276,7 @@ class WeightedSender(_WeightedEnd, LoopSender):
 
 class WeightedReceiver(_WeightedEnd, LoopReceiver):
     def decode(self, sections: list[Section], microbatch: int, visit: Visit) -> Tensor:
-        if not sections or not self._has_tokens(sections[0].shape, visit):
+        if not sections or not self.has_tokens(sections[0].shape, visit):
             return super().decode(sections, microbatch, visit)
         channels = None
         if sections[-1].kind == Kind.MAP:
@@ -301,7 +301,7 @@ class WeightedReceiver(_WeightedEnd, LoopReceiver):
 
     def _check_rows(self, sections: list[Section], planned: list[Kind], visit: Visit) -> None:
         """Refuse sections whose rows were predicted in another way than this end would."""
-        self._check(sections, planned, visit)
+        self.check_sections(sections, planned, visit)
         _, positions, width = sections[0].shape
         if max(visit.lengths) > positions * width:
             raise FrameError(f"the shape {sections[0].shape} is not that of this micro-batch")

@@ -270,7 +270,7 @@ class Expectations:
     def digest(self) -> int:
         """Return a hash of the state that is the same at both ends."""
         hasher = xxhash.xxh3_64()
-        shared = self._named(
+        shared = self.name_tensors(
             {name: expectation.shared_state() for name, expectation in self._all.items()}
         )
         for name, tensor in sorted(shared.items()):
@@ -286,12 +286,12 @@ class Expectations:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state between two steps."""
-        return self._named(
+        return self.name_tensors(
             {name: expectation.state_dict() for name, expectation in self._all.items()}
         )
 
     @staticmethod
-    def _named(states: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:
+    def name_tensors(states: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:
         return {f"{name}.{key}": t for name, state in states.items() for key, t in state.items()}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
@@ -300,12 +300,12 @@ class Expectations:
         if not state:
             return
         try:
-            self._load(state)
+            self.load_tensors(state)
         except (KeyError, TypeError, ValueError, RuntimeError) as error:
             self.forget()
             raise ValueError(f"the saved predictions are not of this link: {error}") from None
 
-    def _load(self, state: Mapping[str, Tensor]) -> None:
+    def load_tensors(self, state: Mapping[str, Tensor]) -> None:
         for name, expectation in self._all.items():
             expectation.load_state_dict(part_of(state, name))
 
@@ -314,7 +314,7 @@ class FrozenExpectations(Expectations):
     """The current predictions of ``of``, without learning, as for evaluation."""
 
     def __init__(self, of: Expectations) -> None:
-        self._original = of
+        self.original = of
         self._by, self._all = of._by, of._all
         self._activations, self.values, self.changes = None, of.values, None
         self.follows, self._ids = False, {}

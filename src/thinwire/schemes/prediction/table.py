@@ -34,8 +34,8 @@ class Table:
 
     def __init__(self, size: int, width: int, device: torch.device | str = "cpu") -> None:
         self.size, self.width = size, width
-        self._sums = torch.zeros((size, width), dtype=torch.int32, device=device)
-        self._counts = torch.zeros(size, dtype=torch.int32, device=device)
+        self.sums = torch.zeros((size, width), dtype=torch.int32, device=device)
+        self.counts = torch.zeros(size, dtype=torch.int32, device=device)
         self._unit: int | None = None  # its exponent
         #: float32 [size, width]
         self.values = torch.zeros((size, width), dtype=torch.float32, device=device)
@@ -50,7 +50,7 @@ class Table:
         if not ids.shape[0]:
             return largest
         unit = self._settled_unit(largest.amax())
-        state, learn = (self._sums, self._counts, self.values), ops(x).learn
+        state, learn = (self.sums, self.counts, self.values), ops(x).learn
         if ids.shape[0] <= _AT_ONCE:
             return learn(*state, ids, x, unit, rest)
         parts = zip(ids.split(_AT_ONCE), x.split(_AT_ONCE), strict=True)
@@ -64,8 +64,8 @@ class Table:
     def grow(self, size: int) -> None:
         """Add zero vectors for more ids."""
         more = size - self.size
-        self._sums = torch.cat([self._sums, self._sums.new_zeros(more, self.width)])
-        self._counts = torch.cat([self._counts, self._counts.new_zeros(more)])
+        self.sums = torch.cat([self.sums, self.sums.new_zeros(more, self.width)])
+        self.counts = torch.cat([self.counts, self.counts.new_zeros(more)])
         self.values = torch.cat([self.values, self.values.new_zeros(more, self.width)])
         self.size = size
 
@@ -78,24 +78,24 @@ class Table:
         units = peak * 2.0**-self._unit
         if not _MIN_UNITS <= units <= _MAX_UNITS and peak > 0:
             shift = unit - self._unit
-            self._sums = self._sums >> shift if shift > 0 else _widened(self._sums, -shift)
+            self.sums = self.sums >> shift if shift > 0 else _widened(self.sums, -shift)
             self._unit = unit
             self._refresh()
         return self._unit
 
     def _refresh(self) -> None:
         assert self._unit is not None
-        all_ids = torch.arange(self.size, device=self._sums.device)
-        means(self._sums, self._counts, self.values, all_ids, self._unit)
+        all_ids = torch.arange(self.size, device=self.sums.device)
+        means(self.sums, self.counts, self.values, all_ids, self._unit)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state."""
         unit = torch.tensor([] if self._unit is None else [self._unit], dtype=torch.int64)
-        return {"sums": self._sums, "counts": self._counts, "unit": unit}
+        return {"sums": self.sums, "counts": self.counts, "unit": unit}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Restore a state; raises ValueError if it does not fit."""
-        if state["sums"].shape != self._sums.shape or state["counts"].shape != self._counts.shape:
+        if state["sums"].shape != self.sums.shape or state["counts"].shape != self.counts.shape:
             raise ValueError("the saved table has another size")
         sums, counts, units = state["sums"], state["counts"], state["unit"].tolist()
         integers = sums.dtype == counts.dtype == torch.int32 and state["unit"].dtype == torch.int64
@@ -104,7 +104,7 @@ class Table:
         counted = bool(((counts >= 0) & (counts <= MEMORY)).all())
         if not sums.numel() or not counted or len(sums) > MOST_IDS:
             raise ValueError("the saved table has impossible counts or sizes")
-        self._sums, self._counts = sums.clone(), counts.clone()
+        self.sums, self.counts = sums.clone(), counts.clone()
         self._unit = units[0] if units else None
         self.values.zero_()
         if self._unit is not None:

@@ -35,12 +35,12 @@ class _GrowingTable(Table):
         self._all_values = torch.from_numpy(np.zeros((SLOTS, width), np.float32))
 
     def grow(self, size: int) -> None:
-        for whole, rows in ((self._all_sums, self._sums), (self._all_values, self.values)):
+        for whole, rows in ((self._all_sums, self.sums), (self._all_values, self.values)):
             if rows.data_ptr() != whole.data_ptr():  # Loading or a new unit has replaced them.
                 whole[: self.size] = rows
-        self._sums = self._all_sums[:size]
+        self.sums = self._all_sums[:size]
         self.values = self._all_values[:size]
-        self._counts = torch.nn.functional.pad(self._counts, (0, size - self.size))
+        self.counts = torch.nn.functional.pad(self.counts, (0, size - self.size))
         self.size = size
 
 
@@ -148,9 +148,9 @@ class WeightedExpectations(Expectations):
 
     def state_dict(self) -> dict[str, Tensor]:
         own = {"tokens": self.tokens.state_dict()} if self.tokens else {}
-        return super().state_dict() | self._named(own)
+        return super().state_dict() | self.name_tensors(own)
 
-    def _load(self, state: Mapping[str, Tensor]) -> None:
-        super()._load(state)
+    def load_tensors(self, state: Mapping[str, Tensor]) -> None:
+        super().load_tensors(state)
         own = part_of(state, "tokens")
         self.tokens = TokenStatistics.restored(own) if own else None

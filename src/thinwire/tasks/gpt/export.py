@@ -14,7 +14,7 @@ from thinwire.models.tensor_files import layout_of, write_tensors
 
 _VOCABULARY = 256  # bytes
 #: GPT-2's names for the layers of a block. Its matrices are transposed.
-_BLOCK = {
+_BLOCK_NAMES = {
     "attention_norm": "ln_1",
     "qkv": "attn.c_attn",
     "attention_out": "attn.c_proj",
@@ -22,7 +22,7 @@ _BLOCK = {
     "mlp_in": "mlp.c_fc",
     "mlp_out": "mlp.c_proj",
 }
-_OTHERS = {
+_OTHER_NAMES = {
     "embedding.token.weight": "transformer.wte.weight",
     "embedding.position.weight": "transformer.wpe.weight",
     "head.norm.weight": "transformer.ln_f.weight",
@@ -31,11 +31,11 @@ _OTHERS = {
 }
 
 
-def save(
+def save_as_gpt2(
     config: ModelConfig, weights: Mapping[str, Tensor], out: Path, dtype: torch.dtype | None = None
 ) -> None:
     """Write ``config.json`` and ``model.safetensors`` into ``out``; tokens are bytes."""
-    described = {
+    settings = {
         "architectures": ["GPT2LMHeadModel"],
         "model_type": "gpt2",
         "activation_function": "gelu",
@@ -52,19 +52,22 @@ def save(
         "eos_token_id": None,
         "dtype": str(dtype or torch.float32).removeprefix("torch."),
     }
-    (out / "config.json").write_text(json.dumps(described, indent=2) + "\n", encoding="utf-8")
-    layout = dict(_renamed(*item) for item in layout_of(weights).items())
+    (out / "config.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+    layout = dict(_to_gpt2_tensor(*item) for item in layout_of(weights).items())
     write_tensors(
-        layout, (_renamed(*item) for item in weights.items()), out / "model.safetensors", dtype
+        layout,
+        (_to_gpt2_tensor(*item) for item in weights.items()),
+        out / "model.safetensors",
+        dtype,
     )
 
 
-def _renamed(name: str, tensor: Tensor) -> tuple[str, Tensor]:
-    if name in _OTHERS:
-        return _OTHERS[name], tensor
-    _, block, part, kind = name.split(".")
-    turned = tensor.ndim == 2
+def _to_gpt2_tensor(name: str, tensor: Tensor) -> tuple[str, Tensor]:
+    if name in _OTHER_NAMES:
+        return _OTHER_NAMES[name], tensor
+    _, block, layer, kind = name.split(".")
+    is_matrix = tensor.ndim == 2
     return (
-        f"transformer.h.{block}.{_BLOCK[part]}.{kind}",
-        tensor.T.contiguous() if turned else tensor,
+        f"transformer.h.{block}.{_BLOCK_NAMES[layer]}.{kind}",
+        tensor.T.contiguous() if is_matrix else tensor,
     )

@@ -10,7 +10,7 @@ _TRAINED_BYTES = 16  # a parameter in fp32, its gradient and AdamW's two moments
 _FROZEN_BYTES = 4
 # fp32 values a block keeps for its backward, in units of dim: two norms, q k v, attention, its
 # projection, and the MLP's two hidden layers of four
-_KEPT_A_BLOCK = 14
+_SAVED_PER_BLOCK = 14
 
 
 def check_size(config: Config, local_processes: int) -> None:
@@ -22,8 +22,8 @@ def check_size(config: Config, local_processes: int) -> None:
     memory = physical_memory()
     if memory is None:
         return
-    on_cpu, parameters = config.is_on_cpu, _parameters(config)
-    trained = parameters - _frozen_parameters(config)
+    on_cpu, parameters = config.is_on_cpu, _count_parameters(config)
+    trained = parameters - _count_frozen(config)
     weights = _FROZEN_BYTES * parameters
     weights += (_TRAINED_BYTES - _FROZEN_BYTES) * trained if on_cpu else 0
     activations = _activation_bytes(config) if on_cpu else 0
@@ -33,40 +33,40 @@ def check_size(config: Config, local_processes: int) -> None:
     model = config.model
     raise ConfigError(
         f"model.layers {model.layers}, model.dim {model.dim}, model.context {model.context} and "
-        f"train.batch {config.train.batch} need {_gigabytes(weights)} for {_count(parameters)} "
-        f"parameters and {_gigabytes(activations)} for activations, but this machine has "
-        f"{_gigabytes(memory)}; lower the largest of them"
+        f"train.batch {config.train.batch} need {_format_gb(weights)} for {_format_count(parameters)} "
+        f"parameters and {_format_gb(activations)} for activations, but this machine has "
+        f"{_format_gb(memory)}; lower the largest of them"
     )
 
 
-def _parameters(config: Config) -> int:
+def _count_parameters(config: Config) -> int:
     model = config.model
     embeddings = (_VOCABULARY * (1 if model.tied else 2) + model.context) * model.dim
-    return embeddings + model.layers * _block_parameters(config) + 2 * model.dim
+    return embeddings + model.layers * _count_per_block(config) + 2 * model.dim
 
 
-def _block_parameters(config: Config) -> int:
+def _count_per_block(config: Config) -> int:
     return 12 * config.model.dim**2 + 13 * config.model.dim
 
 
-def _frozen_parameters(config: Config) -> int:
+def _count_frozen(config: Config) -> int:
     frozen, model = config.train.frozen, config.model
     if not frozen:
         return 0
-    return (_VOCABULARY + model.context) * model.dim + frozen * _block_parameters(config)
+    return (_VOCABULARY + model.context) * model.dim + frozen * _count_per_block(config)
 
 
 def _activation_bytes(config: Config) -> int:
     model, batch = config.model, config.replica_batch
     tokens = batch * model.context
-    of_a_microbatch = config.microbatch_rows * model.context
-    kept = model.layers * _KEPT_A_BLOCK * model.dim + _VOCABULARY
-    return 16 * tokens + 4 * of_a_microbatch * kept  # int64 tokens and targets
+    microbatch_tokens = config.microbatch_rows * model.context
+    saved = model.layers * _SAVED_PER_BLOCK * model.dim + _VOCABULARY
+    return 16 * tokens + 4 * microbatch_tokens * saved  # int64 tokens and targets
 
 
-def _gigabytes(count: int) -> str:
-    return f"{count / 1e9:,.1f} GB" if count < 10**15 else f"{count / 1e9:.1e} GB"
+def _format_gb(nbytes: int) -> str:
+    return f"{nbytes / 1e9:,.1f} GB" if nbytes < 10**15 else f"{nbytes / 1e9:.1e} GB"
 
 
-def _count(number: int) -> str:
+def _format_count(number: int) -> str:
     return f"{number:,}" if number < 10**15 else f"{number:.1e}"

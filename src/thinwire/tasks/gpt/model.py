@@ -16,7 +16,7 @@ from torch.nn import functional
 from thinwire.config.config import Config, ModelConfig
 from thinwire.models.initial_weights import draw
 from thinwire.tasks import cuts
-from thinwire.tasks.base import Model, SlicedLayer, Tie
+from thinwire.tasks.base import Model, ShardedLayer, Tie
 from thinwire.tasks.gpt.text import VOCABULARY
 from thinwire.tasks.stage import BuiltInStage
 
@@ -34,20 +34,20 @@ class Block(nn.Module):
         self.mlp_in = nn.Linear(config.dim, 4 * config.dim)
         self.mlp_out = nn.Linear(4 * config.dim, config.dim)
 
-    def forward(self, x_btd: Tensor, earlier: list[Tensor] | None = None) -> Tensor:
-        """Run the block. ``earlier`` caches the keys and values of previous positions, and is
+    def forward(self, x_btd: Tensor, cache: list[Tensor] | None = None) -> Tensor:
+        """Run the block. ``cache`` caches the keys and values of previous positions, and is
         updated in place."""
         batch, tokens, _ = x_btd.shape
         qkv = self.qkv(self.attention_norm(x_btd))
         q, k, v = qkv.view(batch, tokens, -1, self.head_dim).transpose(1, 2).chunk(3, dim=1)
-        if earlier is not None:
-            if earlier:
-                k, v = torch.cat([earlier[0], k], 2), torch.cat([earlier[1], v], 2)
-            earlier[:] = k, v
+        if cache is not None:
+            if cache:
+                k, v = torch.cat([cache[0], k], 2), torch.cat([cache[1], v], 2)
+            cache[:] = k, v
         causal = k.shape[2] == tokens  # a single one that follows others sees them all
-        mixed = functional.scaled_dot_product_attention(q, k, v, is_causal=causal)
-        mixed = self.attention_out(mixed.transpose(1, 2).reshape(batch, tokens, -1))
-        x_btd = x_btd + functional.dropout(mixed, self.dropout, self.training)
+        attended = functional.scaled_dot_product_attention(q, k, v, is_causal=causal)
+        attended = self.attention_out(attended.transpose(1, 2).reshape(batch, tokens, -1))
+        x_btd = x_btd + functional.dropout(attended, self.dropout, self.training)
         hidden = self.mlp_out(functional.gelu(self.mlp_in(self.mlp_norm(x_btd))))
         return x_btd + functional.dropout(hidden, self.dropout, self.training)
 
@@ -60,9 +60,9 @@ class Embedding(nn.Module):
         self.token = nn.Embedding(VOCABULARY, config.dim)
         self.position = nn.Embedding(config.context, config.dim)
 
-    def forward(self, tokens_bt: Tensor, first: int = 0) -> Tensor:
-        """Embed tokens whose first position is ``first``."""
-        positions = torch.arange(first, first + tokens_bt.shape[1], device=tokens_bt.device)
+    def forward(self, tokens_bt: Tensor, offset: int = 0) -> Tensor:
+        """Embed tokens whose first position is ``offset``."""
+        positions = torch.arange(offset, offset + tokens_bt.shape[1], device=tokens_bt.device)
         embedded: Tensor = self.token(tokens_bt) + self.position(positions)
         return embedded
 
@@ -95,10 +95,10 @@ class GptStage(BuiltInStage):
     def forward(self, x: Tensor, cache: list[list[Tensor]] | None = None) -> Tensor:
         """Run the stage. ``cache`` comes from ``new_cache``, if ``x`` continues earlier tokens."""
         if self.embedding is not None:
-            earlier = cache[0] if cache is not None else []
-            x = self.embedding(x, earlier[0].shape[2] if earlier else 0)
-        for place, block in enumerate(self.blocks.values()):
-            x = block(x, None if cache is None else cache[place])
+            past = cache[0] if cache is not None else []
+            x = self.embedding(x, past[0].shape[2] if past else 0)
+        for index, block in enumerate(self.blocks.values()):
+            x = block(x, None if cache is None else cache[index])
         return x if self.head is None else self.head(x)
 
     def new_cache(self) -> list[list[Tensor]]:
@@ -117,19 +117,19 @@ def build_stage(
 
     ``layers`` are its blocks. By default, the blocks are divided evenly.
     """
-    layers = layers or cuts.span(cuts.even(config.layers, num_stages), stage_index)
+    layers = layers or cuts.stage_blocks(cuts.split_evenly(config.layers, num_stages), stage_index)
     with torch.device("meta"):
         stage = GptStage(config, stage_index, num_stages, layers)
     stage.to_empty(device="cpu")
     with torch.no_grad():
         for name, parameter in stage.named_parameters():
-            _initialise(name, parameter, config, seed)
+            _init_parameter(name, parameter, config, seed)
     if config.tied and stage.embedding is not None and stage.head is not None:
         stage.head.output.weight = stage.embedding.token.weight
     return stage
 
 
-def freeze(stage: GptStage, frozen: int, tied: bool) -> None:
+def freeze_blocks(stage: GptStage, frozen: int, tied: bool) -> None:
     """Freeze the first ``frozen`` blocks and the embedding, and the head's matrix if it is tied."""
     if not frozen:
         return
@@ -141,7 +141,7 @@ def freeze(stage: GptStage, frozen: int, tied: bool) -> None:
         stage.head.output.requires_grad_(False)
 
 
-def tie_local(stages: list[GptStage]) -> None:
+def tie_embeddings(stages: list[GptStage]) -> None:
     """Let an embedding and a head in the same process be one parameter."""
     embedding = next((s.embedding for s in stages if s.embedding is not None), None)
     head = next((s.head for s in stages if s.head is not None), None)
@@ -149,7 +149,7 @@ def tie_local(stages: list[GptStage]) -> None:
         head.output.weight = embedding.token.weight
 
 
-def _initialise(name: str, parameter: nn.Parameter, config: ModelConfig, seed: int) -> None:
+def _init_parameter(name: str, parameter: nn.Parameter, config: ModelConfig, seed: int) -> None:
     """GPT-2's scales, drawn from a uniform distribution."""
     if name.endswith("norm.weight"):
         parameter.fill_(1.0)
@@ -176,53 +176,55 @@ class Gpt(Model):
 
     def __init__(self, config: Config) -> None:
         self.config = config
-        self.draws = config.model.dropout > 0
+        self.is_stochastic = config.model.dropout > 0
 
     @property
-    def parameters(self) -> int:
+    def num_parameters(self) -> int:
         return parameter_count(self.config.model)
 
     @property
-    def frozen(self) -> str:
+    def frozen_summary(self) -> str:
         return f"the embedding and {self.config.train.frozen} of {self.config.model.layers} blocks"
 
-    def _layers(self, stage_index: int) -> range:
-        return cuts.span(cuts.stops(self.config, self.config.model.layers), stage_index)
+    def block_range(self, stage_index: int) -> range:
+        return cuts.stage_blocks(
+            cuts.stage_ends(self.config, self.config.model.layers), stage_index
+        )
 
-    def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
+    def build_stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
         config = self.config
         stages = [
             build_stage(
-                config.model, index, config.num_stages, config.train.seed, self._layers(index)
+                config.model, index, config.num_stages, config.train.seed, self.block_range(index)
             )
             for index in indices
         ]
         if config.model.tied:
-            tie_local(stages)
+            tie_embeddings(stages)
         for stage in stages:
-            freeze(stage, config.train.frozen, config.model.tied)
+            freeze_blocks(stage, config.train.frozen, config.model.tied)
         return [*stages]
 
-    def inputs(self, rows: int) -> Tensor:
+    def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, self.config.model.context, dtype=torch.int64, device="meta")
 
-    def boundary(self, edge: int, rows: int) -> Tensor:
+    def meta_boundary(self, edge: int, rows: int) -> Tensor:
         model = self.config.model
-        learns = self._layers(edge).stop > self.config.train.frozen
+        learns = self.block_range(edge).stop > self.config.train.frozen
         return torch.empty(rows, model.context, model.dim, device="meta", requires_grad=learns)
 
-    def outputs(self, rows: int) -> Tensor:
+    def meta_output(self, rows: int) -> Tensor:
         shape = (rows, self.config.model.context, VOCABULARY)
         return torch.empty(shape, device="meta", requires_grad=True)
 
     def named_tensors(self, stages: Sequence[BuiltInStage]) -> dict[str, Tensor]:
         """A tied head's weight has the embedding's name, on every process that holds a copy."""
-        found: dict[str, Tensor] = {}
+        tensors: dict[str, Tensor] = {}
         for stage in stages:
             for name, tensor in stage.state_dict(keep_vars=True).items():
                 is_copy = self.config.model.tied and name == "head.output.weight"
-                found["embedding.token.weight" if is_copy else name] = tensor
-        return found
+                tensors["embedding.token.weight" if is_copy else name] = tensor
+        return tensors
 
     @property
     def ties(self) -> Sequence[Tie]:
@@ -230,7 +232,7 @@ class Gpt(Model):
         learns = model.tied and not self.config.train.frozen and last > 0
         return [Tie((VOCABULARY, model.dim), (0, last))] if learns else []
 
-    def tied(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
+    def tied_parameters(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
         if self.config.model.tied:
             for stage in stages:
                 assert isinstance(stage, GptStage)
@@ -240,10 +242,10 @@ class Gpt(Model):
                     return {"embedding": stage.head.output.get_parameter("weight")}
         return {}
 
-    def sliced(self, stages: Sequence[BuiltInStage]) -> list[SlicedLayer]:
+    def sharded_layers(self, stages: Sequence[BuiltInStage]) -> list[ShardedLayer]:
         """Shard attention by its heads, and the MLP by its hidden features."""
         layers = []
         for block in (m for stage in stages for m in stage.modules() if isinstance(m, Block)):
-            layers += [SlicedLayer(block.qkv, 0, fused=3), SlicedLayer(block.attention_out, 1)]
-            layers += [SlicedLayer(block.mlp_in, 0), SlicedLayer(block.mlp_out, 1)]
+            layers += [ShardedLayer(block.qkv, 0, fused=3), ShardedLayer(block.attention_out, 1)]
+            layers += [ShardedLayer(block.mlp_in, 0), ShardedLayer(block.mlp_out, 1)]
         return layers

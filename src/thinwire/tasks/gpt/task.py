@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config, ConfigError, shortened
 from thinwire.tasks import cuts
-from thinwire.tasks.base import Data, Generation, Model, Task, limits
+from thinwire.tasks.base import Data, Generation, Model, Task, sample_limits
 from thinwire.tasks.gpt.memory import check_size
 from thinwire.utils.console.words import counted
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-    from thinwire.tasks.batches import Split
+    from thinwire.tasks.batches import Splits
 
 
 class _GptGeneration(Generation):
     """The GPT, to which bytes are tokens."""
 
-    end = None
+    eos_token = None
 
     def __init__(self, config: Config) -> None:
         from thinwire.tasks.gpt.model import Gpt
 
-        self.model, self.limit = Gpt(config), config.model.context
+        self.model, self.max_length = Gpt(config), config.model.context
 
     def encode(self, text: str, as_message: bool) -> Tensor:
         import torch
@@ -40,16 +40,16 @@ class _GptGeneration(Generation):
         return bytes(tokens).decode(errors="replace")
 
 
-class Language(Task):
-    """A GPT on the bytes of files; ``text`` and ``model`` do the work."""
+class GptTask(Task):
+    """A GPT on the bytes of files; ``text`` and ``build_model`` do the work."""
 
     unit, noun = "tokens", "text"
-    other_data = "the text is not the one that it was trained on"
-    path = "a text file or a folder"
+    mismatch_message = "the text is not the one that it was trained on"
+    path_help = "a text file or a folder"
     context = frozenset({"token", "target"})
-    to_lower = "--model.dim, --model.layers, --model.context or --train.batch"
+    memory_options = "--model.dim, --model.layers, --model.context or --train.batch"
 
-    def check(self, config: Config) -> None:
+    def check_config(self, config: Config) -> None:
         model = config.model
         if model.context < 1:
             raise ConfigError("model.context is 0; it must be at least 1")
@@ -70,14 +70,14 @@ class Language(Task):
                 "alone is trained"
             )
 
-    def cuts(self, config: Config) -> tuple[int, ...]:
-        named = config.pipeline.cuts
-        return () if named is None else cuts.read(named, config.model.layers)
+    def parse_cuts(self, config: Config) -> tuple[int, ...]:
+        text = config.pipeline.cuts
+        return () if text is None else cuts.parse_cuts(text, config.model.layers)
 
-    def cut_at(self, config: Config) -> tuple[int, ...]:
-        return cuts.stops(config, config.model.layers)
+    def partition_key(self, config: Config) -> tuple[int, ...]:
+        return cuts.stage_ends(config, config.model.layers)
 
-    def blocks(self, config: Config) -> int:
+    def count_blocks(self, config: Config) -> int:
         return config.model.layers
 
     def check_stages(self, config: Config) -> None:
@@ -91,13 +91,13 @@ class Language(Task):
     def check_size(self, config: Config, local_processes: int) -> None:
         check_size(config, local_processes)
 
-    def more_compute(self, config: Config) -> str:
+    def suggest_more_compute(self, config: Config) -> str:
         return f"--model.layers {2 * config.model.layers}"
 
-    def load(self, config: Config, shared: Path | None = None) -> Data:
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         from thinwire.tasks.gpt import text
 
-        return text.load(config.data, config.model.context, shared)
+        return text.load_text(config.data, config.model.context, cache_dir)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
         if count < config.pipeline.microbatches:
@@ -107,21 +107,24 @@ class Language(Task):
                 "--model.context"
             )
 
-    def split(self, config: Config, data: Data) -> Split:
-        from thinwire.tasks.batches import Split
-        from thinwire.tasks.gpt.text import Samples, Text
+    def build_splits(self, config: Config, data: Data) -> Splits:
+        from thinwire.tasks.batches import Splits
+        from thinwire.tasks.gpt.text import ChunkSamples, Text
 
         assert isinstance(data, Text)
-        train, held = limits(config)
+        max_train, max_eval = sample_limits(config)
         context = config.model.context
-        return Split(Samples(data.train, context, train), Samples(data.validation, context, held))
+        return Splits(
+            ChunkSamples(data.train, context, max_train),
+            ChunkSamples(data.validation, context, max_eval),
+        )
 
-    def model(self, config: Config, data: Data) -> Model:
+    def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.gpt.model import Gpt
 
         return Gpt(config)
 
-    def generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> Generation:
         return _GptGeneration(config)
 
     def export(
@@ -137,4 +140,4 @@ class Language(Task):
 
         if form == "adapter":
             raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
-        export.save(config.model, weights, out, dtype)
+        export.save_as_gpt2(config.model, weights, out, dtype)

@@ -20,7 +20,7 @@ from thinwire.models.stored_weights import tied_names
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 
-_ALL = "all-linear"
+_ALL_LINEAR = "all-linear"
 _CLASSIFIERS = {  # PEFT's task types, by the ending of the model's class name
     "ForSequenceClassification": "SEQ_CLS",
     "ForTokenClassification": "TOKEN_CLS",
@@ -29,13 +29,13 @@ _CLASSIFIERS = {  # PEFT's task types, by the ending of the model's class name
 _USUAL_HEADS = ("classifier", "score")  # PEFT trains these in every text classifier
 
 
-def adapted(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
+def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
     """Return ``model`` with the LoRA adapters of a run; frozen layers get none.
 
     Args:
         model: A model of the transformers library without weights. It is changed in place.
         config: The run's settings. Without ``lora.rank`` the model is returned as it is.
-        adds_new_layers: Whether ``new_layers`` are trained too, which needs the base's files. An
+        adds_new_layers: Whether ``find_new_layers`` are trained too, which needs the base's files. An
             export names them in ``lora.modules_to_save`` instead.
 
     Raises:
@@ -45,47 +45,49 @@ def adapted(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
     if lora.rank is None:
         return model
     if lora.layout is not None:
-        return _by_layout(model, config, adapter_config.layout(lora.layout))
+        return _add_from_layout(model, config, adapter_config.layout(lora.layout))
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
-    new = new_layers(model, config) if trains_new else ()
+    new = find_new_layers(model, config) if trains_new else ()
     layers = [name for name, _ in model.named_modules()]
-    frozen = [*_frozen(model)]
-    targets = _targets(model, lora.targets, config.data.rules)
-    names = [] if isinstance(targets, str) else [name for name in targets if name != _ALL]
-    settings = _settings(model, lora, _saved(model, lora, new, frozen))
+    frozen = [*_frozen_modules(model)]
+    targets = _resolve_targets(model, lora.targets, config.data.rules)
+    names = [] if isinstance(targets, str) else [name for name in targets if name != _ALL_LINEAR]
+    settings = _lora_kwargs(model, lora, _modules_to_save(model, lora, new, frozen))
     routers = [name for name, layer in model.named_modules() if _is_router(layer)]
-    if skipped := [*frozen, *(routers if _ALL in targets else ())]:
+    if skipped := [*frozen, *(routers if _ALL_LINEAR in targets else ())]:
         settings["exclude_modules"] = rf"({'|'.join(map(re.escape, skipped))})(\..*)?"
-    if isinstance(targets, list) and _ALL in targets:
-        targets = _ALL
+    if isinstance(targets, list) and _ALL_LINEAR in targets:
+        targets = _ALL_LINEAR
         if names:  # PEFT expands all-linear only where it stands alone
-            linear = _injected(copy.deepcopy(model), _ALL, settings).active_peft_config
+            linear = _inject_lora(copy.deepcopy(model), _ALL_LINEAR, settings).active_peft_config
             targets = [*linear.target_modules, *names]
             for key in ("target_parameters", "rank_pattern", "alpha_pattern"):
                 settings[key] = getattr(linear, key)
-    whole = _injected(model, targets, settings)
-    _check_targets(whole, names if lora.targets else (), layers)
+    peft_model = _inject_lora(model, targets, settings)
+    _check_targets(peft_model, names if lora.targets else (), layers)
     if switches(config.data.rules).handles_multimodal_models:
         # PEFT's exclude_modules does not apply to fused experts.
         for name in frozen:
             model.get_submodule(name).requires_grad_(False)
-    return whole
+    return peft_model
 
 
-def _by_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
+def _add_from_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
     """Adapt the layers that PEFT's own arguments name, so that a stored adapter fits."""
-    frozen = [*_frozen(model)]
-    layout.setdefault("target_modules", _targets(model, config.lora.targets, config.data.rules))
+    frozen = [*_frozen_modules(model)]
+    layout.setdefault(
+        "target_modules", _resolve_targets(model, config.lora.targets, config.data.rules)
+    )
     targets = layout.pop("target_modules")
-    settings = _settings(model, config.lora, []) | layout
-    whole = _injected(model, _ALL if targets == [_ALL] else targets, settings)
-    _check_targets(whole, (), ())
+    settings = _lora_kwargs(model, config.lora, []) | layout
+    peft_model = _inject_lora(model, _ALL_LINEAR if targets == [_ALL_LINEAR] else targets, settings)
+    _check_targets(peft_model, (), ())
     for name in frozen:
         model.get_submodule(name).requires_grad_(False)
-    return whole
+    return peft_model
 
 
-def new_layers(model: Any, config: Config) -> list[str]:
+def find_new_layers(model: Any, config: Config) -> list[str]:
     """Return a classifier's output layer and the layers that its checkpoint lacks.
 
     The answer depends on names alone, so all ranks agree without fetching each other's shards.
@@ -93,7 +95,7 @@ def new_layers(model: Any, config: Config) -> list[str]:
     if not classifies(model):
         return []
     try:
-        lacking = missing(model, Files(config.model.source))
+        absent = missing(model, Files(config.model.source))
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None
     outputs = [
@@ -102,7 +104,7 @@ def new_layers(model: Any, config: Config) -> list[str]:
         if getattr(layer, "out_features", None) == model.config.num_labels
         and not name.startswith(f"{model.base_model_prefix}.")
     ]
-    return sorted({*outputs, *(name.rpartition(".")[0] for name in lacking)} - {""})
+    return sorted({*outputs, *(name.rpartition(".")[0] for name in absent)} - {""})
 
 
 def attention_targets(model: nn.Module) -> str:
@@ -118,7 +120,7 @@ def attention_targets(model: nn.Module) -> str:
     return ",".join(name for name in inside if name not in outside and not name.isdecimal())
 
 
-def values_on_experts(model: nn.Module, rank: int) -> int:
+def count_expert_lora(model: nn.Module, rank: int) -> int:
     """Return the least number of values in the adapters of a model's fused experts."""
     stacks = (x for name, x in model.named_parameters() if x.dim() == 3 and "experts" in name)
     return rank * sum(len(x) * sum(x.shape[1:]) for x in stacks)
@@ -129,32 +131,34 @@ def is_within(name: str, layers: Iterable[str]) -> bool:
     return any(f".{layer}." in f".{name}." for layer in layers)
 
 
-def block_of(name: str) -> str | None:
+def block_prefix(name: str) -> str | None:
     """Return the prefix of a tensor's block, such as ``model.layers.3.``, or None outside one."""
     return match[0] if (match := re.match(r".*?\.\d+\.", name)) else None
 
 
-def _listed(text: str | None) -> list[str]:
+def _split_names(text: str | None) -> list[str]:
     return (text or "").replace(",", " ").split()
 
 
-def _matching(ending: str, names: Iterable[str]) -> list[str]:
-    return [name for name in names if f".{name}".endswith(f".{ending}")]
+def _match_suffix(suffix: str, names: Iterable[str]) -> list[str]:
+    return [name for name in names if f".{name}".endswith(f".{suffix}")]
 
 
-def _unknown(setting: str, name: str, layers: Iterable[str]) -> ConfigError:
-    known = {layer.rpartition(".")[2]: layer for layer in layers}
-    return ConfigError(f"--lora.{setting}: the model has no layer '{name}'{nearest(name, known)}")
+def _unknown_layer_error(setting: str, name: str, layers: Iterable[str]) -> ConfigError:
+    candidates = {layer.rpartition(".")[2]: layer for layer in layers}
+    return ConfigError(
+        f"--lora.{setting}: the model has no layer '{name}'{nearest(name, candidates)}"
+    )
 
 
-def _frozen(module: nn.Module, prefix: str = "") -> Iterator[str]:
+def _frozen_modules(module: nn.Module, prefix: str = "") -> Iterator[str]:
     """Yield the largest modules whose parameters are all frozen, such as a vision tower."""
     for name, child in module.named_children():
-        learning = {parameter.requires_grad for parameter in child.parameters()}
-        if learning == {False}:
+        flags = {parameter.requires_grad for parameter in child.parameters()}
+        if flags == {False}:
             yield prefix + name
-        elif False in learning:
-            yield from _frozen(child, f"{prefix}{name}.")
+        elif False in flags:
+            yield from _frozen_modules(child, f"{prefix}{name}.")
 
 
 def _is_router(layer: nn.Module) -> bool:
@@ -162,74 +166,76 @@ def _is_router(layer: nn.Module) -> bool:
     return isinstance(layer, nn.Linear) and type(layer).__name__.endswith("Router")
 
 
-def _targets(model: Any, text: str | None, rules: int) -> str | list[str]:
+def _resolve_targets(model: Any, text: str | None, rules: int) -> str | list[str]:
     """Return the layers to adapt, as a regular expression or as a list of names."""
     from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
 
     if text is None:
-        usual = USUAL.get(model.config.model_type)
-        if usual is None and switches(rules).handles_multimodal_models:
-            usual = USUAL.get(model.config.get_text_config().model_type)
-        if usual is None or hasattr(model.config, LAYOUT):
-            return [_ALL]
-        return usual if isinstance(usual, str) else [*usual]
+        default = USUAL.get(model.config.model_type)
+        if default is None and switches(rules).handles_multimodal_models:
+            default = USUAL.get(model.config.get_text_config().model_type)
+        if default is None or hasattr(model.config, LAYOUT):
+            return [_ALL_LINEAR]
+        return default if isinstance(default, str) else [*default]
     if re.search(r"[^\w.,\s-]", text):
         return text
-    names = _listed(text)
+    names = _split_names(text)
     if not switches(rules).combines_lora_targets and len(names) > 1:
         # These runs have trained the other names alone.
-        return [name for name in names if name != _ALL]
+        return [name for name in names if name != _ALL_LINEAR]
     return names
 
 
-def _saved(model: Any, lora: LoraConfig, new: Iterable[str], frozen: Sequence[str]) -> list[str]:
+def _modules_to_save(
+    model: Any, lora: LoraConfig, new: Iterable[str], frozen: Sequence[str]
+) -> list[str]:
     """Return PEFT's ``modules_to_save``, none of which lies within another."""
     layers = [name for name, _ in model.named_modules()]
     saved = [*new]
-    for name in _listed(lora.modules_to_save):
-        if not (found := _matching(name, layers)):
-            raise _unknown("modules-to-save", name, layers)
-        free = [layer for layer in found if not is_within(layer, frozen)]
-        if not free:
+    for name in _split_names(lora.modules_to_save):
+        if not (matches := _match_suffix(name, layers)):
+            raise _unknown_layer_error("modules-to-save", name, layers)
+        trainable = [layer for layer in matches if not is_within(layer, frozen)]
+        if not trainable:
             raise ConfigError(f"--lora.modules-to-save: '{name}' is frozen; name other layers")
-        saved += [name] if free == found else free
+        saved += [name] if trainable == matches else trainable
     if type(model).__name__.endswith("ForImageClassification"):  # PEFT does not know their heads
         saved += [name for name, _ in model.named_children() if name != model.base_model_prefix]
     elif classifies(model):
-        saved += [name for name in _USUAL_HEADS if _matching(name, layers)]
+        saved += [name for name in _USUAL_HEADS if _match_suffix(name, layers)]
     outermost = {*saved}
     for name in sorted(outermost, key=lambda name: (-len(name), name)):
-        if all(is_within(layer, outermost - {name}) for layer in _matching(name, layers)):
+        if all(is_within(layer, outermost - {name}) for layer in _match_suffix(name, layers)):
             outermost.remove(name)
     return sorted(outermost)
 
 
-def _settings(model: Any, lora: LoraConfig, saved: list[str]) -> dict[str, Any]:
+def _lora_kwargs(model: Any, lora: LoraConfig, saved: list[str]) -> dict[str, Any]:
     """Return the arguments of PEFT's ``LoraConfig``, without the targets."""
     settings = {
         "r": lora.rank,
         "lora_alpha": lora.alpha,
         "lora_dropout": lora.dropout,
         "modules_to_save": saved or None,
-        "task_type": _task_type(model),
+        "task_type": _peft_task_type(model),
     }
     for shared in tied_names(model):
         if any(is_within(name, saved) for name in shared):
             head = model.get_output_embeddings()
             # PEFT knows the embedding by this name, and rebuilds the head without a bias.
-            is_known = len(shared) == 2 and _matching("embed_tokens.weight", shared[:1])
+            is_known = len(shared) == 2 and _match_suffix("embed_tokens.weight", shared[:1])
             if not is_known or head is None or getattr(head, "bias", None) is not None:
                 raise ConfigError(
                     f"--lora.modules-to-save: {' and '.join(shared)} are one matrix, which PEFT "
                     "can't keep tied; name other layers, or train all weights"
                 )
             layers = [name.removesuffix(".weight") for name in shared]
-            others = [name for name in saved if not _matching(name, layers)]
+            others = [name for name in saved if not _match_suffix(name, layers)]
             settings |= {"ensure_weight_tying": True, "modules_to_save": [*others, layers[0]]}
     return settings
 
 
-def _task_type(model: Any) -> str | None:
+def _peft_task_type(model: Any) -> str | None:
     """Return PEFT's task type; with None, an adapter names the class of its model instead."""
     from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
@@ -242,7 +248,7 @@ def _task_type(model: Any) -> str | None:
     return "CAUSAL_LM" if is_usual else None
 
 
-def _injected(model: Any, targets: str | list[str], settings: dict[str, Any]) -> Any:
+def _inject_lora(model: Any, targets: str | list[str], settings: dict[str, Any]) -> Any:
     import peft
 
     try:
@@ -261,14 +267,14 @@ def _injected(model: Any, targets: str | list[str], settings: dict[str, Any]) ->
         raise ConfigError(f"--lora.modules-to-save: {one_line(error)}") from None
 
 
-def _check_targets(whole: Any, names: Sequence[str], layers: Sequence[str]) -> None:
+def _check_targets(peft_model: Any, names: Sequence[str], layers: Sequence[str]) -> None:
     """Refuse layers that the model lacks, and those whose adapter can't run or be merged."""
-    model, config = whole.get_base_model(), whole.active_peft_config
+    model, config = peft_model.get_base_model(), peft_model.active_peft_config
     for name in names:
         is_fused = config.target_parameters and name not in config.target_modules
-        if not is_fused and not _matching(name, layers):
-            raise _unknown("targets", name, layers)
-    for name in whole.base_model.targeted_module_names:
+        if not is_fused and not _match_suffix(name, layers):
+            raise _unknown_layer_error("targets", name, layers)
+    for name in peft_model.base_model.targeted_module_names:
         if _is_router(model.get_submodule(name).get_base_layer()):
             raise ConfigError(f"--lora.targets: PEFT can't adapt the router {name}; leave it out")
     for shared in tied_names(model):

@@ -27,7 +27,7 @@ from thinwire.utils.console.words import one_line
 _TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
 #: The files of tokenizers, processors and generation. Those without ``*`` are asked for by name
 #: where the hub does not list a model's files.
-INPUTS = (
+PROCESSOR_FILES = (
     *("generation_config.json", "preprocessor_config.json", "processor_config.json"),
     *("*processor_config.json", _TEMPLATE, "chat_template.json", f"{_NAMED_TEMPLATES}/*.jinja"),
     *(
@@ -43,13 +43,13 @@ INPUTS = (
 )
 _LICENCES = ("LICENSE", "*licen[sc]e*", "notice*", "copying*", "*use_policy*")
 #: The entries of a configuration that a run can change; its dropout is no part of the model.
-_TRAINED = (
+_MUTABLE_KEYS = (
     *("architectures", "id2label", "label2id", "problem_type"),
     *("pad_token_id", "tie_word_embeddings"),
 )
 
 
-def is_among(name: str, patterns: Iterable[str]) -> bool:
+def matches_any(name: str, patterns: Iterable[str]) -> bool:
     """Return whether a file's path in a repository matches a pattern, in any letter case."""
     return any(
         name.count("/") == pattern.count("/") and fnmatch.fnmatch(name.lower(), pattern.lower())
@@ -57,32 +57,32 @@ def is_among(name: str, patterns: Iterable[str]) -> bool:
     )
 
 
-def copy_inputs(source: str, out: Path) -> None:
+def copy_processor_files(source: str, out: Path) -> None:
     """Copy the tokenizer, processor, generation and licence files of a model to ``out``."""
-    _copy(source, out, (*INPUTS, *_LICENCES))
+    _copy_matching(source, out, (*PROCESSOR_FILES, *_LICENCES))
 
 
 def copy_licences(source: str, out: Path) -> None:
     """Copy the licence files of a model to ``out``."""
-    _copy(source, out, _LICENCES)
+    _copy_matching(source, out, _LICENCES)
 
 
-def _copy(source: str, out: Path, patterns: tuple[str, ...]) -> None:
+def _copy_matching(source: str, out: Path, patterns: tuple[str, ...]) -> None:
     files = Files(source)
     if not Path(source).is_dir():
         with contextlib.suppress(HubError):  # the cache has the files that the run has read
-            for name in _listing(files) or [name for name in patterns if "*" not in name]:
-                if is_among(name, patterns):
+            for name in _list_hub_files(files) or [name for name in patterns if "*" not in name]:
+                if matches_any(name, patterns):
                     files.find(name)
     folder = files.need("config.json").parent
     for path in (*folder.iterdir(), *folder.glob(f"{_NAMED_TEMPLATES}/*")):
         name = path.relative_to(folder).as_posix()
-        if path.is_file() and is_among(name, patterns):
+        if path.is_file() and matches_any(name, patterns):
             (out / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(path, out / name)
 
 
-def _listing(files: Files) -> list[str]:
+def _list_hub_files(files: Files) -> list[str]:
     from huggingface_hub import HfApi
 
     try:
@@ -101,17 +101,17 @@ def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None 
         dtype: The type of the weights beside it, unless they are the base's own.
     """
     settings = json.loads(Files(source).need("config.json").read_bytes())
-    _update(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
-    _write(out / "config.json", settings)
+    _apply_changes(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
+    _write_json(out / "config.json", settings)
 
 
-def _update(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
+def _apply_changes(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
     """Change the stored ``settings`` where the parsed ones have changed, in nested ones too."""
     for key, value in after.items():
-        if key in _TRAINED and value != before.get(key):
+        if key in _MUTABLE_KEYS and value != before.get(key):
             settings[key] = value
-        elif all(isinstance(one.get(key), dict) for one in (settings, before, after)):
-            _update(settings[key], before[key], value, dtype)
+        elif all(isinstance(level.get(key), dict) for level in (settings, before, after)):
+            _apply_changes(settings[key], before[key], value, dtype)
     for key in settings.keys() & {"num_labels", "_num_labels"}:
         settings[key] = len(after.get("id2label") or ()) or settings[key]
     if dtype is not None:
@@ -127,7 +127,7 @@ def write_template(template: str, folder: Path) -> None:
             settings = json.loads(path.read_bytes())
             is_usual = name == "tokenizer_config.json" and not (folder / _TEMPLATE).exists()
             if is_usual or "chat_template" in settings:
-                _write(path, settings | {"chat_template": template})
+                _write_json(path, settings | {"chat_template": template})
     shutil.rmtree(folder / _NAMED_TEMPLATES, ignore_errors=True)
     (folder / _TEMPLATE).write_bytes(template.encode())  # transformers reads this file first
 
@@ -141,7 +141,7 @@ def write_pad_token(tokenizer: Any, pad: int | None, folder: Path) -> None:
     if token is not None and pad != tokenizer.pad_token_id:
         for path in (folder / "tokenizer_config.json", folder / "special_tokens_map.json"):
             if path.is_file():
-                _write(path, json.loads(path.read_bytes()) | {"pad_token": token.content})
+                _write_json(path, json.loads(path.read_bytes()) | {"pad_token": token.content})
 
 
 def add_stop_token(token: int, config: Any, folder: Path) -> None:
@@ -152,11 +152,11 @@ def add_stop_token(token: int, config: Any, folder: Path) -> None:
     if not path.is_file():
         GenerationConfig.from_model_config(config).to_json_file(path)
     settings = json.loads(path.read_bytes())
-    named = settings.get("eos_token_id")
-    ends = named if isinstance(named, list) else [] if named is None else [named]
+    eos = settings.get("eos_token_id")
+    ends = eos if isinstance(eos, list) else [] if eos is None else [eos]
     if token not in ends:
         settings.pop("_from_model_config", None)  # with it, config.json would override the tokens
-        _write(path, settings | {"eos_token_id": [*ends, token]})
+        _write_json(path, settings | {"eos_token_id": [*ends, token]})
 
 
 def copy_weights(files: Files, model: Any, out: Path) -> None:
@@ -181,8 +181,8 @@ def copy_weights(files: Files, model: Any, out: Path) -> None:
         else:
             shutil.copyfile(path, out / path.name)
     if [path.name for path in paths] != [WHOLE]:
-        _write(out / INDEX, {"metadata": {}, "weight_map": weights})
+        _write_json(out / INDEX, {"metadata": {}, "weight_map": weights})
 
 
-def _write(path: Path, settings: Any) -> None:
+def _write_json(path: Path, settings: Any) -> None:
     path.write_bytes(json.dumps(settings, indent=2).encode() + b"\n")

@@ -43,10 +43,10 @@ class TemplateError(ValueError):
 
 
 class Answer(NamedTuple):
-    """The characters of an assistant's message: its header from ``opens``, then its own text from
+    """The characters of an assistant's message: its header from ``header_start``, then its own text from
     ``start`` to ``stop``."""
 
-    opens: int
+    header_start: int
     start: int
     stop: int
     is_learned: bool
@@ -75,8 +75,8 @@ class ChatTemplate:
     Args:
         tokenizer: A tokenizer of the transformers library that has a template.
         with_tools: Whether the chats name tools, for which a tokenizer may have another template.
-        as_they_are: Whether messages are not converted to the form that the template expects.
-        any_thought: Whether a message's reasoning is given under each of its usual names.
+        keep_format: Whether messages are not converted to the form that the template expects.
+        alias_reasoning: Whether a message's reasoning is given under each of its usual names.
         day: The date that the template writes instead of today's.
     """
 
@@ -84,25 +84,25 @@ class ChatTemplate:
         self,
         tokenizer: Any,
         with_tools: bool,
-        as_they_are: bool,
-        any_thought: bool = False,
+        keep_format: bool,
+        alias_reasoning: bool = False,
         day: datetime.date | None = None,
     ) -> None:
         self._tokenizer, self._eos = tokenizer, tokenizer.eos_token or ""
-        self._as_they_are, self._any_thought = as_they_are, any_thought
+        self._keep_format, self._alias_reasoning = keep_format, alias_reasoning
         self._day = day
         self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
         self._prompt = functools.cache(self._probe_prompt)
         self._ending = functools.cache(self._probe_ending)
 
-    def text(self, messages: Sequence[Message], prompt: bool = False) -> str:
+    def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
         """Return the text of a chat, with ``prompt`` followed by the generation prompt."""
-        text: str = self._apply(messages, tokenize=False, add_generation_prompt=prompt)
+        text: str = self._apply_template(messages, tokenize=False, add_generation_prompt=prompt)
         return text
 
-    def whole(self, messages: Sequence[Message]) -> str:
+    def render_checked(self, messages: Sequence[Message]) -> str:
         """Return the text of a chat; many templates would leave out its calls without a word."""
-        text = self.text(messages)
+        text = self.render(messages)
         for message in messages:
             for call in message.get("tool_calls", ()):
                 if (name := call["function"]["name"]) not in text:
@@ -112,10 +112,10 @@ class ChatTemplate:
                     )
         return text
 
-    def check(self) -> None:
+    def validate(self) -> None:
         """Raise TemplateError unless the template writes a question and its answer."""
         try:
-            text = self.text([_ASKED, _ANSWERED])
+            text = self.render([_ASKED, _ANSWERED])
         except TemplateError as error:
             raise TemplateError(
                 f"the template fails: {one_line(error.__cause__ or error)}"
@@ -123,71 +123,71 @@ class ChatTemplate:
         if _QUESTION not in text or _ANSWER not in text:
             raise TemplateError("the template does not write the contents of a chat's messages")
 
-    def tokens(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
+    def tokenize_with_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
         """Return the tokens of a chat, and which of them are in answers that are to be learned."""
         if not self._has_marks:
-            text, answers = self._answers(messages, edits=True)
-            ids, offsets = self._encoded(text)
-            return ids, _overlaps(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
+            text, answers = self._locate_answers(messages, edits=True)
+            ids, offsets = self._encode_with_offsets(text)
+            return ids, _overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
         if any("tool_calls" in message for message in messages):
-            self.whole(messages)
-        ids, counts = self._marked(messages)
+            self.render_checked(messages)
+        ids, mask = self._tokenize_marked(messages)
         if all(is_learned(message) for message in messages if message["role"] == ASSISTANT):
-            return ids, counts
-        text, answers = self._answers(messages, edits=False)
-        unlearned = [(a.opens, a.stop) for a in answers if not a.is_learned]
-        left_out = _overlaps(self._encoded(text)[1], unlearned)
-        return ids, [count and not out for count, out in zip(counts, left_out, strict=True)]
+            return ids, mask
+        text, answers = self._locate_answers(messages, edits=False)
+        unlearned = [(a.header_start, a.stop) for a in answers if not a.is_learned]
+        excluded = _overlap_mask(self._encode_with_offsets(text)[1], unlearned)
+        return ids, [is_counted and not out for is_counted, out in zip(mask, excluded, strict=True)]
 
     @property
     def end_of_turn(self) -> str | None:
         """The tag with which a model learns to end its last answer, if there is one."""
-        text, (answer,) = self._answers([_ASKED, _ANSWERED], edits=True)
-        tags = _TAG.findall(_after(text[: answer.stop], _ANSWER))
+        text, (answer,) = self._locate_answers([_ASKED, _ANSWERED], edits=True)
+        tags = _TAG.findall(_text_after(text[: answer.stop], _ANSWER))
         return tags[-1] if tags else None
 
     # Calls of the transformers library.
 
-    def _apply(self, messages: Sequence[Message], **options: Any) -> Any:
-        chat, tools = [*map(self._conversion, messages)], messages[0].get("tools", self._tools)
-        for message in chat if self._any_thought else ():
+    def _apply_template(self, messages: Sequence[Message], **options: Any) -> Any:
+        chat, tools = [*map(self._converter, messages)], messages[0].get("tools", self._tools)
+        for message in chat if self._alias_reasoning else ():
             if thought := next(filter(None, map(message.get, REASONING)), None):
                 message |= dict.fromkeys(REASONING, thought)
         try:
-            template = _dated(self._tokenizer.get_chat_template(tools=tools), self._day)
+            template = _pin_template_date(self._tokenizer.get_chat_template(tools=tools), self._day)
             return self._tokenizer.apply_chat_template(
                 chat, tools=tools, chat_template=template, **options
             )
         except Exception as error:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
 
-    def _marked(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
-        found = self._apply(
+    def _tokenize_marked(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
+        encoded = self._apply_template(
             messages,
             return_dict=True,
             return_assistant_tokens_mask=True,
             tokenizer_kwargs={"verbose": False},
         )
-        return found["input_ids"], [*map(bool, found["assistant_masks"])]
+        return encoded["input_ids"], [*map(bool, encoded["assistant_masks"])]
 
-    def _encoded(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
-        found = self._tokenizer(
+    def _encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
+        encoded = self._tokenizer(
             text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
         )
-        if "offset_mapping" not in found:
+        if "offset_mapping" not in encoded:
             raise TemplateError(
                 "the tokenizer does not report the offsets of its tokens, so the answers can't be "
                 "found; leave out --data.loss assistant"
             )
-        return found["input_ids"], found["offset_mapping"]
+        return encoded["input_ids"], encoded["offset_mapping"]
 
     # Probes.
 
     @functools.cached_property
-    def _conversion(self) -> Callable[[Message], Message]:
+    def _converter(self) -> Callable[[Message], Message]:
         """The conversion of messages without which the template fails or loses their text."""
 
-        def writes(word: str, *chat: Message) -> bool:
+        def is_rendered(word: str, *chat: Message) -> bool:
             try:
                 text = self._tokenizer.apply_chat_template(
                     list(chat), tools=self._tools, tokenize=False
@@ -196,12 +196,14 @@ class ChatTemplate:
                 return False
             return word in text
 
-        if self._as_they_are:
+        if self._keep_format:
             return dict
-        if not writes(_QUESTION, _ASKED) and writes(_QUESTION, _in_parts(_ASKED)):
-            return _in_parts
-        if not writes(_NAME, _ASKED, _CALLED) and writes(_NAME, _ASKED, _in_json(_CALLED)):
-            return _in_json
+        if not is_rendered(_QUESTION, _ASKED) and is_rendered(_QUESTION, _content_to_parts(_ASKED)):
+            return _content_to_parts
+        if not is_rendered(_NAME, _ASKED, _CALLED) and is_rendered(
+            _NAME, _ASKED, _arguments_to_json(_CALLED)
+        ):
+            return _arguments_to_json
         return dict
 
     @functools.cached_property
@@ -214,27 +216,29 @@ class ChatTemplate:
         if not _GENERATION_MARK.search(template):
             return False
         thought = self._prompt(USER).thought.strip()
-        marked = itertools.compress(*self._marked([_ASKED, _ANSWERED]))
+        marked = itertools.compress(*self._tokenize_marked([_ASKED, _ANSWERED]))
         return not thought or thought not in self._tokenizer.decode(list(marked))
 
     def _probe_prompt(self, role: str | None) -> _Prompt:
         """Return what precedes an answer to a message of ``role``, None for any other place."""
         if role is None:
             header, thought = self._prompt(USER)
-            closed = _after(self.text([_ASKED]), _QUESTION)
-            return _Prompt(header.removeprefix(_common(header, closed)), thought)
-        chat = [_ASKED] if role == USER else [_ASKED, _CALLED, _message(TOOL, _QUESTION)]
-        prompt = _after(self.text(chat, prompt=True), _QUESTION, _NAME, _ID)
-        written = self.text([*chat, _ANSWERED]).rpartition(_ANSWER)[0]
+            closed = _text_after(self.render([_ASKED]), _QUESTION)
+            return _Prompt(header.removeprefix(_common_prefix(header, closed)), thought)
+        chat = [_ASKED] if role == USER else [_ASKED, _CALLED, _make_message(TOOL, _QUESTION)]
+        prompt = _text_after(self.render(chat, prompt=True), _QUESTION, _NAME, _ID)
+        written = self.render([*chat, _ANSWERED]).rpartition(_ANSWER)[0]
         tag = _THOUGHT.search(prompt)
         header, thought = (prompt[: tag.start()], prompt[tag.start() :]) if tag else (prompt, "")
-        return _Prompt(_common(header, _after(written, _QUESTION, _NAME, _ID)), thought)
+        return _Prompt(_common_prefix(header, _text_after(written, _QUESTION, _NAME, _ID)), thought)
 
     def _probe_ending(self, role: str) -> _Ending:
         """Return what follows an answer before a message of ``role``."""
         chat = [_ASKED, _CALLED if role == TOOL else _ANSWERED]
-        final = _after(self.text(chat), _ANSWER)
-        gap = _after(self.text([*chat, _message(role, _NEXT)]), _ANSWER).partition(_NEXT)[0]
+        final = _text_after(self.render(chat), _ANSWER)
+        gap = _text_after(self.render([*chat, _make_message(role, _NEXT)]), _ANSWER).partition(
+            _NEXT
+        )[0]
         unended = final.removesuffix(self._eos)
         if gap.startswith(final):
             closing = final
@@ -244,36 +248,39 @@ class ChatTemplate:
             closing = unended
         else:  # the last answer has another closing than this one
             first = re.match(rf"\s*({_TAG.pattern})\s*", gap)
-            closing = first[0] if first else _common(gap, final)
+            closing = first[0] if first else _common_prefix(gap, final)
         return _Ending(closing, re.split(f"{_NAME}|{_ID}", gap.removeprefix(closing))[0], final)
 
     @functools.cached_property
     def _drops_thoughts(self) -> bool:
         """Whether only the last answer has a thought block, even an empty one, as with Qwen3."""
         last, earlier = (
-            _after(self.text([_ASKED, _ANSWERED, *more]).partition(_ANSWER)[0], _QUESTION)
-            for more in ([], [_message(USER, _NEXT)])
+            _text_after(self.render([_ASKED, _ANSWERED, *more]).partition(_ANSWER)[0], _QUESTION)
+            for more in ([], [_make_message(USER, _NEXT)])
         )
         return bool(_THOUGHT.search(last)) and not _THOUGHT.search(earlier)
 
     @functools.cached_property
     def _strips_thoughts(self) -> bool:
         """Whether even the last answer loses the thought in its content, as with DeepSeek-R1."""
-        thinking = _message(ASSISTANT, f"<think>{_NEXT}{_THOUGHT_END}{_ANSWER}")
-        return _NEXT not in self.text([_ASKED, thinking])
+        thinking = _make_message(ASSISTANT, f"<think>{_NEXT}{_THOUGHT_END}{_ANSWER}")
+        return _NEXT not in self.render([_ASKED, thinking])
 
     @functools.cached_property
     def _ends_calls_as_chats(self) -> bool:
         """Whether a last call of a tool ends as if no result were to follow, as with OLMo 3."""
         try:
             closing, _, final = self._ending(TOOL)
-            return _NAME in _after(self.text([_ASKED, _CALLED]), _QUESTION) and closing not in final
+            return (
+                _NAME in _text_after(self.render([_ASKED, _CALLED]), _QUESTION)
+                and closing not in final
+            )
         except TemplateError:  # it knows no tools
             return False
 
     # Finding the answers.
 
-    def _answers(self, messages: Sequence[Message], edits: bool) -> tuple[str, list[Answer]]:
+    def _locate_answers(self, messages: Sequence[Message], edits: bool) -> tuple[str, list[Answer]]:
         """Return the text of a chat and its answers.
 
         With ``edits``, each answer is written as a model has to generate it: with its thought block
@@ -286,79 +293,86 @@ class ChatTemplate:
             ]
         parts: list[str] = []
         answers, length = [], 0
-        for piece, places in self._pieces(messages):
+        for piece, indices in self._split_at_answers(messages):
             text = piece.replace(_HIDDEN_END, _THOUGHT_END)
-            if places:
-                place = places.start
-                before = messages[place - 1]["role"] if place else None
-                after = messages[places.stop]["role"] if places.stop < len(messages) else None
+            if indices:
+                index = indices.start
+                before = messages[index - 1]["role"] if index else None
+                after = messages[indices.stop]["role"] if indices.stop < len(messages) else None
                 prompt = self._prompt(before if before in (USER, TOOL) else None)
                 header, body = _split_after(text, prompt.header)
-                body, rest = self._ended(body, after)
-                if edits and len(places) == 1:
-                    body = self._with_thought(body, messages[place], prompt, place > last_question)
+                body, rest = self._split_at_answer_end(body, after)
+                if edits and len(indices) == 1:
+                    body = self._restore_thought(
+                        body, messages[index], prompt, index > last_question
+                    )
                 if edits and after is None:
-                    body = self._with_stop(body, messages[-1])
-                start, stop = len(header) + _given(body, prompt.thought), len(header + body)
-                learned = is_learned(messages[place])
+                    body = self._append_stop_tag(body, messages[-1])
+                start, stop = (
+                    len(header) + _prefilled_length(body, prompt.thought),
+                    len(header + body),
+                )
+                learned = is_learned(messages[index])
                 answers.append(Answer(length, length + start, length + stop, learned))
                 text = header + body + rest
             parts.append(text)
             length += len(text)
         return "".join(parts), answers
 
-    def _pieces(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
+    def _split_at_answers(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
         """Cut the text of a chat into pieces, each with the places of the answers in it."""
         answers = [message["role"] == ASSISTANT for message in messages]
         chat, runs = list(messages), {}
         for is_answer, group in itertools.groupby(range(len(chat)), answers.__getitem__):
             if is_answer:
-                places = list(group)
-                runs[places[0]] = range(places[0], places[-1] + 1)
-                _place_around(chat, places[0], places[-1])
-        first, *others = _PLACEHOLDER.split(self.text(chat))
+                indices = list(group)
+                runs[indices[0]] = range(indices[0], indices[-1] + 1)
+                _insert_placeholders(chat, indices[0], indices[-1])
+        first, *others = _PLACEHOLDER.split(self.render(chat))
         pieces, numbers = [first, *others[1::2]], [0, *map(int, others[::2]), len(chat)]
-        if "".join(pieces) != self.whole(messages):
-            raise _lost("it changes with the contents of the messages")
+        if "".join(pieces) != self.render_checked(messages):
+            raise _missing_answers_error("it changes with the contents of the messages")
         for piece, (begin, end) in zip(pieces, itertools.pairwise(numbers), strict=True):
             if begin in runs and end == runs[begin].stop:
-                yield from self._apart(piece, runs.pop(begin), messages)
+                yield from self._separate_answers(piece, runs.pop(begin), messages)
             else:
                 yield piece, range(0)
         if runs:
-            raise _lost(f"it leaves out a message next to message {min(runs) + 1}")
+            raise _missing_answers_error(f"it leaves out a message next to message {min(runs) + 1}")
 
-    def _apart(
-        self, text: str, places: range, messages: Sequence[Message]
+    def _separate_answers(
+        self, text: str, indices: range, messages: Sequence[Message]
     ) -> Iterator[tuple[str, range]]:
         """Cut the text of answers that follow each other, if each has a header of its own."""
         header = self._prompt(None).header
-        starts = [found.start() for found in re.finditer(re.escape(header), text)] if header else []
-        if len(starts) == len(places):
+        starts = [match.start() for match in re.finditer(re.escape(header), text)] if header else []
+        if len(starts) == len(indices):
             cuts = itertools.pairwise([0, *starts[1:], len(text)])
-            for place, (begin, end) in zip(places, cuts, strict=True):
-                yield text[begin:end], range(place, place + 1)
-        elif len({is_learned(messages[place]) for place in places}) == 1:
-            yield text, places
+            for index, (begin, end) in zip(indices, cuts, strict=True):
+                yield text[begin:end], range(index, index + 1)
+        elif len({is_learned(messages[index]) for index in indices}) == 1:
+            yield text, indices
         else:
-            raise _lost(f"it joins message {places[0] + 1} with one of another weight")
+            raise _missing_answers_error(
+                f"it joins message {indices[0] + 1} with one of another weight"
+            )
 
-    def _ended(self, text: str, role: str | None) -> tuple[str, str]:
-        """Split ``text`` where its answer ends, before a message of ``role`` or the chat's end."""
-        usual = self._ending(USER)
-        if role is None:
-            extra = usual.final.removeprefix(usual.closing)
-            is_heading = usual.final.startswith(usual.closing) and extra.strip() != self._eos
+    def _split_at_answer_end(self, text: str, next_role: str | None) -> tuple[str, str]:
+        """Split ``text`` where its answer ends, before a message of ``next_role`` or the chat's end."""
+        ending = self._ending(USER)
+        if next_role is None:
+            extra = ending.final.removeprefix(ending.closing)
+            is_heading = ending.final.startswith(ending.closing) and extra.strip() != self._eos
             stop = len(text.removesuffix(extra) if is_heading and extra.strip() else text)
-        elif role == ASSISTANT:
+        elif next_role == ASSISTANT:
             stop = len(text)
         else:
-            closing, heading, _ = self._ending(role)
+            closing, heading, _ = self._ending(next_role)
             stop = text.rfind(heading) if heading in text else len(text)
-            if role != TOOL and closing.strip() and closing in text[:stop]:
+            if next_role != TOOL and closing.strip() and closing in text[:stop]:
                 # The heading may be longer than in the probe, as by Mistral's list of tools.
                 stop = text.rfind(closing, 0, stop) + len(closing)
-            if text.startswith(tag := self._role_tag(role), stop):
+            if text.startswith(tag := self._role_tag(next_role), stop):
                 stop += len(tag)
         stop = len(text[:stop].rstrip(" "))  # a space belongs to the next word
         return text[:stop], text[stop:]
@@ -371,7 +385,7 @@ class ChatTemplate:
             return ""
         return tag[0] if tag[0].startswith("<") else ""
 
-    def _with_stop(self, body: str, message: Message) -> str:
+    def _append_stop_tag(self, body: str, message: Message) -> str:
         """Return the last answer of a chat with a tag that ends it."""
         closing, _, final = self._ending(USER)
         if self._ends_calls_as_chats:
@@ -380,10 +394,10 @@ class ChatTemplate:
             return body
         return body + (self._role_tag(TOOL if "tool_calls" in message else USER) or self._eos)
 
-    def _with_thought(self, body: str, message: Message, prompt: _Prompt, is_last: bool) -> str:
+    def _restore_thought(self, body: str, message: Message, prompt: _Prompt, is_last: bool) -> str:
         """Return an answer with the thought block that it has while it is generated."""
         if self._drops_thoughts and not _THOUGHT.match(body.lstrip()):
-            alone = _after(self.text([_ASKED, message]), _QUESTION)
+            alone = _text_after(self.render([_ASKED, message]), _QUESTION)
             closing, _, final = self._ending(USER)
             return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
         tags = _TAG.findall(prompt.thought)  # two if the prompt has an empty thought block
@@ -391,68 +405,70 @@ class ChatTemplate:
 
 
 @functools.lru_cache(maxsize=4)
-def _dated(template: str, day: datetime.date | None) -> str:
+def _pin_template_date(template: str, day: datetime.date | None) -> str:
     """Return a template that writes ``day``; transformers lets nobody replace its clock."""
     if day is None:
         return template
     return _CLOCK.sub(lambda call: f"({json.dumps(day.strftime(call[2]))})", template)
 
 
-def _given(body: str, thought: str) -> int:
+def _prefilled_length(body: str, thought: str) -> int:
     """Return how many characters of an answer the generation prompt stands for."""
     if thought.rstrip().endswith(_THOUGHT_END):  # the prompt turns thinking off
-        given = _THOUGHT_END + thought.rpartition(_THOUGHT_END)[2]
-        return len(_split_after(body, given)[0]) if _THOUGHT.match(body) else 0
+        prefill = _THOUGHT_END + thought.rpartition(_THOUGHT_END)[2]
+        return len(_split_after(body, prefill)[0]) if _THOUGHT.match(body) else 0
     if not thought or not body.startswith(thought):
         return 0
     rest = body[len(thought) :].lstrip()
     return len(body) - len(rest) if rest.startswith(_THOUGHT_END) else len(thought)
 
 
-def _place_around(chat: list[Message], first: int, last: int) -> None:
+def _insert_placeholders(chat: list[Message], first: int, last: int) -> None:
     """Put placeholders into the messages before and after the answers from ``first`` to ``last``.
 
     They go inside of blanks and tags at the edge of a content, since templates look at these.
     """
-    for place, number in ((first - 1, first), (last + 1, last + 1)):
-        if 0 <= place < len(chat):
-            content = chat[place]["content"]
-            if place < first:
+    for index, number in ((first - 1, first), (last + 1, last + 1)):
+        if 0 <= index < len(chat):
+            content = chat[index]["content"]
+            if index < first:
                 at = len(content.rstrip().removesuffix("</tool_response>"))
             else:
                 at = len(content) - len(content.lstrip().removeprefix("<tool_response>"))
-            placed = f"{content[:at]}probe5x7q{number}q{content[at:]}"
-            chat[place] = chat[place] | {"content": placed}
+            marked = f"{content[:at]}probe5x7q{number}q{content[at:]}"
+            chat[index] = chat[index] | {"content": marked}
 
 
-def _overlaps(offsets: Sequence[tuple[int, int]], spans: Sequence[tuple[int, int]]) -> list[bool]:
+def _overlap_mask(
+    offsets: Sequence[tuple[int, int]], spans: Sequence[tuple[int, int]]
+) -> list[bool]:
     """Return which tokens overlap one of the spans, by the rule of transformers' assistant mask."""
-    found, place = [], 0
+    mask, index = [], 0
     for start, stop in offsets:
-        while place < len(spans) and start >= spans[place][1]:
-            place += 1
-        found.append(place < len(spans) and stop > spans[place][0])
-    return found
+        while index < len(spans) and start >= spans[index][1]:
+            index += 1
+        mask.append(index < len(spans) and stop > spans[index][0])
+    return mask
 
 
-def _lost(reason: str) -> TemplateError:
+def _missing_answers_error(reason: str) -> TemplateError:
     return TemplateError(
         f"the answers can't be found in the text of the chat template, since {reason}; leave out "
         "--data.loss assistant, or give another template with --data.chat-template"
     )
 
 
-def _message(role: str, content: str) -> Message:
+def _make_message(role: str, content: str) -> Message:
     call = {"name": _NAME, "tool_call_id": _ID} if role == TOOL else {}
     return {"role": role, "content": content, **call}
 
 
-def _in_parts(message: Message) -> Message:
+def _content_to_parts(message: Message) -> Message:
     """Return a message with a list of parts as its content, as some vision models expect."""
     return message | {"content": [{"type": "text", "text": message["content"]}]}
 
 
-def _in_json(message: Message) -> Message:
+def _arguments_to_json(message: Message) -> Message:
     """Return a message with the arguments of its calls as JSON text, as DeepSeek-V3 expects."""
     calls = copy.deepcopy(message.get("tool_calls", []))
     for function in (call["function"] for call in calls):
@@ -460,25 +476,25 @@ def _in_json(message: Message) -> Message:
     return message | {"tool_calls": calls} if calls else message
 
 
-def _after(text: str, *words: str) -> str:
+def _text_after(text: str, *words: str) -> str:
     """Return the text after the last of these words."""
     return re.split("|".join(words), text)[-1]
 
 
-def _split_after(text: str, part: str) -> tuple[str, str]:
-    """Split ``text`` after the first ``part``, or at its beginning if there is none."""
-    at = text.find(part) + len(part) if part in text else 0
+def _split_after(text: str, separator: str) -> tuple[str, str]:
+    """Split ``text`` after the first ``separator``, or at its beginning if there is none."""
+    at = text.find(separator) + len(separator) if separator in text else 0
     return text[:at], text[at:]
 
 
-def shared_length(one: Sequence[Any], other: Sequence[Any]) -> int:
+def common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
     """Return how many items two sequences share at their beginning."""
-    differences = (at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b)
-    return next(differences, min(len(one), len(other)))
+    differences = (at for at, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
+    return next(differences, min(len(first), len(second)))
 
 
-def _common(text: str, other: str) -> str:
+def _common_prefix(text: str, other: str) -> str:
     """Return the beginning that two texts share, which does not end inside of a tag."""
-    size = shared_length(text, other)
+    size = common_prefix_length(text, other)
     cut = (tag.start() for tag in _TAG.finditer(text) if tag.start() < size < tag.end())
     return text[: next(cut, size)]

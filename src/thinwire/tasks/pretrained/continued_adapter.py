@@ -19,11 +19,11 @@ from thinwire.models.files import Files, opened
 from thinwire.models.stored_weights import plain_name
 from thinwire.tasks.pretrained import provenance
 from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.pretrained.trained import _ADAPTER_FILE, _PREFIX, _ROWS
+from thinwire.tasks.pretrained.trained import ADAPTER_FILE, PEFT_PREFIX, ROWS_SUFFIX
 from thinwire.utils.console.words import one_line
 
 
-def weights(config: Config, classes: Sequence[str]) -> dict[str, Tensor]:
+def load_adapter_weights(config: Config, classes: Sequence[str]) -> dict[str, Tensor]:
     """Return the first value of each tensor that the run trains, by its name in a checkpoint.
 
     Raises:
@@ -33,96 +33,101 @@ def weights(config: Config, classes: Sequence[str]) -> dict[str, Tensor]:
     assert source is not None
     provenance.check_adapter(source, config.model.source)
     pipeline = dataclasses.replace(config.pipeline, stages=1, cuts=None)
-    run = Pretrained(dataclasses.replace(config.draft(), pipeline=pipeline), 1, classes)
+    model = Pretrained(dataclasses.replace(config.draft(), pipeline=pipeline), 1, classes)
     try:
-        stored = _read(source)
-        changes = _changes_of_rows(run, stored, source)
-        return _matched(run, changes | _renamed(run.whole, stored))
+        stored = _read_adapter_file(source)
+        changes = _pop_token_deltas(model, stored, source)
+        return _select_trained(model, changes | _convert_peft_names(model.module, stored))
     except ConfigError:
         raise
     except (OSError, ValueError) as error:
         raise ConfigError(f"the adapter {source}: {one_line(error)}") from None
 
 
-def _read(source: str) -> dict[str, Tensor]:
-    path = Files(source).find(_ADAPTER_FILE)
+def _read_adapter_file(source: str) -> dict[str, Tensor]:
+    path = Files(source).find(ADAPTER_FILE)
     if path is None:
-        raise ValueError(f"it has no {_ADAPTER_FILE}; save it again with PEFT's save_pretrained")
+        raise ValueError(f"it has no {ADAPTER_FILE}; save it again with PEFT's save_pretrained")
     with opened(path) as file:
         return {name: file.get_tensor(name) for name in [*file.keys()]}
 
 
-def _changes_of_rows(run: Pretrained, stored: dict[str, Tensor], source: str) -> dict[str, Tensor]:
+def _pop_token_deltas(
+    model: Pretrained, stored: dict[str, Tensor], source: str
+) -> dict[str, Tensor]:
     """Take PEFT's rows of trainable tokens out of ``stored``, and return them as changes."""
     indices: Any = configuration_of(source, "adapter_config.json").get("trainable_token_indices")
     changes: dict[str, Tensor] = {}
     seen = set()
-    for path, layer in token_rows.layers_of(base_of(run.whole)):
+    for path, layer in token_rows.layers_of(base_of(model.module)):
         if layer.token_changes in seen:  # PEFT stores the rows of tied layers with the embedding.
             continue
         seen.add(layer.token_changes)
         values = torch.zeros(layer.token_changes.shape)
         changes[f"{path}.{token_rows.CHANGES}"] = values
-        rows = stored.pop(f"{_PREFIX}{path}{_ROWS}", None)
+        rows = stored.pop(f"{PEFT_PREFIX}{path}{ROWS_SUFFIX}", None)
         if rows is None:
             continue
         ids = indices
         if isinstance(indices, dict):
-            ids = next((own for name, own in indices.items() if path.endswith(name)), None)
-        known = layer.token_ids.tolist()
-        if not ids or not {*ids} <= {*known} or rows.shape != (len(ids), values.shape[1]):
+            ids = next((tokens for name, tokens in indices.items() if path.endswith(name)), None)
+        trainable = layer.token_ids.tolist()
+        if not ids or not {*ids} <= {*trainable} or rows.shape != (len(ids), values.shape[1]):
             raise ValueError("its trainable tokens do not fit the model, or --lora.tokens")
-        before = run.base_tensor(f"{path}.weight", layer.weight)[ids]
-        values[[known.index(token) for token in ids]] = rows.float() - before.float()
+        before = model.read_base_tensor(f"{path}.weight", layer.weight)[ids]
+        values[[trainable.index(token) for token in ids]] = rows.float() - before.float()
     return changes
 
 
-def _renamed(whole: Any, stored: dict[str, Tensor]) -> dict[str, Tensor]:
+def _convert_peft_names(peft_model: Any, stored: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors under the names, and in the layout, in which PEFT would load them."""
     import peft
 
-    found: dict[str, Tensor] = {}
+    loaded: dict[str, Tensor] = {}
 
-    def take(module: Any, state: dict[str, Tensor], *others: Any) -> None:
-        found.update(state)
+    def capture_state(module: Any, state: dict[str, Tensor], *others: Any) -> None:
+        loaded.update(state)
         state.clear()  # The model has no memory for them.
 
-    with whole.register_load_state_dict_pre_hook(take), warnings.catch_warnings(action="ignore"):
+    with (
+        peft_model.register_load_state_dict_pre_hook(capture_state),
+        warnings.catch_warnings(action="ignore"),
+    ):
         try:
-            peft.set_peft_model_state_dict(whole, stored)
+            peft.set_peft_model_state_dict(peft_model, stored)
         except KeyError as error:
             raise ValueError(f"it lacks {error.args[0]}") from None
-    return {name.removeprefix(_PREFIX): tensor for name, tensor in found.items()}
+    return {name.removeprefix(PEFT_PREFIX): tensor for name, tensor in loaded.items()}
 
 
-def _matched(run: Pretrained, given: dict[str, Tensor]) -> dict[str, Tensor]:
+def _select_trained(model: Pretrained, loaded: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors that the run trains, after checking that the others change nothing."""
-    tensors = base_of(run.whole).state_dict(keep_vars=True)
-    trained = run.named_tensors([run.only_stage])
-    name_of = {id(tensor): name for name, tensor in trained.items()}
+    tensors = base_of(model.module).state_dict(keep_vars=True)
+    trained = model.named_tensors([model.only_stage])
+    names = {id(tensor): name for name, tensor in trained.items()}
     values = {}
-    for name, value in given.items():
-        like = tensors.get(name)
-        if like is None:
+    for name, value in loaded.items():
+        expected = tensors.get(name)
+        if expected is None:
             raise ValueError(f"it has {name}, which is not trained here; {MERGE}")
-        if like.shape != value.shape:
+        if expected.shape != value.shape:
             raise ValueError(
                 f"its {plain_name(name)} has the shape {tuple(value.shape)}, but this base and "
-                f"these data need {tuple(like.shape)}; check them, or {MERGE}"
+                f"these data need {tuple(expected.shape)}; check them, or {MERGE}"
             )
         if not value.isfinite().all():
             raise ValueError(f"its {name} has values that are not finite")
-        if id(like) in name_of:
-            values[name_of[id(like)]] = value
-        elif not _changes_nothing(run, name, value):
+        if id(expected) in names:
+            values[names[id(expected)]] = value
+        elif not _is_unchanged(model, name, value):
             raise ValueError(f"it has changed {name}, which is frozen here; {MERGE}")
-    if lacking := trained.keys() - values.keys():
-        raise ValueError(f"it lacks {min(lacking)}")
+    if missing := trained.keys() - values.keys():
+        raise ValueError(f"it lacks {min(missing)}")
     return values
 
 
-def _changes_nothing(run: Pretrained, name: str, value: Tensor) -> bool:
+def _is_unchanged(model: Pretrained, name: str, value: Tensor) -> bool:
     if ".lora_" in name:  # as in a vision tower that has seen no image
         return ".lora_A." in name or not value.any()
     # PEFT saves the whole matrix beside the adapter of an embedding.
-    return torch.equal(run.base_tensor(name, value).to(value.dtype), value)
+    return torch.equal(model.read_base_tensor(name, value).to(value.dtype), value)

@@ -14,23 +14,23 @@ _LAST = ("E", "L", "S", "U")  # prefixes of an entity's last word, in tags that 
 _FIRST = ("B", "S", "U")
 
 
-def entities(tags: Sequence[str]) -> set[Entity]:
+def extract_entities(tags: Sequence[str]) -> set[Entity]:
     """Return the entities that tags such as ``B-PER``, ``I-PER`` and ``O`` mark.
 
     Each entity is its first word, the word after its last, and its type. As in conlleval and
     seqeval, an entity may begin without a ``B``.
     """
-    found: set[Entity] = set()
-    first, kind, before = 0, "", "O"
-    for place, tag in enumerate([*tags, "O"]):
+    spans: set[Entity] = set()
+    first, kind, previous = 0, "", "O"
+    for index, tag in enumerate([*tags, "O"]):
         prefix, _, name = tag.rpartition("-") if tag != "O" else ("O", "", "")
-        begins = prefix in _FIRST or before in _LAST or name != kind
+        begins = prefix in _FIRST or previous in _LAST or name != kind
         if kind and begins:
-            found.add((first, place, kind))
+            spans.add((first, index, kind))
         if begins:
-            first = place
-        kind, before = name, prefix
-    return found
+            first = index
+        kind, previous = name, prefix
+    return spans
 
 
 class EntityLoss(tw.ClassLoss):
@@ -54,20 +54,20 @@ class EntityLoss(tw.ClassLoss):
     def __call__(self, output: Tensor, target: Tensor) -> Tensor:
         """``output`` [rows, positions, tags] logits, ``target`` [rows, positions] int64."""
         if not torch.is_grad_enabled():
-            for predicted, right in zip(output.argmax(-1), target, strict=True):
-                counts = right != self.ignore_index
-                there, those = (
-                    entities([self._names[tag] for tag in row[counts].tolist()])
-                    for row in (right, predicted)
+            for predicted, gold in zip(output.argmax(-1), target, strict=True):
+                mask = gold != self.ignore_index
+                expected, detected = (
+                    extract_entities([self._names[tag] for tag in row[mask].tolist()])
+                    for row in (gold, predicted)
                 )
-                numbers = len(there & those), len(those), len(there)
+                numbers = len(expected & detected), len(detected), len(expected)
                 self._entities = [a + b for a, b in zip(self._entities, numbers, strict=True)]
         return super().__call__(output, target)
 
 
-def f1(counts: Sequence[float]) -> float | None:
+def f1_score(counts: Sequence[float]) -> float | None:
     """Return the F1 score from the counts of ``EntityLoss``, or None if there are no counts."""
     if not counts:
         return None
-    right, predicted, there = counts
-    return 2 * right / max(1, predicted + there)
+    correct, predicted, expected = counts
+    return 2 * correct / max(1, predicted + expected)

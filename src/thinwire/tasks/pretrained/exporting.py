@@ -24,18 +24,30 @@ from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import check_space, write_tensors
 from thinwire.tasks.pretrained import base_files, gguf
-from thinwire.tasks.pretrained.adapters import is_within, new_layers
+from thinwire.tasks.pretrained.adapters import find_new_layers, is_within
 from thinwire.tasks.pretrained.gguf import llama_quantize
-from thinwire.tasks.pretrained.model import Pretrained, bare, configured, dropouts, untie
+from thinwire.tasks.pretrained.model import (
+    Pretrained,
+    build_meta_model,
+    dropout_rates,
+    load_hf_config,
+    untie_head,
+)
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.tasks.pretrained.trained import _ADAPTER_FILE, _PREFIX, _ROWS, SAVED, TrainedModel
+from thinwire.tasks.pretrained.trained import (
+    ADAPTER_FILE,
+    PEFT_PREFIX,
+    ROWS_SUFFIX,
+    SAVED_INFIX,
+    TrainedModel,
+)
 from thinwire.utils.console.words import one_line
 from thinwire.utils.disk import patiently
 
 _SHARD_BYTES = 5 * 10**9
 
 
-def export(
+def export_run(
     config: Config,
     weights: Mapping[str, Tensor],
     form: str,
@@ -52,7 +64,7 @@ def export(
     """
     if form == "adapter" and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; use --to hf")
-    config = _unquantized(config)
+    config = _drop_quantization(config)
     out.mkdir(parents=True, exist_ok=True)
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
@@ -69,13 +81,13 @@ def check_gguf(config: Config, form: str, folder: Path, dtype: str | None = None
             f"--to {form} takes pretrained causal language models, but {folder} has trained a "
             f"{config.model.kind}"
         )
-    found = configured(config, source=kept_source(config, folder))
-    if not gguf.can_export(found.model_type):
+    hf_config = load_hf_config(config, source=config_source(config, folder))
+    if not gguf.can_export(hf_config.model_type):
         raise ConfigError(
-            f"--to {form} does not support {found.model_type} models, only "
+            f"--to {form} does not support {hf_config.model_type} models, only "
             f"{', '.join(gguf.ARCHITECTURES)}; use --to hf"
         )
-    if getattr(found, LAYOUT, None):
+    if getattr(hf_config, LAYOUT, None):
         raise ConfigError(f"llama.cpp can't run the shrunk model of {folder}; use --to hf")
     if form == gguf.ADAPTER and config.lora.rank is None:
         raise ConfigError(f"{folder} has trained all weights, no adapter; use --to gguf")
@@ -84,7 +96,7 @@ def check_gguf(config: Config, form: str, folder: Path, dtype: str | None = None
             f"{folder} has trained {config.lora.modules_to_save} whole, which an adapter of "
             "llama.cpp can't hold; use --to gguf"
         )
-    is_tied = getattr(found, "tie_word_embeddings", False)
+    is_tied = getattr(hf_config, "tie_word_embeddings", False)
     if form == gguf.ADAPTER and config.lora.tokens is not None and is_tied:
         raise ConfigError(
             f"{folder} has trained tokens of a tied embedding and head, which an adapter of "
@@ -92,8 +104,8 @@ def check_gguf(config: Config, form: str, folder: Path, dtype: str | None = None
         )
     if importlib.util.find_spec("gguf") is None:
         raise ConfigError(f"--to {form} needs the gguf package; pip install 'thinwire[models]'")
-    if dtype is not None and dtype in gguf._MIXES:
-        llama_quantize.program(dtype)
+    if dtype is not None and dtype in gguf.MIXED_TYPES:
+        llama_quantize.find_program(dtype)
 
 
 def export_gguf(
@@ -106,17 +118,17 @@ def export_gguf(
     """
     from thinwire.tasks.pretrained.gguf.folder import write_folder
 
-    config, source, data = _unquantized(config), _files_source(config, folder), config.data
+    config, source, data = _drop_quantization(config), _export_source(config, folder), config.data
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
-    trained = TrainedModel(_restored(config, weights, folder), weights)
+    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     tokenizer = Tokenizer(source, data.chat_template, data.rules, data.date)
     alpha = float(config.lora.alpha) if form == gguf.ADAPTER else None
     for note in write_folder(trained, tokenizer, source, out, dtype, alpha):
-        _note(note)
+        _print_note(note)
 
 
-def _unquantized(config: Config) -> Config:
+def _drop_quantization(config: Config) -> Config:
     """Return the settings with which adapters are merged into the weights of the source."""
     if config.model.dtype not in QUANTIZED:
         return config
@@ -130,20 +142,20 @@ def _write_model(
     out: Path,
     dtype: torch.dtype | None,
 ) -> None:
-    source = _files_source(config, folder)
-    trained = TrainedModel(_restored(config, weights, folder), weights)
-    model, original = trained.skeleton, configured(config, source=source)
+    source = _export_source(config, folder)
+    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
+    model, original = trained.skeleton, load_hf_config(config, source=source)
     if getattr(model.config, LAYOUT, None):
-        write_tensors(*trained.as_saved(), out / SHRUNK, dtype)
-        _note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
+        write_tensors(*trained.to_saved_format(), out / SHRUNK, dtype)
+        _print_note("the model is shrunk; tw.load(folder, 0, 1) reads it, from_pretrained does not")
     else:
-        write_tensors(*trained.as_saved(), out / WHOLE, dtype, _SHARD_BYTES)
-    for name, rate in dropouts(original).items():
+        write_tensors(*trained.to_saved_format(), out / WHOLE, dtype, _SHARD_BYTES)
+    for name, rate in dropout_rates(original).items():
         setattr(model.config, name, rate)  # the run's own is no part of the model
     model.config.dtype, model.config.architectures = dtype or model.dtype, [type(model).__name__]
     if model.can_generate():
         model.generation_config.save_pretrained(out)
-    base_files.copy_inputs(source, out)
+    base_files.copy_processor_files(source, out)
     if model.config.model_type == original.model_type:
         base_files.copy_config(source, model.config, out, dtype=model.config.dtype)
     else:  # It is a part of the checkpoint.
@@ -151,40 +163,45 @@ def _write_model(
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
-    source, base = _files_source(config, folder), Files(config.model.source)
-    model = bare(config, source=kept_source(config, folder))
+    source, base = _export_source(config, folder), Files(config.model.source)
+    model = build_meta_model(config, source=config_source(config, folder))
     name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
     revision = base.revision
-    if classifies(model) and not _is_readable(base):
-        _note(f"{base.source} can't be read; load the base with the adapter's config.json")
+    if classifies(model) and not is_base_readable(base):
+        _print_note(f"{base.source} can't be read; load the base with the adapter's config.json")
         dtype = torch.float32 if quantization_of(Files(source)) is None else None
         base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
-        weights = {**weights, **_untrained(config, weights, folder, new_layers(model, config))}
-        if _needs_own_base(model.config, configured(config, source=config.model.source)):
+        weights = {
+            **weights,
+            **_untrained_weights(config, weights, folder, find_new_layers(model, config)),
+        }
+        if _needs_own_base(model.config, load_hf_config(config, source=config.model.source)):
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
             base_files.copy_config(source, model.config, out)
             base_files.copy_weights(base, model, out)
             name, revision = str(out.absolute()), None
-    run = _restored(config, weights, folder)
-    whole = run.whole
+    run = _rebuild_for_export(config, weights, folder)
+    peft_model = run.module
     trained = TrainedModel(run, weights)
-    rows = trained._rows()
+    rows = trained.read_token_rows()
     if rows:
-        ids = config.lora._token_ids
-        whole.active_peft_config.trainable_token_indices = dict.fromkeys(rows, ids)
-    whole.active_peft_config.base_model_name_or_path = name
-    whole.active_peft_config.revision = revision
-    if name == str(out.absolute()) and whole.active_peft_config.target_parameters:
-        _note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
+        ids = config.lora.token_ids
+        peft_model.active_peft_config.trainable_token_indices = dict.fromkeys(rows, ids)
+    peft_model.active_peft_config.base_model_name_or_path = name
+    peft_model.active_peft_config.revision = revision
+    if name == str(out.absolute()) and peft_model.active_peft_config.target_parameters:
+        _print_note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
     check_space(out, sum(tensor.nbytes for tensor in weights.values()))
-    whole.save_pretrained(out, state_dict=trained.adapter(), save_embedding_layers=False)
+    peft_model.save_pretrained(
+        out, state_dict=trained.adapter_state_dict(), save_embedding_layers=False
+    )
     if rows:  # The run's model has no wrappers of PEFT for them.
-        tensors = load((out / _ADAPTER_FILE).read_bytes())
-        tensors |= {f"{_PREFIX}{layer}{_ROWS}": x for layer, x in rows.items()}
-        save_file(tensors, out / _ADAPTER_FILE, metadata={"format": "pt"})
-    base_files.copy_inputs(source, out)
+        tensors = load((out / ADAPTER_FILE).read_bytes())
+        tensors |= {f"{PEFT_PREFIX}{layer}{ROWS_SUFFIX}": x for layer, x in rows.items()}
+        save_file(tensors, out / ADAPTER_FILE, metadata={"format": "pt"})
+    base_files.copy_processor_files(source, out)
 
 
 def _needs_own_base(trained: Any, base: Any) -> bool:
@@ -192,47 +209,47 @@ def _needs_own_base(trained: Any, base: Any) -> bool:
     return any(getattr(trained, key, None) != getattr(base, key, None) for key in keys)
 
 
-def _is_readable(base: Files) -> bool:
+def is_base_readable(base: Files) -> bool:
     with contextlib.suppress(OSError, ValueError):
         return bool(base.weights())
     return False
 
 
-def _untrained(
-    config: Config, weights: Mapping[str, Tensor], folder: Path, new: Sequence[str]
+def _untrained_weights(
+    config: Config, weights: Mapping[str, Tensor], folder: Path, new_names: Sequence[str]
 ) -> dict[str, Tensor]:
-    """Return the ``new`` layers that a run of earlier rules has drawn but not trained whole.
+    """Return the ``new_names`` layers that a run of earlier rules has drawn but not trained whole.
 
     They are named as if it had, and adapters on them are merged.
     """
-    saved = _saved_layers(weights)
-    if not (layers := [layer for layer in new if not is_within(layer, saved)]):
+    saved = _saved_layer_names(weights)
+    if not (layers := [layer for layer in new_names if not is_within(layer, saved)]):
         return {}
-    trained = TrainedModel(_restored(config, weights, folder), weights)
+    trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     names = {
-        f"{layer}.{name}": layer + SAVED + name
+        f"{layer}.{name}": layer + SAVED_INFIX + name
         for layer in layers
         for name in trained.skeleton.get_submodule(layer).state_dict()
     }
-    return {names[name]: tensor for name, tensor in trained.tensors(names)}
+    return {names[name]: tensor for name, tensor in trained.iter_tensors(names)}
 
 
-def _saved_layers(weights: Mapping[str, Tensor]) -> list[str]:
-    return sorted({name.partition(SAVED)[0] for name in weights if SAVED in name})
+def _saved_layer_names(weights: Mapping[str, Tensor]) -> list[str]:
+    return sorted({name.partition(SAVED_INFIX)[0] for name in weights if SAVED_INFIX in name})
 
 
-def _restored(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
+def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
     """Return the run's model in one stage, with the layers that ``weights`` has trained whole."""
-    saved = ",".join([config.lora.modules_to_save or "", *_saved_layers(weights)])
+    saved = ",".join([config.lora.modules_to_save or "", *_saved_layer_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
-    return restored(dataclasses.replace(config.draft(), lora=lora), folder, 1)
+    return rebuild_model(dataclasses.replace(config.draft(), lora=lora), folder, 1)
 
 
-def _note(message: str) -> None:
+def _print_note(message: str) -> None:
     print(f"note: {message}", file=sys.stderr)
 
 
-def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
+def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> None:
     """Copy the base's files but its weights into a run's folder, with the run's classes and chat
     template, so that the run can be exported when the base is gone."""
     if (folder / KEPT).exists():
@@ -240,51 +257,51 @@ def keep(config: Config, classes: Sequence[str], folder: Path) -> None:
     source = config.model.source
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder, prefix=".") as temporary:
-        (kept := Path(temporary, KEPT)).mkdir()
-        base_files.copy_inputs(source, kept)
-        trained = configured(config, classes, source)
+        (staging := Path(temporary, KEPT)).mkdir()
+        base_files.copy_processor_files(source, staging)
+        trained = load_hf_config(config, classes, source)
         if KINDS[config.model.kind] == CAUSAL:
-            untie(model := bare(config), config)
+            untie_head(model := build_meta_model(config), config)
             trained = model.config
-        base_files.copy_config(source, trained, kept)
+        base_files.copy_config(source, trained, staging)
         if KINDS[config.model.kind] == CLASSIFIER:
             pad = getattr(trained.get_text_config(), "pad_token_id", None)
-            base_files.write_pad_token(Tokenizer.of(config).own, pad, kept)
+            base_files.write_pad_token(Tokenizer.from_config(config).hf, pad, staging)
         if config.data.chat_template is not None:
-            tokenizer = Tokenizer.of(config)
-            base_files.write_template(tokenizer.own.chat_template, kept)
+            tokenizer = Tokenizer.from_config(config)
+            base_files.write_template(tokenizer.hf.chat_template, staging)
             if tokenizer.end_of_turn is not None:
-                base_files.add_stop_token(tokenizer.end_of_turn, trained, kept)
+                base_files.add_stop_token(tokenizer.end_of_turn, trained, staging)
         try:
-            patiently(kept.rename, folder / KEPT)
+            patiently(staging.rename, folder / KEPT)
         except OSError:
             if not (folder / KEPT).exists():  # else a machine that shares the folder was first
                 raise
 
 
-def _files_source(config: Config, folder: Path) -> str:
+def _export_source(config: Config, folder: Path) -> str:
     """Return where an export takes its configuration and tokenizer files from.
 
     Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as
     long as it is there and has the same configuration.
     """
-    kept = kept_source(config, folder)
+    saved = config_source(config, folder)
     if not switches(config.data.rules).keeps_base_layout:
         with contextlib.suppress(ConfigError):
-            base, own = (configured(config, source=s) for s in (config.model.source, kept))
-            base.id2label, base.label2id = own.id2label, own.label2id
-            if base.to_diff_dict() == own.to_diff_dict():
+            base, stored = (load_hf_config(config, source=s) for s in (config.model.source, saved))
+            base.id2label, base.label2id = stored.id2label, stored.label2id
+            if base.to_diff_dict() == stored.to_diff_dict():
                 return config.model.source
-    return kept
+    return saved
 
 
-def kept_source(config: Config, folder: Path) -> str:
+def config_source(config: Config, folder: Path) -> str:
     """Return where the configuration and the tokenizer of the run in ``folder`` are."""
-    kept = folder / KEPT
-    return str(kept) if kept.is_dir() else config.model.source
+    saved = folder / KEPT
+    return str(saved) if saved.is_dir() else config.model.source
 
 
-def restored(config: Config, folder: Path, stages: int) -> Pretrained:
+def rebuild_model(config: Config, folder: Path, stages: int) -> Pretrained:
     """Return the model of the run in ``folder`` in ``stages`` stages, without its weights."""
     cuts = config.pipeline.cuts if stages == config.num_stages else None
     pipeline = dataclasses.replace(config.pipeline, stages=stages, cuts=cuts)
@@ -293,7 +310,7 @@ def restored(config: Config, folder: Path, stages: int) -> Pretrained:
             dataclasses.replace(config.draft(), pipeline=pipeline),
             1,
             (),
-            kept_source(config, folder),
+            config_source(config, folder),
         )
     except OSError as error:
         raise ConfigError(f"{folder}: {one_line(error)}") from None

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from thinwire.config.config import _MICROBATCH_TOKENS, CAUSAL, KINDS, QUANTIZED, SEQ2SEQ, Config
+from thinwire.config.config import CAUSAL, KINDS, MICROBATCH_TOKENS, QUANTIZED, SEQ2SEQ, Config
 from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import attention_of
 from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
@@ -24,20 +24,20 @@ from thinwire.models.quantized import empty_parts, quantizable
 from thinwire.models.widening_memory import widening_bytes
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import Activations, Load
-from thinwire.tasks.pretrained.adapters import block_of
+from thinwire.tasks.pretrained.adapters import block_prefix
 
 #: A block keeps about as many values as enter and leave its matrices. These are the bytes for each,
 #: and those that its backward pass adds, in float32 and in half precision, as measured on Qwen3.
-_KEPT, _BACKWARD = {False: 4.0, True: 2.8}, {False: 2.0, True: 1.7}
-_KEPT_NARROW = 2.3  # without autocast, apart from the inputs of adapters
-_ALL_LEARN = 1.25  # times as much is kept for the gradients of all weights
+_SAVED_BYTES, _BACKWARD = {False: 4.0, True: 2.8}, {False: 2.0, True: 1.7}
+_SAVED_NARROW = 2.3  # without autocast, apart from the inputs of adapters
+_FULL_TRAINING = 1.25  # times as much is kept for the gradients of all weights
 _SCRATCH = 35e6  # bytes in which a CPU's forward and backward threads widen quantized rows
 _COPIES_OF_LOGITS = 4  # the logits, their log-softmax, and the gradients of both
 _ATTENTION_DTYPES = ("float32", "bfloat16", "float16")
-_PASSING_SCORES = 2  # Beside the kept softmax, a pass holds its gradient and that of the scores.
+_SCORE_COPIES = 2  # Beside the kept softmax, a pass holds its gradient and that of the scores.
 
 
-def weight_sizes(model: nn.Module, config: Config) -> dict[str, float]:
+def bytes_per_weight(model: nn.Module, config: Config) -> dict[str, float]:
     """Return the bytes that each of the weights of ``model`` takes once it is loaded."""
     tensors, form = model.state_dict(), config.model.dtype
     sizes = {name: float(x.nbytes) for name, x in tensors.items()}
@@ -50,16 +50,16 @@ def weight_sizes(model: nn.Module, config: Config) -> dict[str, float]:
     return sizes | {name: sizes[name] / 2 for name in narrowed}
 
 
-def math_attention(configuration: Any, config: Config, device: torch.device) -> tuple[str, ...]:
+def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) -> tuple[str, ...]:
     """Return the dtypes in which an accelerator trains a model with the math kernel of attention.
 
     This computes on ``device``. Where that fails, the kernel is taken to be fused.
     """
-    heads = heads_of(configuration.get_text_config())
+    heads = heads_of(hf_config.get_text_config())
     if heads is None or device.type == "cpu":
         return ()
 
-    def is_math(dtype: str, is_masked: bool) -> bool:
+    def is_math_kernel(dtype: str, is_masked: bool) -> bool:
         kernel = kernel_of(device, getattr(torch, dtype), heads, is_masked)
         if kernel is None:
             return False
@@ -67,7 +67,9 @@ def math_attention(configuration: Any, config: Config, device: torch.device) -> 
         return kernel.name == MATH or (kernel.repeats and config.train.compile is not None)
 
     # Packed rows and sliding windows have a mask, and other rows have none.
-    return tuple(d for d in _ATTENTION_DTYPES if is_math(d, False) or is_math(d, True))
+    return tuple(
+        d for d in _ATTENTION_DTYPES if is_math_kernel(d, False) or is_math_kernel(d, True)
+    )
 
 
 def attention_dtype(config: Config, is_mixed: bool) -> str:
@@ -99,54 +101,54 @@ class Footprint:
         is_traceable: bool,
     ) -> None:
         self._stage, self._config = stage, config
-        text = stage._whole_config.get_text_config()
+        text = stage.model_config.get_text_config()
         is_half = is_mixed or config.model.dtype == "bfloat16"
-        values = _values(stage, text, positions)
-        learning = {block_of(name) for name, p in stage.named_parameters() if p.requires_grad}
-        keeping = [
-            values[block] for block in values if block in learning or not config.train.frozen
+        values = _values_per_block(stage, text, positions)
+        trainable = {block_prefix(name) for name, p in stage.named_parameters() if p.requires_grad}
+        saving = [
+            values[block] for block in values if block in trainable or not config.train.frozen
         ]
-        twin = stage._twins[stage.stage_index]
-        traced = _traced(twin, inputs, config, is_mixed) if is_traceable else None
-        self._kept, self._copies = traced or _guessed(
-            stage, sum(keeping), positions[0], config, is_mixed
+        twin = stage.meta_stages[stage.stage_index]
+        traced = _trace_saved_bytes(twin, inputs, config, is_mixed) if is_traceable else None
+        self._saved, self._copies = traced or _guess_saved_bytes(
+            stage, sum(saving), positions[0], config, is_mixed
         )
-        self._largest = self._kept * max(keeping, default=0) / max(sum(keeping), 1)
+        self._largest = self._saved * max(saving, default=0) / max(sum(saving), 1)
         self._backward = max(values.values(), default=0) * _BACKWARD[is_half]
         self._widening = 0
         if config.model.dtype in QUANTIZED:
             self._widening = widening_bytes(twin, config.model.dtype, 2 if is_mixed else 4)
         self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
         is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
-        self._inputs = len(keeping) * self._boundary / (2 if is_narrow else 1)
+        self._inputs = len(saving) * self._boundary / (2 if is_narrow else 1)
         self._blocks, self._logits = (
-            max(len(keeping), 1),
+            max(len(saving), 1),
             positions[1] * getattr(text, "vocab_size", 0),
         )
         self._heads = heads_of(text) if attention_of(text) == "sdpa" else None
-        self._attending = len(keeping)
+        self._attending = len(saving)
         self._positions = positions[0]
 
-    def of(self, load: Load) -> Activations:
+    def estimate(self, load: Load) -> Activations:
         """Return the memory of a micro-batch."""
         rows, stage, config = load.rows, self._stage, self._config
-        held, passing = rows * self._kept + self._copies, rows * self._backward
-        scores, widened = self._of_math_attention(load)
-        passing += _PASSING_SCORES * scores
+        held, transient = rows * self._saved + self._copies, rows * self._backward
+        scores, widened = self._math_attention_bytes(load)
+        transient += _SCORE_COPIES * scores
         if load.recomputes:
             held = rows * self._inputs
-            passing += rows * self._largest + self._copies / self._blocks + scores + widened
+            transient += rows * self._largest + self._copies / self._blocks + scores + widened
         else:
             held += self._attending * (scores + widened)
         if not load.is_on_cpu:
-            passing += self._widening
+            transient += self._widening
         if stage.stage_index == stage.num_stages - 1:
-            passing = max(passing, _of_head(stage, rows * self._logits, load, config))
+            transient = max(transient, _head_bytes(stage, rows * self._logits, load, config))
         if load.is_on_cpu and config.model.dtype in QUANTIZED:
-            passing += _SCRATCH
-        return Activations(held, rows * self._boundary, passing + rows * self._boundary)
+            transient += _SCRATCH
+        return Activations(held, rows * self._boundary, transient + rows * self._boundary)
 
-    def _of_math_attention(self, load: Load) -> tuple[float, float]:
+    def _math_attention_bytes(self, load: Load) -> tuple[float, float]:
         """Return the bytes that a block keeps beyond those of a fused kernel: of scores, and of
         wider queries, keys and values. The math kernel computes in float32."""
         heads = self._heads
@@ -154,49 +156,49 @@ class Footprint:
         if heads is None or dtype not in load.math_attention:
             return 0, 0
         tokens = load.rows * self._positions
-        scores = 4 * heads.queries * tokens * min(tokens, self._widest_row())
+        scores = 4 * heads.queries * tokens * min(tokens, self._max_row_width())
         if dtype == "float32":
             return scores, 0
         return scores, 2 * heads.queries * tokens * (2 * heads.key_size + heads.value_size)
 
-    def _widest_row(self) -> float:
+    def _max_row_width(self) -> float:
         """Return the most positions of a row, which short texts may share."""
         config = self._config
-        if config.data.pack or not (self._stage._part.packs and config._has_own_widths):
+        if config.data.pack or not (self._stage.model_part.packs and config.has_own_widths):
             return self._positions
         if config.pipeline.microbatch_tokens is None:
-            return max(self._positions, _MICROBATCH_TOKENS)
+            return max(self._positions, MICROBATCH_TOKENS)
         return math.inf  # The whole micro-batch is one row.
 
 
-def _guessed(
+def _guess_saved_bytes(
     stage: Any, values: int, positions: int, config: Config, is_mixed: bool
 ) -> tuple[float, float]:
-    """Return the same as ``_traced``, from the ``values`` that enter and leave the matrices."""
-    text, is_narrow = stage._whole_config.get_text_config(), config.model.dtype == "bfloat16"
+    """Return the same as ``_trace_saved_bytes``, from the ``values`` that enter and leave the matrices."""
+    text, is_narrow = stage.model_config.get_text_config(), config.model.dtype == "bfloat16"
     width, active = getattr(text, "hidden_size", 0), getattr(text, "num_experts_per_tok", None) or 1
-    kept = values * (_KEPT_NARROW if is_narrow and not is_mixed else _KEPT[is_mixed])
-    more, copies, blocks = 0.0, 0.0, set()
+    saved = values * (_SAVED_NARROW if is_narrow and not is_mixed else _SAVED_BYTES[is_mixed])
+    extra, copies, blocks = 0.0, 0.0, set()
     for name, weight in stage.named_parameters():
-        blocks.add(block := block_of(name))
+        blocks.add(block := block_prefix(name))
         if block and weight.dim() == 1 and "norm" in name and name.endswith("weight"):
-            more += 4 * width * (1 if len(weight) == width else 0.6)  # of queries or keys
+            extra += 4 * width * (1 if len(weight) == width else 0.6)  # of queries or keys
         elif "lora_A" in name and "experts" not in name and is_narrow and not is_mixed:
             if not switches(config.data.rules).mixes_lora_precision:
-                more += 4 * weight.shape[1]  # Each adapter has its input in float32.
+                extra += 4 * weight.shape[1]  # Each adapter has its input in float32.
         elif _is_experts(name, weight):
-            more += active * width * (2 if is_narrow or is_mixed else 4)  # the sorted tokens
+            extra += active * width * (2 if is_narrow or is_mixed else 4)  # the sorted tokens
             if config.model.dtype not in QUANTIZED:
                 copies += weight.nbytes
-    more = max(0, more - 2 * 4 * width * len(blocks - {None}))  # _KEPT has two norms a block.
+    extra = max(0, extra - 2 * 4 * width * len(blocks - {None}))  # _KEPT has two norms a block.
     if values:
-        kept += positions * more
+        saved += positions * extra
     else:
         copies = 0.0
-    return kept * (_ALL_LEARN if config.lora.rank is None else 1), copies
+    return saved * (_FULL_TRAINING if config.lora.rank is None else 1), copies
 
 
-def _traced(
+def _trace_saved_bytes(
     twin: nn.Module, inputs: Sequence[Tensor], config: Config, is_mixed: bool
 ) -> tuple[float, float] | None:
     """Run a stage without weights, and return the bytes that it keeps for the backward pass: of
@@ -205,7 +207,7 @@ def _traced(
         return None  # Without values, each token would get a copy of its experts.
     if is_mixed and config.narrows:
         inputs = [x.bfloat16() if x.is_floating_point() and x.dim() == 3 else x for x in inputs]
-    mode = _AsOnDevice(is_mixed, config.model.dtype in QUANTIZED)
+    mode = _EmulateDevice(is_mixed, config.model.dtype in QUANTIZED)
     with contextlib.ExitStack() as stack:
         for module in twin.modules():
             for name, value in (("training", True), ("gradient_checkpointing", False)):
@@ -218,16 +220,16 @@ def _traced(
     return None
 
 
-class _Kernel(torch.autograd.Function):
+class _FakeKernel(torch.autograd.Function):
     """Stands for a kernel with the given output, which keeps the first ``kept`` of its tensors."""
 
     @staticmethod
-    def forward(ctx: Any, kept: int, *tensors: Tensor) -> Tensor:
-        ctx.save_for_backward(*tensors[:kept])
+    def forward(ctx: Any, num_saved: int, *tensors: Tensor) -> Tensor:
+        ctx.save_for_backward(*tensors[:num_saved])
         return tensors[-1]
 
 
-class _AsOnDevice(TorchFunctionMode):
+class _EmulateDevice(TorchFunctionMode):
     """Gives the meta device fused attention, and with ``is_mixed`` the casts of autocast."""
 
     def __init__(self, is_mixed: bool, is_quantized: bool) -> None:
@@ -235,7 +237,7 @@ class _AsOnDevice(TorchFunctionMode):
         self._is_mixed, self._is_quantized, self.copies = is_mixed, is_quantized, 0
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kernel: Callable[..., Tensor] = _Kernel.apply
+        kernel: Callable[..., Tensor] = _FakeKernel.apply
         if func is functional.scaled_dot_product_attention and len(args) >= 3:
             q, k, v = (x.bfloat16() if self._is_mixed else x for x in args[:3])
             output = q.new_empty(len(q), q.shape[2], q.shape[1], v.shape[3]).transpose(1, 2)
@@ -254,29 +256,33 @@ def _is_experts(name: str, weight: Tensor) -> bool:
     return weight.dim() == 3 and "experts" in name
 
 
-def _values(stage: nn.Module, text: Any, positions: tuple[int, int]) -> dict[str, int]:
+def _values_per_block(
+    stage: nn.Module, text_config: Any, positions: tuple[int, int]
+) -> dict[str, int]:
     """Return, for each block, how many values of a sample enter and leave its matrices."""
-    active = getattr(text, "num_experts_per_tok", None) or 1
+    active = getattr(text_config, "num_experts_per_tok", None) or 1
     features = collections.Counter[str]()
     for name, weight in stage.named_parameters():
-        if (block := block_of(name)) and weight.dim() > 1 and "lora_" not in name:
+        if (block := block_prefix(name)) and weight.dim() > 1 and "lora_" not in name:
             is_experts = _is_experts(name, weight)
             features[block] += active * sum(weight.shape[1:]) if is_experts else sum(weight.shape)
     scores = 0
-    if attention_of(text) == "eager":  # which keeps the scores and their softmax
-        scores = 2 * getattr(text, "num_attention_heads", 0) * positions[0]
+    if attention_of(text_config) == "eager":  # which keeps the scores and their softmax
+        scores = 2 * getattr(text_config, "num_attention_heads", 0) * positions[0]
     return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
 
 
-def _of_head(stage: Any, logits: float, load: Load, config: Config) -> float:
+def _head_bytes(stage: Any, num_logits: float, load: Load, config: Config) -> float:
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):
         return 0
     if KINDS[config.model.kind] == SEQ2SEQ or not switches(config.data.rules).chunks_head:
-        return _COPIES_OF_LOGITS * 4 * logits
+        return _COPIES_OF_LOGITS * 4 * num_logits
     head = stage.get_output_embeddings() or nn.Identity()
     learned = sum(p.nbytes for p in head.parameters() if p.requires_grad)
     is_plain = not load.is_mixed and config.model.dtype != "bfloat16"  # so that nothing is cast
     copies = 2  # the gradient of a chunk, and the sum over the chunks
     if config.model.dtype == "bfloat16" and switches(config.data.rules).mixes_lora_precision:
         copies += 1  # The master weights are cast to bfloat16, and that copy gets a gradient too.
-    return (5 if is_plain else 8) * min(load.trained * logits, LOGITS_A_CHUNK) + copies * learned
+    return (5 if is_plain else 8) * min(
+        load.trained * num_logits, LOGITS_A_CHUNK
+    ) + copies * learned

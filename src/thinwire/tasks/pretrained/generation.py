@@ -18,7 +18,7 @@ from thinwire.models.files import Files
 from thinwire.models.hub import HubError
 from thinwire.tasks.base import Generation
 from thinwire.tasks.pretrained.chats import TemplateError
-from thinwire.tasks.pretrained.exporting import kept_source, restored
+from thinwire.tasks.pretrained.exporting import config_source, rebuild_model
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils.console.words import one_line
 
@@ -37,13 +37,15 @@ class PretrainedGeneration(Generation):
     """A causal language model with its tokenizer and its generation_config.json."""
 
     def __init__(self, config: Config, folder: Path, limit: int) -> None:
-        source = kept_source(config, folder)
+        source = config_source(config, folder)
         self._tokenizer = Tokenizer(source, config.data.chat_template)
-        self._own = self._tokenizer.own
-        model = restored(config, folder, config.num_stages)
-        self.model, self.end, self.limit = model, self._tokenizer.end, limit
-        self._whole: Any = base_of(model.whole)
-        self._whole.generation_config = settings = _generation_config(source, self._whole.config)
+        self._hf_tokenizer = self._tokenizer.hf
+        model = rebuild_model(config, folder, config.num_stages)
+        self.model, self.eos_token, self.max_length = model, self._tokenizer.end, limit
+        self._hf_model: Any = base_of(model.module)
+        self._hf_model.generation_config = settings = _load_generation_config(
+            source, self._hf_model.config
+        )
         self.notes = [
             f"{name} of {_GENERATION} is ignored"
             for name, off in _IGNORED.items()
@@ -51,26 +53,28 @@ class PretrainedGeneration(Generation):
         ]
         for name, off in _IGNORED.items():
             setattr(settings, name, off)
-        if self._needs_processor():
-            self.processor_for = self._processor_for
+        if self.needs_processor():
+            self.processor_for = self._make_processors
 
-    def _needs_processor(self) -> bool:
-        return bool(self._processor_for(torch.zeros(1, 1, dtype=torch.int64), 1))
+    def needs_processor(self) -> bool:
+        return bool(self._make_processors(torch.zeros(1, 1, dtype=torch.int64), 1))
 
-    def _processor_for(self, prompt: Tensor, most: int) -> Any:
+    def _make_processors(self, prompt: Tensor, max_tokens: int) -> Any:
         """Return the logits processors that ``generate`` applies to greedy tokens. It prepares them
         for a decoding loop of ours, which only hands them back: the model does not run."""
 
-        def loop(model: Any, input_ids: Tensor, logits_processor: Any, **others: Any) -> Any:
+        def return_processors(
+            model: Any, input_ids: Tensor, logits_processor: Any, **others: Any
+        ) -> Any:
             return logits_processor
 
-        options = {"max_new_tokens": most, "max_length": None, "do_sample": False}
+        options = {"max_new_tokens": max_tokens, "max_length": None, "do_sample": False}
         try:
             with warnings.catch_warnings(action="ignore"):  # of a model without its weights
-                return self._whole.generate(
+                return self._hf_model.generate(
                     prompt,
                     attention_mask=torch.ones_like(prompt),
-                    custom_generate=loop,
+                    custom_generate=return_processors,
                     use_cache=False,
                     cache_implementation=None,
                     **options,
@@ -78,36 +82,36 @@ class PretrainedGeneration(Generation):
         except (ValueError, TypeError) as error:
             raise ConfigError(f"{_GENERATION}: {one_line(error)}") from None
 
-    def ends(self, as_message: bool) -> Collection[int]:
+    def stop_tokens(self, as_message: bool) -> Collection[int]:
         """Return the tokens at which ``generate`` stops, and those that training ends a text or an
         answer with, which ``Trainer`` and TRL add to them."""
-        named = self._whole.generation_config.eos_token_id
-        found = {*(named if isinstance(named, list) else [named]), self.end}
-        found.add(self._tokenizer.end_of_turn if as_message else None)
-        return {token for token in found if token is not None}
+        eos = self._hf_model.generation_config.eos_token_id
+        stops = {*(eos if isinstance(eos, list) else [eos]), self.eos_token}
+        stops.add(self._tokenizer.end_of_turn if as_message else None)
+        return {token for token in stops if token is not None}
 
     def encode(self, text: str, as_message: bool) -> Tensor:
         if not as_message:
-            return torch.tensor(self._tokenizer.ids([text])[0], dtype=torch.int64)
-        if not self._own.chat_template:
+            return torch.tensor(self._tokenizer.encode_texts([text])[0], dtype=torch.int64)
+        if not self._hf_tokenizer.chat_template:
             raise ConfigError("--chat: the model's tokenizer has no chat template")
-        return self._encode_chat([{"role": USER, "content": text}])
+        return self.encode_chat([{"role": USER, "content": text}])
 
-    def _encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
-        if not self._own.chat_template:
-            return super()._encode_chat(messages)
+    def encode_chat(self, messages: Sequence[dict[str, str]]) -> Tensor:
+        if not self._hf_tokenizer.chat_template:
+            return super().encode_chat(messages)
         try:
-            text = self._tokenizer.template.text(messages, prompt=True)
+            text = self._tokenizer.template.render(messages, prompt=True)
         except TemplateError as error:
             raise ConfigError(f"the model can't be asked this: {error}") from None
-        return torch.tensor(self._tokenizer.as_written(text), dtype=torch.int64)
+        return torch.tensor(self._tokenizer.encode_verbatim(text), dtype=torch.int64)
 
     def decode(self, tokens: Sequence[int]) -> str:
-        text: str = self._own.decode(list(tokens), skip_special_tokens=True)
+        text: str = self._hf_tokenizer.decode(list(tokens), skip_special_tokens=True)
         return text
 
 
-def _generation_config(source: str, config: Any) -> Any:
+def _load_generation_config(source: str, config: Any) -> Any:
     """Return the generation settings of the model in ``source``, as ``from_pretrained`` does."""
     from transformers import GenerationConfig
 

@@ -14,64 +14,64 @@ from torch import Tensor
 from thinwire.config.config import Config, ConfigError
 from thinwire.models.files import Files
 from thinwire.tasks.pretrained.model import Pretrained
-from thinwire.tasks.vision.images import Images, Scale
-from thinwire.tasks.vision.parts import Part
+from thinwire.tasks.vision.images import Images, Normalization
+from thinwire.tasks.vision.parts import ImageSplit
 from thinwire.utils.console.words import one_line
 
 PROCESSOR = "preprocessor_config.json"
 
 
-def processor(source: str) -> dict[str, Any]:
+def read_processor_config(source: str) -> dict[str, Any]:
     """Return the image processor's settings of the model in ``source``."""
     file = Files(source).find(PROCESSOR)
-    found: dict[str, Any] = {} if file is None else json.loads(file.read_text(encoding="utf-8"))
-    return found
+    settings: dict[str, Any] = {} if file is None else json.loads(file.read_text(encoding="utf-8"))
+    return settings
 
 
-def side_of(source: str, usual: int) -> int:
-    """Return the image size that the model in ``source`` was trained on, or else ``usual``."""
-    known = processor(source)
-    size = (known.get("do_center_crop") and known.get("crop_size")) or known.get("size")
+def read_image_size(source: str, default: int) -> int:
+    """Return the image size that the model in ``source`` was trained on, or else ``default``."""
+    settings = read_processor_config(source)
+    size = (settings.get("do_center_crop") and settings.get("crop_size")) or settings.get("size")
     if isinstance(size, dict):
         size = size.get("height") or size.get("shortest_edge")
-    return size if isinstance(size, int) else usual
+    return size if isinstance(size, int) else default
 
 
-def prepared(images: Images, source: str) -> Images:
+def preprocess_images(images: Images, source: str) -> Images:
     """Return ``images`` in RGB, normalized as the model in ``source`` expects."""
-    known = processor(source)
-    mean, std = (tuple(known.get(name) or (0.5,) * 3) for name in ("image_mean", "image_std"))
+    settings = read_processor_config(source)
+    mean, std = (tuple(settings.get(name) or (0.5,) * 3) for name in ("image_mean", "image_std"))
     if len(mean) != 3 or len(std) != 3:
         raise ConfigError(f"--model.path: {source} takes images with {len(mean)} channels, not 3")
     digest = hashlib.sha256(f"{images.sha256} {mean} {std}".encode()).hexdigest()
     return dataclasses.replace(
         images,
-        train=_in_colour(images.train),
-        test=None if images.test is None else _in_colour(images.test),
-        scale=Scale(mean, std),
+        train=_to_rgb(images.train),
+        test=None if images.test is None else _to_rgb(images.test),
+        scale=Normalization(mean, std),
         sha256=digest,
     )
 
 
-def _in_colour(part: Part) -> Part:
-    return Part(part.pixels.expand(-1, 3, -1, -1), part.labels)
+def _to_rgb(split: ImageSplit) -> ImageSplit:
+    return ImageSplit(split.pixels.expand(-1, 3, -1, -1), split.labels)
 
 
-class PretrainedOnImages(Pretrained):
+class PretrainedVision(Pretrained):
     """A pretrained model that takes images of one ``shape``."""
 
     def __init__(self, config: Config, shape: Sequence[int], classes: Sequence[str]) -> None:
         self._shape = shape
         super().__init__(config, 0, classes)
         try:
-            for stage in self._stages:
+            for stage in self.stages:
                 stage.merge_tokens(config.plan.merge)
-            self.outputs(1)
+            self.meta_output(1)
         except ValueError as error:
             raise ConfigError(f"merge:{config.plan.merge}: {one_line(error)}") from None
 
-    def _example(self) -> Tensor:
+    def example_input(self) -> Tensor:
         return torch.zeros(1, *self._shape)
 
-    def inputs(self, rows: int) -> Tensor:
+    def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, *self._shape, device="meta")

@@ -8,44 +8,44 @@ from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
 from thinwire.tasks.base import Data, Model
-from thinwire.tasks.pretrained.task import Classifier
-from thinwire.tasks.vision.task import Vision
+from thinwire.tasks.pretrained.task import TextClassifier
+from thinwire.tasks.vision.task import VisionTask
 
 if TYPE_CHECKING:
-    from thinwire.tasks.batches import Split
+    from thinwire.tasks.batches import Splits
 
 
-class ImageClassifier(Classifier):
+class ImageClassifier(TextClassifier):
     """A model of the transformers library that classifies images of its own input size."""
 
     unit, noun = "images", "images"
-    other_data = Vision.other_data
-    path = Vision.path
+    mismatch_message = VisionTask.mismatch_message
+    path_help = VisionTask.path_help
     context = frozenset({"target"})
-    outlines = False
-    to_lower = "--train.batch"
+    uses_outline = False
+    memory_options = "--train.batch"
 
-    def load(self, config: Config, shared: Path | None = None) -> Data:
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         from thinwire.models.model_inputs import example_input
-        from thinwire.tasks.pretrained.image_model import prepared, side_of
-        from thinwire.tasks.pretrained.model import cuttable
+        from thinwire.tasks.pretrained.image_model import preprocess_images, read_image_size
+        from thinwire.tasks.pretrained.model import build_cuttable_model
         from thinwire.tasks.vision import images
 
-        model = cuttable(config)
+        model = build_cuttable_model(config)
         example = example_input(model.main_input_name, model.config)
-        size = config.data.size or side_of(config.model.source, example.shape[-1])
-        found = images.load(dataclasses.replace(config.data, size=size))
-        return prepared(found, config.model.source)
+        size = config.data.size or read_image_size(config.model.source, example.shape[-1])
+        dataset = images.load_images(dataclasses.replace(config.data, size=size))
+        return preprocess_images(dataset, config.model.source)
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
-        Vision().check_samples(config, data, count)
+        VisionTask().check_samples(config, data, count)
 
-    def split(self, config: Config, data: Data) -> Split:
-        return Vision().split(config, data)
+    def build_splits(self, config: Config, data: Data) -> Splits:
+        return VisionTask().build_splits(config, data)
 
-    def model(self, config: Config, data: Data) -> Model:
-        from thinwire.tasks.pretrained.image_model import PretrainedOnImages
+    def build_model(self, config: Config, data: Data) -> Model:
+        from thinwire.tasks.pretrained.image_model import PretrainedVision
         from thinwire.tasks.vision.images import Images
 
         assert isinstance(data, Images)
-        return PretrainedOnImages(config, data.shape, data.names)
+        return PretrainedVision(config, data.shape, data.class_names)

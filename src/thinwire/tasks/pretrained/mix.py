@@ -17,52 +17,52 @@ from thinwire.data.rules import switches
 _PASSAGE = re.compile(r".{1,2000}[^\n]{0,2000}\n*", re.DOTALL)
 
 
-def held_out(
-    found: Sequence[Record], fraction: float, seed: int
+def split_validation(
+    records: Sequence[Record], fraction: float, seed: int
 ) -> tuple[list[Record], list[Record]]:
     """Return the training and validation texts. Equal texts are always in the same split."""
 
-    def place(record: Record) -> bytes:
+    def hash_record(record: Record) -> bytes:
         content = json.dumps(record.content, sort_keys=True)
         return hashlib.sha256(f"{seed}:{content}".encode()).digest()
 
-    places = [place(record) for record in found]
-    distinct = sorted(set(places))
-    held = set(distinct[: min(max(1, round(fraction * len(distinct))), len(distinct) - 1)])
-    if not held:
-        often = f", {len(found)} times" if len(found) > 1 else ""
+    keys = [hash_record(record) for record in records]
+    distinct = sorted(set(keys))
+    held_keys = set(distinct[: min(max(1, round(fraction * len(distinct))), len(distinct) - 1)])
+    if not held_keys:
+        repeats = f", {len(records)} times" if len(records) > 1 else ""
         raise ConfigError(
-            f"{found[0].where}: there is one text only{often}; give more, so that some can be kept "
+            f"{records[0].where}: there is one text only{repeats}; give more, so that some can be kept "
             "for validation, or others with --data.validation, or set that to 0"
         )
     return (
-        [record for record, at in zip(found, places, strict=True) if at not in held],
-        [record for record, at in zip(found, places, strict=True) if at in held],
+        [record for record, at in zip(records, keys, strict=True) if at not in held_keys],
+        [record for record, at in zip(records, keys, strict=True) if at in held_keys],
     )
 
 
-def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False) -> Records:
+def mix_datasets(data: DataConfig, read: Callable[[str], Records], packed: bool = False) -> Records:
     """Mix data sets by repeating or thinning each to its share; the total size stays the same.
 
     The validation records are taken out first. With ``packed``, a long text counts as its passages.
     """
     sets = {path: read(path) for path in data.weights}
     training: dict[str, Sequence[Record]] = {}
-    validation, notes = RecordList(), [note for found in sets.values() for note in found.notes]
-    for path, found in sets.items():
-        training[path] = [*_passages(found.train)] if packed else found.train
-        if found.validation is None and data.validation != 0 and len(training[path]) > 1:
-            training[path], held = held_out(training[path], data.held_out, data.seed)
-            validation += held
+    validation, notes = RecordList(), [note for dataset in sets.values() for note in dataset.notes]
+    for path, dataset in sets.items():
+        training[path] = [*_split_passages(dataset.train)] if packed else dataset.train
+        if dataset.validation is None and data.validation != 0 and len(training[path]) > 1:
+            training[path], held_out = split_validation(training[path], data.held_out, data.seed)
+            validation += held_out
         elif not (validation and data.validation_path):  # which all have read
-            validation += found.validation or ()
-    left_out = [one for found in sets.values() for one in found.left_out]
-    test = RecordList(record for found in sets.values() for record in found.test or ())
+            validation += dataset.validation or ()
+    left_out = [item for dataset in sets.values() for item in dataset.left_out]
+    test = RecordList(record for dataset in sets.values() for record in dataset.test or ())
     if switches(data.rules).removes_leaks:
         for path, records in training.items():
-            kept = RecordList(records)
-            training[path] = kept
-            left_out += leaks.removed(kept, [validation, test]) or []
+            cleaned = RecordList(records)
+            training[path] = cleaned
+            left_out += leaks.removed(cleaned, [validation, test]) or []
     unit, placed = sum(map(len, training.values())) / sum(data.weights.values()), []
     for path, records in training.items():
         count = max(1, round(unit * data.weights[path]))
@@ -76,13 +76,13 @@ def mixed(data: DataConfig, read: Callable[[str], Records], packed: bool = False
         validation or None,
         test or None,
         left_out=tuple(left_out),
-        unused=tuple(one for found in sets.values() for one in found.unused),
-        fields=tuple(one for found in sets.values() for one in found.fields),
+        unused=tuple(item for dataset in sets.values() for item in dataset.unused),
+        fields=tuple(item for dataset in sets.values() for item in dataset.fields),
         notes=tuple(notes),
     )
 
 
-def _passages(records: Sequence[Record]) -> Iterator[Record]:
+def _split_passages(records: Sequence[Record]) -> Iterator[Record]:
     for record in records:
         if isinstance(record.content, str):
             yield from (

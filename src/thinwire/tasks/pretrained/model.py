@@ -15,11 +15,11 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.config.config import (
-    _MICROBATCH_TOKENS,
     CAUSAL,
     CLASSIFIER,
     IMAGE_CLASSIFIER,
     KINDS,
+    MICROBATCH_TOKENS,
     QUANTIZED,
     SEQ2SEQ,
     TOKEN_CLASSIFIER,
@@ -45,17 +45,17 @@ from thinwire.tasks.base import (
     Model,
     Tie,
     Undivided,
-    averages_parameters,
+    is_averaging_weights,
     ties_across_ranks,
 )
 from thinwire.tasks.pretrained import footprint
-from thinwire.tasks.pretrained.adapters import adapted
+from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.utils import devices
-from thinwire.utils.console.words import _Detail, counted, one_line
+from thinwire.utils.console.words import Detail, counted, one_line
 
 
-def configured(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
+def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
     """The configuration in ``source``, else in ``model.path``, with the names of ``classes``.
 
     Raises ConfigError where there is none.
@@ -65,30 +65,30 @@ def configured(config: Config, classes: Sequence[str] = (), source: str | None =
     changes: dict[str, Any] = (
         {"id2label": names, "label2id": {n: i for i, n in names.items()}} if names else {}
     )
-    with _as_config_error(source):
-        found = configuration(source, **changes)
-    text = found.get_text_config()
+    with wrap_model_errors(source):
+        hf_config = configuration(source, **changes)
+    text = hf_config.get_text_config()
     is_classifier = KINDS[config.model.kind] == CLASSIFIER
     needs_pad = is_classifier and switches(config.data.rules).pools_by_pad_token
     if needs_pad and getattr(text, "pad_token_id", 0) in (None, -1):
         # A decoder finds the end of a text by this token.
-        text.pad_token_id = Tokenizer(source)._pad_among(getattr(text, "vocab_size", None))
-    return found
+        text.pad_token_id = Tokenizer(source).choose_pad_token(getattr(text, "vocab_size", None))
+    return hf_config
 
 
-def dropouts(configuration: Any) -> dict[str, float]:
+def dropout_rates(hf_config: Any) -> dict[str, float]:
     """The rates of dropout in a configuration, by name."""
     return {
         name: value
-        for name, value in vars(configuration).items()
+        for name, value in vars(hf_config).items()
         if ("dropout" in name or name.endswith("pdrop")) and isinstance(value, float)
     }
 
 
-def bare(
+def build_meta_model(
     config: Config, classes: Sequence[str] = (), source: str | None = None, example: Any = None
 ) -> Any:
-    """The model of ``configured``, with the run's dropout, and without memory for its weights.
+    """The model of ``load_hf_config``, with the run's dropout, and without memory for its weights.
 
     Raises ConfigError where it can't be cut.
     """
@@ -101,37 +101,37 @@ def bare(
         TOKEN_CLASSIFIER: transformers.AutoModelForTokenClassification,
         IMAGE_CLASSIFIER: transformers.AutoModelForImageClassification,
     }[KINDS[config.model.kind]]
-    found = configured(config, classes, source)
-    for part in (found, found.get_text_config()):
-        for name in dropouts(part):
-            setattr(part, name, config.model.dropout)
-    is_multimodal = KINDS[config.model.kind] == CAUSAL and _reads_images(found)
+    hf_config = load_hf_config(config, classes, source)
+    for section in (hf_config, hf_config.get_text_config()):
+        for name in dropout_rates(section):
+            setattr(section, name, config.model.dropout)
+    is_multimodal = KINDS[config.model.kind] == CAUSAL and _has_vision_tower(hf_config)
     if is_multimodal and switches(config.data.rules).handles_multimodal_models:
         auto_class = transformers.AutoModelForImageTextToText  # the checkpoint's own class
     source = source or config.model.source
-    with _as_config_error(source):
-        _check_kind(config.model.kind, found)
+    with wrap_model_errors(source):
+        _check_kind(config.model.kind, hf_config)
         dtype = torch.bfloat16 if config.model.dtype == "bfloat16" else torch.float32
-        model = skeleton(source, auto_class, found, dtype)
+        model = skeleton(source, auto_class, hf_config, dtype)
         adapter_of(model, example)
     prefer_fused_kernels()
     return model
 
 
-def _reads_images(configuration: Any) -> bool:
+def _has_vision_tower(hf_config: Any) -> bool:
     """Return whether a model is a causal language model with a vision tower."""
     from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
 
-    is_listed = configuration.model_type in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
-    has_text_model = hasattr(configuration, "text_config")
-    return is_listed and has_text_model and not configuration.is_encoder_decoder
+    is_listed = hf_config.model_type in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
+    has_text_model = hasattr(hf_config, "text_config")
+    return is_listed and has_text_model and not hf_config.is_encoder_decoder
 
 
-def _check_kind(kind: str, configuration: Any) -> None:
+def _check_kind(kind: str, hf_config: Any) -> None:
     """Refuse a model that is of another kind, as an encoder that is to continue texts."""
     from transformers.models.auto import modeling_auto as auto
 
-    name = configuration.model_type
+    name = hf_config.model_type
     kinds: dict[str, Any] = {
         "causal-lm": auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES,
         "classifier": auto.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES,
@@ -141,20 +141,20 @@ def _check_kind(kind: str, configuration: Any) -> None:
     }
     fitting = [other for other, names in kinds.items() if name in names]
     if name in auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not getattr(
-        configuration, "is_decoder", False
+        hf_config, "is_decoder", False
     ):
         fitting = [other for other in fitting if other != "causal-lm"]  # it reads both ways
-    fitting += ["causal-lm"] if _reads_images(configuration) and "causal-lm" not in fitting else []
+    fitting += ["causal-lm"] if _has_vision_tower(hf_config) and "causal-lm" not in fitting else []
     if fitting and kind not in fitting:
         raise ValueError(f"it is a {name}; set --model.kind {' or '.join(fitting)}")
 
 
-def cuttable(config: Config) -> Any:
-    """Return the model of ``bare`` if it has a block for each stage.
+def build_cuttable_model(config: Config) -> Any:
+    """Return the model of ``build_meta_model`` if it has a block for each stage.
 
     Raises ``Undivided`` if it has a single block, and otherwise ConfigError if it has too few.
     """
-    model = bare(config)
+    model = build_meta_model(config)
     blocks = adapter_of(model).pieces(model)
     if blocks == 1 < config.num_stages:
         raise Undivided(
@@ -170,7 +170,7 @@ def cuttable(config: Config) -> Any:
     return model
 
 
-def untie(model: Any, config: Config) -> None:
+def untie_head(model: Any, config: Config) -> None:
     """Untie the head of ``model`` if the run's checkpoint stores a separate one.
 
     If the checkpoint is gone, the configuration in the run folder decides.
@@ -184,18 +184,18 @@ def check_weights(config: Config) -> None:
     """Refuse a model whose weights are not there, or can't be fetched. Raises ConfigError."""
     source = config.model.source
     if not is_kept(source):
-        with _as_config_error(source):
+        with wrap_model_errors(source):
             Files(source).weights()
 
 
-def quantization(config: Config) -> tuple[str | None, bool, bool]:
+def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
     form = config.model.dtype if config.model.dtype in QUANTIZED else None
     return form, switches(config.data.rules).quantizes_experts, config.narrows
 
 
 @contextlib.contextmanager
-def _as_config_error(source: str) -> Iterator[None]:
+def wrap_model_errors(source: str) -> Iterator[None]:
     """Turn any error into a ConfigError that names the model."""
     try:
         yield
@@ -216,27 +216,27 @@ def _checkpoint_activations(model: Any, config: Config) -> None:
         raise ConfigError("--train.offload needs a newer transformers; pip install -U transformers")
 
 
-def _with_adapters(model: Any, config: Config, adds_new_layers: bool) -> Any:
-    """Return the result of ``adapted``, with leaner layers and the rows of ``lora.tokens``."""
-    whole, lora = adapted(model, config, adds_new_layers), config.lora
+def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
+    """Return the result of ``add_adapters``, with leaner layers and the rows of ``lora.tokens``."""
+    peft_model, lora = add_adapters(model, config, adds_new_layers), config.lora
     if lora.rank is not None and switches(config.data.rules).mixes_lora_precision:
         from thinwire.models.lora import cast_small_matrices, keep_masters  # which needs PEFT
 
         cast_small_matrices(model)
         keep_masters(model)
     if lora.tokens is None:
-        return whole
+        return peft_model
     if lora.rank is None:
         raise ConfigError("--lora.tokens needs --lora.rank; without it, all weights are trained")
-    ids = lora._token_ids
+    ids = lora.token_ids
     try:
         token_rows.add(model, ids, with_embedding=not config.train.frozen)
     except ValueError as error:
         raise ConfigError(f"--lora.tokens {lora.tokens}: {error}") from None
-    return whole
+    return peft_model
 
 
-def _noisy(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
+def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
     """NEFTune (arXiv 2310.05914): uniform noise of one norm, whatever the length and the width."""
     bound = alpha / x[0].numel() ** 0.5
     return x + torch.empty_like(x).uniform_(-bound, bound) if embedding.training else x
@@ -245,7 +245,7 @@ def _noisy(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor
 class Pretrained(Model):
     """The pretrained model of a run, split into stages.
 
-    The weights take no memory before ``stages`` is called. ``source`` is the location of the
+    The weights take no memory before ``build_stages`` is called. ``source`` is the location of the
     model's configuration, if that is not with its weights.
     """
 
@@ -253,44 +253,50 @@ class Pretrained(Model):
         self, config: Config, context: int, classes: Sequence[str], source: str | None = None
     ) -> None:
         self.config, self.context, self.classes = config, context, classes
-        model = bare(config, classes, source, self._example())
-        untie(model, config)
+        model = build_meta_model(config, classes, source, self.example_input())
+        untie_head(model, config)
         adapter = adapter_of(model)
         #: The encoders for images or sound, which no stage has.
         self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
         self._is_traceable = not isinstance(adapter, Watched)
         for name in self.towers:
             model.get_submodule(name).requires_grad_(False)
-        self._freeze(model)
+        self._freeze_blocks(model)
         if config.train.recompute or config.train.offload or config.train.recompute_above:
             _checkpoint_activations(model, config)
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
-            reader.get_input_embeddings().register_forward_hook(functools.partial(_noisy, alpha))
-        self.whole = _with_adapters(model, config, adds_new_layers=source is None)
+            reader.get_input_embeddings().register_forward_hook(
+                functools.partial(_add_neftune_noise, alpha)
+            )
+        self.module = _prepare_lora(model, config, adds_new_layers=source is None)
         trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
-            self._stages = split(trained, config.num_stages, self._balance(config), adapter=adapter)
+            self.stages = split(
+                trained, config.num_stages, self._blocks_per_stage(config), adapter=adapter
+            )
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
-        self._balance_routers()
+        self._add_router_loss()
         # A model whose stages hand over anything else than values for each position is left alone.
-        layouts = [x for stage in self._stages for side in stage.layouts or () for x in side or ()]
+        layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         self._is_by_position = KINDS[config.model.kind] == CAUSAL and all(
             layout.input == 0 for layout in layouts
         )
-        self._packs = self._is_by_position and all(stage._part.packs for stage in self._stages)
+        self.can_pack = self._is_by_position and all(
+            stage.model_part.packs for stage in self.stages
+        )
         self._shorter: dict[int, Pretrained] = {}
         self._footprints: dict[tuple[Hashable, int, bool], footprint.Footprint] = {}
-        self.draws = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
+        self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         # Each copy of a prefix would draw its own noise, and count in the load of the experts.
-        is_exact = self._packs and not self.draws and self._stages[0].routers is None
+        is_exact = self.can_pack and not self.is_stochastic and self.stages[0].routers is None
         is_able = takes_prefixes(model) and not switches_frequencies(model, context)
-        self._shares_prefixes = config._may_share_prefixes and is_exact and is_able
+        self.shares_prefixes = config.may_share_prefixes and is_exact and is_able
         self._check_ties()
         self._sizes = {
             name: (t.numel(), t.requires_grad)
-            for stage in self._stages
+            for stage in self.stages
             for name, t in stage.named_tensors().items()
             if isinstance(t, nn.Parameter)
         }
@@ -298,47 +304,47 @@ class Pretrained(Model):
     def _check_ties(self) -> None:
         """Refuse local steps if a weight that is trained has copies on several ranks."""
         config = self.config
-        if not (averages_parameters(config) and ties_across_ranks(config, self.ties)):
+        if not (is_averaging_weights(config) and ties_across_ranks(config, self.ties)):
             return
         setting = "--gradients" if config.parallel.sync_every is None else "--parallel.sync-every"
         which = ""
         if config.lora.tokens is not None:
-            names = Tokenizer.of(config).own.convert_ids_to_tokens(config.lora._token_ids)
+            names = Tokenizer.from_config(config).hf.convert_ids_to_tokens(config.lora.token_ids)
             which = f" for {', '.join(map(str, names))}"
         raise ConfigError(
             f"{config.model.path} has weights{which} that are tied across pipeline ranks, and "
             f"local steps would make their copies diverge; leave out {setting}"
         )
 
-    def _example(self) -> Tensor | None:
+    def example_input(self) -> Tensor | None:
         """Return an input for finding the cuts, if the configuration does not give its shape."""
         return None
 
-    def _balance(self, config: Config) -> Balance:
+    def _blocks_per_stage(self, config: Config) -> Balance:
         """The blocks of each stage, where cuts were named."""
         if config.pipeline.cuts is None:
             return "params"
-        model = base_of(self.whole)
-        ends = cuts.stops(config, adapter_of(model).pieces(model))
+        model = base_of(self.module)
+        ends = cuts.stage_ends(config, adapter_of(model).pieces(model))
         return [stop - first for first, stop in itertools.pairwise((0, *ends))]
 
-    def _balance_routers(self) -> None:
+    def _add_router_loss(self) -> None:
         """Add the load-balancing loss of a mixture of experts, unless the run began without it."""
         config = self.config
         if KINDS[config.model.kind] != CAUSAL or not switches(config.data.rules).adds_router_loss:
             return
         try:
-            for stage in self._stages:
+            for stage in self.stages:
                 stage.balance_routers(config.train.router_loss)
         except ValueError as error:
             raise ConfigError(f"--train.router-loss: {error}; leave the setting out") from None
-        if self._stages[0].routers and config.train.optimizer.startswith("halp"):
+        if self.stages[0].routers and config.train.optimizer.startswith("halp"):
             raise ConfigError(
                 "halp needs a loss that adds up over samples, which the load-balancing loss of a "
                 "mixture of experts does not; set --train.router-loss 0"
             )
 
-    def _freeze(self, model: Any) -> None:
+    def _freeze_blocks(self, model: Any) -> None:
         """Freeze the first blocks and the layers before them."""
         frozen, adapter = self.config.train.frozen, adapter_of(model)
         if not frozen:
@@ -366,67 +372,67 @@ class Pretrained(Model):
                 parameter.requires_grad_(False)
 
     @property
-    def parameters(self) -> int:
+    def num_parameters(self) -> int:
         return sum(size for size, _ in self._sizes.values())
 
     @property
-    def frozen(self) -> str:
-        return f"all but {counted(self.trained, 'parameter')}"
+    def frozen_summary(self) -> str:
+        return f"all but {counted(self.num_trainable, 'parameter')}"
 
     @property
-    def trained(self) -> int:
+    def num_trainable(self) -> int:
         """The number of trainable parameters."""
         return sum(size for size, learns in self._sizes.values() if learns)
 
     @property
-    def learning(self) -> str:
+    def adapter_summary(self) -> str:
         if self.config.lora.rank is None:
             return ""
-        return f", of which LoRA trains {self.trained:,},"
+        return f", of which LoRA trains {self.num_trainable:,},"
 
     @property
     def notes(self) -> Sequence[str]:
         notes = []
         if self.towers:
             notes.append("only the language model is trained; an export keeps the vision tower")
-        if routers := self._stages[0].routers:
+        if routers := self.stages[0].routers:
             note = (
                 f"the routers' load-balancing loss is added with a weight of "
                 f"{routers.coefficient:g}, and logged separately as aux_loss"
             )
-            notes.append(_Detail(note))
+            notes.append(Detail(note))
         return notes
 
     @property
-    def vocabulary(self) -> int:
-        config: Any = base_of(self.whole).config
+    def vocab_size(self) -> int:
+        config: Any = base_of(self.module).config
         return getattr(config.get_text_config(), "vocab_size", 1)
 
-    def stages(self, indices: Sequence[int]) -> list[Any]:
-        return self.stages_on(indices, torch.device("cpu"))
+    def build_stages(self, indices: Sequence[int]) -> list[Any]:
+        return self.build_stages_on(indices, torch.device("cpu"))
 
-    def stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
+    def build_stages_on(self, indices: Sequence[int], device: torch.device) -> list[Any]:
         """Load the stages tensor by tensor, so that the host never holds a whole one."""
-        own = [self._stages[index] for index in indices]
+        stages = [self.stages[index] for index in indices]
         source = self.config.model.source
-        with _as_config_error(source):
+        with wrap_model_errors(source):
             files = Files(source)
             if is_kept(source) or (files.partial and not files.partial.names):
                 # The run's own weights are about to follow.
-                return [stage.to(device) for stage in self.allocated(indices)]
-            model, seed = base_of(self.whole), self.config.train.seed
-            materialise(own, model, files, device, seed, *quantization(self.config))
-        for stage in own:
+                return [stage.to(device) for stage in self.allocate_stages(indices)]
+            model, seed = base_of(self.module), self.config.train.seed
+            materialise(stages, model, files, device, seed, *quantization_args(self.config))
+        for stage in stages:
             stage.train()
-        return own
+        return stages
 
-    def stand_in(self, index: int, device: torch.device) -> Any:
-        stage: Any = self._stages[index]
+    def build_dummy_stage(self, index: int, device: torch.device) -> Any:
+        stage: Any = self.stages[index]
         if device.type != "meta":
-            stage = improvise(stage, base_of(self.whole), device, *quantization(self.config))
+            stage = improvise(stage, base_of(self.module), device, *quantization_args(self.config))
         return stage.train()
 
-    def shortened(self, positions: int) -> Pretrained:
+    def copy_for_length(self, positions: int) -> Pretrained:
         if positions in (0, self.context):
             return self
         if positions not in self._shorter:
@@ -434,41 +440,44 @@ class Pretrained(Model):
             self._shorter[positions].context = positions
         return self._shorter[positions]
 
-    def weight_bytes(self, indices: Sequence[int]) -> tuple[int, int]:
-        tensors = {n: t for i in indices for n, t in self._stages[i].named_tensors().items()}
+    def estimate_weights(self, indices: Sequence[int]) -> tuple[int, int]:
+        tensors = {n: t for i in indices for n, t in self.stages[i].named_tensors().items()}
         trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
         return round(sum(self._weight_sizes[name] for name in tensors)), trained
 
     @functools.cached_property
     def _weight_sizes(self) -> dict[str, float]:
-        return footprint.weight_sizes(base_of(self.whole), self.config)
+        return footprint.bytes_per_weight(base_of(self.module), self.config)
 
-    def activations(self, index: int, load: Load) -> Activations:
+    def estimate_activations(self, index: int, load: Load) -> Activations:
         key = index, load.positions, load.is_mixed
         if key not in self._footprints:
-            model = self.shortened(load.positions)
-            inputs, _ = model.tensors(index, len(self._stages), 1)
-            positions = model.context, model.entering(1)[-1].shape[1]  # the latter of a decoder
-            stage = self._stages[index]
-            alike = stage._kind(inputs), load.positions, load.is_mixed
+            model = self.copy_for_length(load.positions)
+            inputs, _ = model.meta_stage_io(index, len(self.stages), 1)
+            positions = (
+                model.context,
+                model.all_meta_inputs(1)[-1].shape[1],
+            )  # the latter of a decoder
+            stage = self.stages[index]
+            alike = stage.shape_key(inputs), load.positions, load.is_mixed
             self._footprints[key] = self._footprints.get(alike) or footprint.Footprint(
                 stage, inputs, positions, self.config, load.is_mixed, self._is_traceable
             )
             self._footprints[alike] = self._footprints[key]
-        return self._footprints[key].of(load)
+        return self._footprints[key].estimate(load)
 
-    def _layers(self, stage_index: int) -> range:
-        return self._stages[stage_index]._part.pieces
+    def block_range(self, stage_index: int) -> range:
+        return self.stages[stage_index].model_part.pieces
 
-    def math_attention(self, device: torch.device) -> tuple[str, ...]:
-        return footprint.math_attention(base_of(self.whole).config, self.config, device)
+    def math_attention_dtypes(self, device: torch.device) -> tuple[str, ...]:
+        return footprint.math_attention_dtypes(base_of(self.module).config, self.config, device)
 
-    def economize(self, stages: Sequence[Any]) -> None:
+    def reduce_memory(self, stages: Sequence[Any]) -> None:
         """Skip padding and compute the head in chunks, unless the run began otherwise."""
         config, last = self.config, stages[-1]
-        if config._has_own_widths and self._is_by_position:
+        if config.has_own_widths and self._is_by_position:
             for stage in stages:
-                stage._tokens_a_pass = config.pipeline.microbatch_tokens or _MICROBATCH_TOKENS
+                stage.tokens_per_pass = config.pipeline.microbatch_tokens or MICROBATCH_TOKENS
         is_last = last.stage_index == config.num_stages - 1
         is_causal = KINDS[config.model.kind] == CAUSAL
         if is_last and is_causal and switches(config.data.rules).chunks_head:
@@ -477,95 +486,95 @@ class Pretrained(Model):
             except ValueError as error:
                 print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
 
-    def allocated(self, indices: Sequence[int]) -> list[Any]:
+    def allocate_stages(self, indices: Sequence[int]) -> list[Any]:
         """Stages with memory, but without values."""
-        own = [self._stages[index] for index in indices]
-        allocate(own)
-        return own
+        stages = [self.stages[index] for index in indices]
+        allocate(stages)
+        return stages
 
-    def inputs(self, rows: int) -> Tensor:
+    def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, self.context, dtype=torch.int64, device="meta")
 
-    def entering(self, rows: int) -> tuple[Tensor, ...]:
+    def all_meta_inputs(self, rows: int) -> tuple[Tensor, ...]:
         """Return all inputs of the first stage."""
-        return (self.inputs(rows),)
+        return (self.meta_input(rows),)
 
-    def boundary(self, edge: int, rows: int) -> Tensor:
-        return self._crossing(rows)[edge][0]
+    def meta_boundary(self, edge: int, rows: int) -> Tensor:
+        return self._stage_outputs(rows)[edge][0]
 
-    def outputs(self, rows: int) -> Tensor:
-        return self._crossing(rows)[-1][0]
+    def meta_output(self, rows: int) -> Tensor:
+        return self._stage_outputs(rows)[-1][0]
 
-    def tensors(
+    def meta_stage_io(
         self, stage_index: int, num_stages: int, rows: int
     ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
-        crossing = [self.entering(rows), *self._crossing(rows)]
+        crossing = [self.all_meta_inputs(rows), *self._stage_outputs(rows)]
         return crossing[stage_index], crossing[stage_index + 1]
 
-    def values(self, edge: int) -> int:
-        return sum(x.numel() for x in self._crossing(1)[edge] if x.is_floating_point())
+    def boundary_numel(self, edge: int) -> int:
+        return sum(x.numel() for x in self._stage_outputs(1)[edge] if x.is_floating_point())
 
     def has_gradients(self, edge: int) -> bool:
-        return any(x.requires_grad for x in self._crossing(1)[edge])
+        return any(x.requires_grad for x in self._stage_outputs(1)[edge])
 
     @functools.lru_cache(maxsize=16)  # noqa: B019  a run has one model
-    def _crossing(self, rows: int) -> list[tuple[Tensor, ...]]:
+    def _stage_outputs(self, rows: int) -> list[tuple[Tensor, ...]]:
         """Return the outputs of each stage."""
-        return [*self._stages[-1]._crossing(self.entering(rows))][1:]
+        return [*self.stages[-1].trace_boundaries(self.all_meta_inputs(rows))][1:]
 
     def named_tensors(self, stages: Sequence[Any]) -> dict[str, Tensor]:
         """With LoRA, return only the trainable tensors; the others are in the base model's
         files."""
-        found = {n: t for stage in stages for n, t in stage.named_tensors().items()}
+        tensors = {n: t for stage in stages for n, t in stage.named_tensors().items()}
         if self.config.lora.rank is None:
-            return found
-        return {name: tensor for name, tensor in found.items() if tensor.requires_grad}
+            return tensors
+        return {name: tensor for name, tensor in tensors.items() if tensor.requires_grad}
 
-    def with_weights(self) -> Any:
+    def assemble_model(self) -> Any:
         """The whole model, whose only stage has its weights."""
-        stage, base = self.only_stage, base_of(self.whole)
+        stage, base = self.only_stage, base_of(self.module)
         # The stage shares its submodules with the model, but not the tensors of the root module.
         for tensors in ("_parameters", "_buffers"):
             getattr(base, tensors).update(getattr(stage, tensors))
-        return self.whole
+        return self.module
 
     @property
     def only_stage(self) -> Any:
         """The stage of a model that has a single one, with or without its weights."""
-        (stage,) = self._stages
+        (stage,) = self.stages
         return stage
 
-    def base_tensor(self, name: str, like: Tensor) -> Tensor:
+    def read_base_tensor(self, name: str, like: Tensor) -> Tensor:
         """Return the value with which a tensor began the run; it may be mapped from its file.
 
         Raises:
             ConfigError: The source lacks the tensor, or has it in another shape than ``like``.
         """
-        with _as_config_error(source := self.config.model.source):
-            value = dict(self._stored.read([name])).get(name)
+        with wrap_model_errors(source := self.config.model.source):
+            value = dict(self._stored_weights.read([name])).get(name)
             if value is not None and value.shape == like.shape:
                 return value
-            part: Any = kept(self.only_stage, {name})
-            if name not in part.state_dict():  # No stage has the towers.
+            shell: Any = kept(self.only_stage, {name})
+            if name not in shell.state_dict():  # No stage has the towers.
                 raise ValueError(f"it has no {name} of shape {tuple(like.shape)}")
             # A new layer is drawn as it was for the run, and anything else is refused.
-            materialise([part], base_of(self.whole), Files(source), seed=self.config.train.seed)
-            drawn: Tensor = part.state_dict()[name]
+            materialise([shell], base_of(self.module), Files(source), seed=self.config.train.seed)
+            drawn: Tensor = shell.state_dict()[name]
             return drawn
 
     @functools.cached_property
-    def _stored(self) -> StoredWeights:
-        return StoredWeights(base_of(self.whole), Files(self.config.model.source))
+    def _stored_weights(self) -> StoredWeights:
+        return StoredWeights(base_of(self.module), Files(self.config.model.source))
 
     @property
     def ties(self) -> Sequence[Tie]:
         owners: dict[str, list[int]] = {}
         shapes: dict[str, tuple[int, ...]] = {}
-        for stage in self._stages:
+        for stage in self.stages:
             for name, parameter in stage.tied.items():
                 owners.setdefault(name, []).append(stage.stage_index)
                 shapes[name] = tuple(parameter.shape)
         return [Tie(shapes[name], tuple(stages)) for name, stages in owners.items()]
 
-    def tied(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
+    def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
         return {name: p for stage in stages for name, p in stage.tied.items()}

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from thinwire.data.table import LeftOut
 from thinwire.models.tensor_files import noted
-from thinwire.tasks.pretrained.parts import Part
+from thinwire.tasks.pretrained.parts import TextSplit
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokens
 from thinwire.utils.console.words import find_details, mark_details
@@ -34,13 +34,13 @@ def to_bytes(texts: Texts, with_tokens: bool = False) -> bytes:
     """Serialize ``texts``; the token ids are included only with ``with_tokens``."""
     tensors: dict[str, Tensor] = {}
     for name in _SPLITS:
-        part: Part | None = getattr(texts, name)
-        if part is not None:
-            found = {"starts": part.tokens.starts, "counts": part.tokens.counts}
-            found["targets"] = part.tokens.targets
-            found |= {"labels": part.labels, "ids": part.tokens.ids if with_tokens else None}
-            found["places"] = part.places if with_tokens else None
-            tensors |= {f"{name}.{key}": t for key, t in found.items() if t is not None}
+        split: TextSplit | None = getattr(texts, name)
+        if split is not None:
+            entries = {"starts": split.tokens.starts, "counts": split.tokens.loss_mask}
+            entries["targets"] = split.tokens.targets
+            entries |= {"labels": split.labels, "ids": split.tokens.ids if with_tokens else None}
+            entries["places"] = split.places if with_tokens else None
+            tensors |= {f"{name}.{key}": t for key, t in entries.items() if t is not None}
     metadata = {name: getattr(texts, name) for name in _METADATA}
     metadata["details"] = find_details(texts.notes)
     metadata |= {} if with_tokens else {"prompts": (), "system": ""}
@@ -51,14 +51,14 @@ def from_bytes(data: bytes) -> Texts:
     """Deserialize the result of ``to_bytes``. Missing token ids are 0, and take no memory."""
     metadata = noted(data, "texts")
     tensors = load(data)
-    splits: list[Any] = [_split(tensors, name) for name in _SPLITS]
+    splits: list[Any] = [_unpack_split(tensors, name) for name in _SPLITS]
     metadata["classes"] = tuple(metadata["classes"])
     metadata["notes"] = mark_details(metadata["notes"], metadata.pop("details"))
-    metadata["left_out"] = [LeftOut(**one) for one in metadata["left_out"]]
+    metadata["left_out"] = [LeftOut(**item) for item in metadata["left_out"]]
     return Texts(**dict(zip(_SPLITS, splits, strict=True)), **metadata)
 
 
-def _split(tensors: dict[str, Tensor], name: str) -> Part | None:
+def _unpack_split(tensors: dict[str, Tensor], name: str) -> TextSplit | None:
     starts, ids, counts, targets, labels = (
         tensors.get(f"{name}.{key}") for key in ("starts", "ids", "counts", "targets", "labels")
     )
@@ -66,7 +66,7 @@ def _split(tensors: dict[str, Tensor], name: str) -> Part | None:
         return None
     if ids is None:
         ids = torch.zeros(1, dtype=torch.int32).expand(int(starts[-1]))
-    return Part(Tokens(ids, starts, counts, targets), labels, tensors.get(f"{name}.places"))
+    return TextSplit(Tokens(ids, starts, counts, targets), labels, tensors.get(f"{name}.places"))
 
 
 assert set(_SPLITS + _METADATA) == {field.name for field in dataclasses.fields(Texts)}

@@ -14,17 +14,17 @@ from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained.places import _packed
-from thinwire.tasks.pretrained.tags import tagged
+from thinwire.tasks.pretrained.places import pack_places
+from thinwire.tasks.pretrained.tags import tokenize_tagged
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 from thinwire.utils.console.words import counted
 
 
 @dataclasses.dataclass(frozen=True)
-class Part:
+class TextSplit:
     """A split of tokenized texts, with one int64 label for each if they have labels.
 
-    ``places`` says where the texts stand in their files; see ``_places._packed``.
+    ``places`` says where the texts stand in their files; see ``_places.pack_places``.
     """
 
     tokens: Tokens
@@ -32,26 +32,26 @@ class Part:
     places: Tensor | None = None
 
     @property
-    def described(self) -> str:
+    def description(self) -> str:
         """The size of the split, in words."""
-        found = f"{len(self.tokens.ids):,} tokens of {counted(len(self.tokens), 'text')}"
-        if self.tokens.counts is not None:
-            found += f", of which {int(self.tokens.counts.sum()):,} count"
-        return found
+        text = f"{len(self.tokens.ids):,} tokens of {counted(len(self.tokens), 'text')}"
+        if self.tokens.loss_mask is not None:
+            text += f", of which {int(self.tokens.loss_mask.sum()):,} count"
+        return text
 
     @property
     def has_targets(self) -> bool:
         """Whether there is anything to predict."""
         if self.labels is not None:
             return len(self.labels) > 0
-        counts, targets = self.tokens.counts, self.tokens.targets
+        counts, targets = self.tokens.loss_mask, self.tokens.targets
         if targets is not None:
             return bool((targets != IGNORED).any())
         return len(self.tokens.ids) > 1 and (counts is None or bool(counts[1:].any()))
 
 
 @dataclasses.dataclass
-class Maker:
+class SplitBuilder:
     """Turns records into tokens and labels.
 
     Attributes:
@@ -78,71 +78,79 @@ class Maker:
     keeps_all: bool = False
     skipped: int | None = None
 
-    def part(self, found: Sequence[Record]) -> Part:
+    def build_split(self, records: Sequence[Record]) -> TextSplit:
         """Tokenize records as one split.
 
         Raises ConfigError for a label that is not a class, and for a text that is too long unless
         truncation was requested.
         """
         if KINDS[self.config.model.kind] == TOKEN_CLASSIFIER:
-            tokens, sizes = tagged(self.tokenizer, found, self.classes, self.context)
-            self.cut += count_cut(self.config, found, sizes, self.context)
-            return Part(tokens, places=_packed(found))
+            tokens, sizes = tokenize_tagged(self.tokenizer, records, self.classes, self.context)
+            self.cut += count_truncated(self.config, records, sizes, self.context)
+            return TextSplit(tokens, places=pack_places(records))
         if not self.classes:
-            return self._fitted(found, self.tokenizer.continued(found, self.config.data.loss))
-        tokens, sizes = self.tokenizer.classified(found, self.context)
-        self.cut += count_cut(self.config, found, sizes, self.context)
+            return self._fit_to_context(
+                records, self.tokenizer.encode_for_lm(records, self.config.data.loss)
+            )
+        tokens, sizes = self.tokenizer.encode_for_classifier(records, self.context)
+        self.cut += count_truncated(self.config, records, sizes, self.context)
         if self.skipped is not None:
-            tokens = _stripped(tokens, self.skipped)
-        return Part(tokens, torch.tensor(list(map(self.label, found))), _packed(found))
+            tokens = _strip_padding(tokens, self.skipped)
+        return TextSplit(
+            tokens, torch.tensor(list(map(self.class_index, records))), pack_places(records)
+        )
 
-    def short(self, found: Sequence[Record]) -> list[Record]:
+    def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that fit into a sample, and count the others as dropped."""
-        sizes = self.tokenizer.continued(found, self.config.data.loss).starts.diff().tolist()
-        kept = [record for record, size in zip(found, sizes, strict=True) if size <= self.context]
-        self.dropped += len(found) - len(kept)
-        return kept
+        sizes = self.tokenizer.encode_for_lm(records, self.config.data.loss).starts.diff().tolist()
+        short = [
+            record for record, size in zip(records, sizes, strict=True) if size <= self.context
+        ]
+        self.dropped += len(records) - len(short)
+        return short
 
-    def _fitted(self, found: Sequence[Record], tokens: Tokens) -> Part:
+    def _fit_to_context(self, records: Sequence[Record], tokens: Tokens) -> TextSplit:
         """Return the split of texts to be continued, long ones as ``data.long_texts`` says."""
-        how, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
-        if tokens.counts is not None and self.packed and how in (None, "split"):
-            totals = functional.pad(tokens.counts.long().cumsum(0), (1, 0))
+        policy, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
+        if tokens.loss_mask is not None and self.packed and policy in (None, "split"):
+            totals = functional.pad(tokens.loss_mask.long().cumsum(0), (1, 0))
             self.unlearned += int((totals[tokens.starts].diff() == 0).sum())
-        if how is None and self.packed:
+        if policy is None and self.packed:
             self.split += int((sizes > context + 1).sum())
-            return Part(tokens, places=_packed(found))
-        if how is None:
-            self.cut += count_cut(self.config, found, sizes.tolist(), context)
+            return TextSplit(tokens, places=pack_places(records))
+        if policy is None:
+            self.cut += count_truncated(self.config, records, sizes.tolist(), context)
             if not switches(self.config.data.rules).cuts_to_context:
                 # The samples of these runs keep one more token, as a target.
-                return Part(tokens, places=_packed(found))
+                return TextSplit(tokens, places=pack_places(records))
         spans = [*itertools.pairwise(tokens.starts.tolist())]
-        if how == "split":
+        if policy == "split":
             self.split += int((sizes > context + 1).sum())
             if self.packed:
-                return Part(tokens, places=_packed(found))
+                return TextSplit(tokens, places=pack_places(records))
             # The last target of a piece is the first input of the next, so that no token is lost.
             spans = [
                 (at, min(at + context + 1, end))
                 for first, end in spans
                 for at in range(first, max(first + 1, end - 1), context)
             ]
-        elif how == "drop":
+        elif policy == "drop":
             self.dropped += int((sizes > context).sum())
             spans = [(first, end) for first, end in spans if end - first <= context]
         else:
-            self.cut += int((sizes > context).sum()) if how else 0
+            self.cut += int((sizes > context).sum()) if policy else 0
             spans = [(first, min(end, first + context)) for first, end in spans]
-        if tokens.counts is not None and not self.keeps_all:  # as TRL leaves them out
-            counts, before = tokens.counts, len(spans)
-            spans = [(first, end) for first, end in spans if counts[first + 1 : end].any()]
+        if tokens.loss_mask is not None and not self.keeps_all:  # as TRL leaves them out
+            mask, before = tokens.loss_mask, len(spans)
+            spans = [(first, end) for first, end in spans if mask[first + 1 : end].any()]
             self.masked += before - len(spans)
         firsts = torch.tensor([first for first, _ in spans], dtype=torch.int64)
         owners = torch.searchsorted(tokens.starts[:-1], firsts, right=True) - 1
-        return Part(_pieces(tokens, spans), places=_packed(found[k] for k in owners.tolist()))
+        return TextSplit(
+            _select_spans(tokens, spans), places=pack_places(records[k] for k in owners.tolist())
+        )
 
-    def label(self, record: Record) -> int:
+    def class_index(self, record: Record) -> int:
         """Return the index of a record's class. Raises ConfigError for an unknown label."""
         name = str(record.label)
         if name in self.classes:
@@ -153,35 +161,37 @@ class Maker:
         )
 
 
-def _pieces(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
+def _select_spans(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
     """Return the tokens between each first place and end as a text of its own."""
 
-    def taken(values: Tensor) -> Tensor:
+    def gather_spans(values: Tensor) -> Tensor:
         return torch.cat([values[:0], *(values[first:end] for first, end in spans)])
 
     starts = torch.tensor([0, *(end - first for first, end in spans)]).cumsum(0)
-    counts = None if tokens.counts is None else taken(tokens.counts)
-    return dataclasses.replace(tokens, ids=taken(tokens.ids), starts=starts, counts=counts)
+    mask = None if tokens.loss_mask is None else gather_spans(tokens.loss_mask)
+    return dataclasses.replace(tokens, ids=gather_spans(tokens.ids), starts=starts, loss_mask=mask)
 
 
-def _stripped(tokens: Tokens, pad: int) -> Tokens:
+def _strip_padding(tokens: Tokens, pad: int) -> Tokens:
     """Return the texts without the ``pad`` tokens at their ends; each keeps its first token."""
     ids, spans = tokens.ids.tolist(), []
     for first, end in itertools.pairwise(tokens.starts.tolist()):
-        kept = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
-        spans.append((first, next(kept, min(first + 1, end))))
-    return _pieces(tokens, spans)
+        stops = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
+        spans.append((first, next(stops, min(first + 1, end))))
+    return _select_spans(tokens, spans)
 
 
-def count_cut(config: Config, found: Sequence[Record], sizes: Sequence[int], most: int) -> int:
-    """Return how many texts have more than ``most`` tokens.
+def count_truncated(
+    config: Config, records: Sequence[Record], sizes: Sequence[int], limit: int
+) -> int:
+    """Return how many texts have more than ``limit`` tokens.
 
     Raises ConfigError for such a text, unless truncation was requested.
     """
-    long = [place for place, size in enumerate(sizes) if size > most]
+    long = [index for index, size in enumerate(sizes) if size > limit]
     if long and not config.model.context:
         raise ConfigError(
-            f"{found[long[0]].where} has {sizes[long[0]]:,} tokens, but {config.model.path} takes "
-            f"at most {most:,}; set --model.context {most} to cut texts there"
+            f"{records[long[0]].where} has {sizes[long[0]]:,} tokens, but {config.model.path} takes "
+            f"at most {limit:,}; set --model.context {limit} to cut texts there"
         )
     return len(long)

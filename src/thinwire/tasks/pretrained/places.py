@@ -12,16 +12,16 @@ from torch import Tensor
 from thinwire.data.record import Record
 
 #: A file, and a place in it such as "line 7". The place is empty if the text is the whole file.
-_Place = tuple[str, str]
+Place = tuple[str, str]
 
 
-def _packed(records: Iterable[Record]) -> Tensor:
+def pack_places(records: Iterable[Record]) -> Tensor:
     """Return the places of ``records`` as compressed JSON, 1-D uint8."""
     text = json.dumps([(record.path, record.place) for record in records])
     return torch.frombuffer(bytearray(zlib.compress(text.encode(), level=1)), dtype=torch.uint8)
 
 
-def _unpacked(places: Tensor, numbers: Iterable[int]) -> list[_Place]:
-    """Return the places of the texts with these ``numbers`` from the result of ``_packed``."""
+def unpack_places(places: Tensor, indices: Iterable[int]) -> list[Place]:
+    """Return the places of the texts with these ``indices`` from the result of ``pack_places``."""
     pairs = json.loads(zlib.decompress(places.numpy().tobytes()))
-    return [(pairs[number][0], pairs[number][1]) for number in numbers]
+    return [(pairs[index][0], pairs[index][1]) for index in indices]

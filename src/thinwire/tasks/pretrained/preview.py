@@ -12,8 +12,8 @@ from thinwire.data.records import Records
 from thinwire.data.table import LeftOut
 from thinwire.tasks.batches import IGNORED
 from thinwire.tasks.pretrained import pairs, texts
-from thinwire.tasks.pretrained.model import configured
-from thinwire.tasks.pretrained.task import Causal
+from thinwire.tasks.pretrained.model import load_hf_config
+from thinwire.tasks.pretrained.task import CausalTask
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.registry import task_of
 
@@ -23,35 +23,40 @@ class Preview:
 
     def __init__(self, config: Config) -> None:
         task = task_of(config)
-        assert isinstance(task, Causal)
-        self._config, self._tokenizer, self._limit = config, Tokenizer.of(config), 1 << 30
+        assert isinstance(task, CausalTask)
+        self._config, self._tokenizer, self._limit = config, Tokenizer.from_config(config), 1 << 30
         #: The classes that the model has already.
-        self.known: list[str] | None = [*config.data.classes] or None
+        self.classes: list[str] | None = [*config.data.classes] or None
         with contextlib.suppress(ConfigError):  # A tokenizer alone will do.
-            configuration = configured(config)
-            self._limit, self.known = task.limit(configuration), task.known(config, configuration)
+            configuration = load_hf_config(config)
+            self._limit, self.classes = (
+                task.max_positions(configuration),
+                task.model_classes(config, configuration),
+            )
 
-    def left_out(self, found: Records) -> tuple[LeftOut, ...]:
-        """Return all that a run leaves out of ``found``."""
-        return texts.left_out(self._config, found, self._tokenizer)
+    def list_left_out(self, dataset: Records) -> tuple[LeftOut, ...]:
+        """Return all that a run leaves out of ``dataset``."""
+        return texts.list_left_out(self._config, dataset, self._tokenizer)
 
-    def notes(self, found: Records) -> list[str]:
+    def list_notes(self, dataset: Records) -> list[str]:
         """Return the notes of a run that need no tokens."""
-        return texts.loss_note(self._config, found)
+        return texts.loss_notes(self._config, dataset)
 
-    def tokens(self, found: Records, record: Record) -> dict[str, Any]:
+    def tokenize_record(self, dataset: Records, record: Record) -> dict[str, Any]:
         """Return a record's ``tokens``, which of them the loss ``counts``, and these as text."""
-        config, own = self._config, self._tokenizer.own
+        config, hf = self._config, self._tokenizer.hf
         if KINDS[config.model.kind] == SEQ2SEQ:
             limit = min(self._limit, config.model.context or self._limit)
-            (given,), (written,) = pairs.Maker(config, self._tokenizer, None, limit).ids([record])
-            ids, counts = [*given, *written], [False] * len(given) + [True] * len(written)
+            (source,), (target,) = pairs.PairBuilder(
+                config, self._tokenizer, None, limit
+            ).tokenize_pairs([record])
+            ids, counts = [*source, *target], [False] * len(source) + [True] * len(target)
         else:
-            known = self.known or (None if record.tags else [*found.classes])
-            maker = texts.maker_of(config, self._tokenizer, found, self._limit, known)
-            tokens = dataclasses.replace(maker, keeps_all=True).part([record]).tokens
-            mask = tokens.counts if tokens.targets is None else tokens.targets != IGNORED
+            classes = self.classes or (None if record.tags else [*dataset.classes])
+            builder = texts.make_builder(config, self._tokenizer, dataset, self._limit, classes)
+            tokens = dataclasses.replace(builder, keeps_all=True).build_split([record]).tokens
+            mask = tokens.loss_mask if tokens.targets is None else tokens.targets != IGNORED
             ids = tokens.ids.tolist()
             counts = [True] * len(ids) if mask is None else mask.tolist()
-        learned = own.decode([token for token, count in zip(ids, counts, strict=True) if count])
-        return {"tokens": own.convert_ids_to_tokens(ids), "counts": counts, "learned": learned}
+        learned = hf.decode([token for token, count in zip(ids, counts, strict=True) if count])
+        return {"tokens": hf.convert_ids_to_tokens(ids), "counts": counts, "learned": learned}

@@ -18,7 +18,7 @@ class Prompt(NamedTuple):
     answer: list[int]
 
 
-def prompt_of(record: Record, tokenizer: Tokenizer, loss: str = "completion") -> Prompt | None:
+def extract_prompt(record: Record, tokenizer: Tokenizer, loss: str = "completion") -> Prompt | None:
     """Return a record's prompt as a run with this ``data.loss`` sees it.
 
     Returns None if the record has no answer to a prompt.
@@ -32,10 +32,10 @@ def prompt_of(record: Record, tokenizer: Tokenizer, loss: str = "completion") ->
     end = roles.index(ASSISTANT, asked)
     chat = dataclasses.replace(record, content=record.content[: end + 1])
     is_completion = record.exchange and loss == "completion"
-    tokens = tokenizer.continued([chat], "completion" if is_completion else "assistant")
-    if tokens.counts is None or not tokens.counts.any():
+    tokens = tokenizer.encode_for_lm([chat], "completion" if is_completion else "assistant")
+    if tokens.loss_mask is None or not tokens.loss_mask.any():
         return None
-    last = int(tokens.counts.nonzero()[-1])  # a greeting before the question counts too
-    first = last + 1 - int(tokens.counts[: last + 1].flip(0).int().cumprod(0).sum())
+    last = int(tokens.loss_mask.nonzero()[-1])  # a greeting before the question counts too
+    first = last + 1 - int(tokens.loss_mask[: last + 1].flip(0).int().cumprod(0).sum())
     ids, text = tokens.ids.tolist(), str(record.content[end - 1]["content"])
     return Prompt(text, ids[:first], ids[first : last + 1]) if first else None

@@ -20,7 +20,7 @@ import xxhash
 from torch import Tensor
 
 from thinwire.config.config import ConfigError
-from thinwire.config.model_kind import _text_of
+from thinwire.config.model_kind import read_model_file
 from thinwire.models.files import Files, read
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.words import one_line, printable
@@ -32,12 +32,12 @@ _RECORDED = ("run", "step", "base_commit", "base_digest")
 _BLOCK = 1 << 24  # bytes that are hashed between two advances of the bar
 
 
-def identity(source: str, known: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def identify_model(source: str, previous: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the ``commit`` or the ``digest`` of a model, as JSON values.
 
     Args:
         source: The model's folder or id.
-        known: An earlier result. Its digest is taken if the files have not been touched since.
+        previous: An earlier result. Its digest is taken if the files have not been touched since.
 
     Raises:
         ConfigError: The model can't be read.
@@ -51,27 +51,27 @@ def identity(source: str, known: Mapping[str, Any] | None = None) -> dict[str, A
         paths = [files.need(name) for name in sorted({*weights.values()})]
         # The index decides which tensors of the files count.
         cached = CachedDigest(f"tensors {sorted(weights.items())}", paths)
-        if known and known.get("stamp") == cached.stamp:
-            return dict(known)
+        if previous and previous.get("stamp") == cached.stamp:
+            return dict(previous)
         digest = cached.get()
         if digest is None:
-            digest = _digest_of_model(files, weights, cached.size)
+            digest = _hash_weights(files, weights, cached.size)
             cached.put(digest)
     except (OSError, ValueError) as error:
         raise ConfigError(f"--model.path: {one_line(error)}") from None
     return {"digest": digest, "stamp": cached.stamp if cached.is_settled else None}
 
 
-def _digest_of_model(files: Files, weights: Mapping[str, str], size: int) -> str:
+def _hash_weights(files: Files, weights: Mapping[str, str], size: int) -> str:
     digest = xxhash.xxh3_128()
     with Bar("checking the base model", size) as bar:
-        take = functools.partial(_digest, bar)
+        hasher = functools.partial(_hash_tensor, bar)
         for name in sorted(weights):
-            digest.update(name.encode() + read(files, {name: name}, weights, take)[name])
+            digest.update(name.encode() + read(files, {name: name}, weights, hasher)[name])
     return digest.hexdigest()
 
 
-def _digest(bar: Bar, name: str, tensor: Tensor) -> bytes:
+def _hash_tensor(bar: Bar, name: str, tensor: Tensor) -> bytes:
     digest = xxhash.xxh3_128()
     for block in tensor.flatten().view(torch.uint8).split(_BLOCK):
         digest.update(block.numpy().data)
@@ -79,47 +79,47 @@ def _digest(bar: Bar, name: str, tensor: Tensor) -> bytes:
     return digest.digest()
 
 
-def check(source: str, recorded: Mapping[str, Any], trained: str) -> None:
+def check_base(source: str, recorded: Mapping[str, Any], subject: str) -> None:
     """Raise ConfigError unless ``source`` has the ``recorded`` identity, if there is one.
 
-    ``trained`` names the run or the adapter in the message.
+    ``subject`` names the run or the adapter in the message.
     """
     kind = next((kind for kind in ("commit", "digest") if kind in recorded), None)
     if kind is None:  # Earlier releases have recorded none.
         return
-    found = identity(source, recorded)
-    if kind not in found:
+    current = identify_model(source, recorded)
+    if kind not in current:
         print(
-            f"note: {trained} knows its base by a {kind}, with which {source} can't be compared",
+            f"note: {subject} knows its base by a {kind}, with which {source} can't be compared",
             file=sys.stderr,
         )
-    elif found[kind] != recorded[kind]:
+    elif current[kind] != recorded[kind]:
         advice = "name the earlier weights with --model.path"
         if kind == "commit":
             name = "OWNER/NAME" if Path(source).exists() else Files(source).source
             advice += printable(f" {name}@{recorded[kind]}")
         raise ConfigError(
-            f"the base model has changed: {source} does not have the weights that {trained} was "
+            f"the base model has changed: {source} does not have the weights that {subject} was "
             f"trained on; {advice}"
         )
 
 
 def check_adapter(adapter: str, source: str) -> None:
     """Raise ConfigError if an exported adapter has recorded another base than ``source``."""
-    record = of_export(adapter)
+    record = read_card_metadata(adapter)
     base = {name.removeprefix("base_"): record[name] for name in record if "base_" in name}
-    check(source, base, f"the adapter {adapter}")
+    check_base(source, base, f"the adapter {adapter}")
 
 
-def metadata(run: str, step: int, base: Mapping[str, Any]) -> dict[str, Any]:
+def make_card_metadata(run: str, step: int, base: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries that the model card of an export records."""
     values = run, step, base.get("commit"), base.get("digest")
     return {f"thinwire_{name}": value for name, value in zip(_RECORDED, values, strict=True)}
 
 
-def of_export(source: str | Path) -> dict[str, Any]:
-    """Return the entries of ``metadata`` that an export has, without their prefix."""
-    card = _text_of(str(source), CARD) or ""
+def read_card_metadata(source: str | Path) -> dict[str, Any]:
+    """Return the entries of ``make_card_metadata`` that an export has, without their prefix."""
+    card = read_model_file(str(source), CARD) or ""
     record = {}
     for name, text in re.findall(rf"^thinwire_({'|'.join(_RECORDED)}): (.{{1,80}})$", card, re.M):
         with contextlib.suppress(ValueError):

@@ -8,28 +8,28 @@ import torch
 from torch import Tensor, nn
 
 
-def separator_of(tokenizer: Any) -> int | None:
+def find_separator(tokenizer: Any) -> int | None:
     """Return the token after which a pair has the second token type; None if it has no types."""
     pair, separator = tokenizer("a", "b", return_tensors="pt"), tokenizer.sep_token_id
     if separator is None or "token_type_ids" not in pair:
         return None
-    is_usual = torch.equal(_types(pair["input_ids"], separator), pair["token_type_ids"])
+    is_usual = torch.equal(_token_type_ids(pair["input_ids"], separator), pair["token_type_ids"])
     return separator if is_usual else None
 
 
-def _types(ids: Tensor, separator: int) -> Tensor:
+def _token_type_ids(ids: Tensor, separator: int) -> Tensor:
     ends = (ids == separator).long()
     return (ends.cumsum(1) - ends).clamp(max=1)
 
 
-def mark_segments(model: Any, separator: int) -> None:
+def add_token_type_hooks(model: Any, separator: int) -> None:
     """Let the embedding of token types take those of the tokens that the model is given."""
     types: list[Tensor] = []
 
-    def remember(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-        types[:] = [_types(inputs[0], separator)]
+    def record_types(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+        types[:] = [_token_type_ids(inputs[0], separator)]
 
     for name, layer in model.named_modules():
         if name.endswith("token_type_embeddings") and len(layer.weight) > 1:
-            model.get_input_embeddings().register_forward_pre_hook(remember)
+            model.get_input_embeddings().register_forward_pre_hook(record_types)
             layer.register_forward_pre_hook(lambda layer, inputs: types[0])

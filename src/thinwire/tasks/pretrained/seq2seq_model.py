@@ -15,28 +15,28 @@ from thinwire.tasks.pretrained.generation import PretrainedGeneration
 from thinwire.tasks.pretrained.model import Pretrained
 
 
-class PretrainedOnPairs(Pretrained):
+class PretrainedSeq2Seq(Pretrained):
     """A pretrained encoder-decoder; ``widths`` are the maximum lengths of its two inputs."""
 
     def __init__(self, config: Config, widths: Sequence[int]) -> None:
         self._widths = widths
         super().__init__(config, widths[0], ())
 
-    def entering(self, rows: int) -> tuple[Tensor, ...]:
+    def all_meta_inputs(self, rows: int) -> tuple[Tensor, ...]:
         return tuple(
             torch.empty(rows, width, dtype=torch.int64, device="meta") for width in self._widths
         )
 
 
-class Answering(PretrainedGeneration):
+class Seq2SeqGeneration(PretrainedGeneration):
     """An encoder-decoder with its tokenizer, which generates in one process without stages."""
 
     continues = False
 
-    def _needs_processor(self) -> bool:
+    def needs_processor(self) -> bool:
         return False  # the model's own generate applies it
 
-    def generator(self, temperature: float, top_p: float, seed: int) -> Any:
+    def make_local_generator(self, temperature: float, top_p: float, seed: int) -> Any:
         sampling: dict[str, Any] = {"do_sample": temperature > 0}
         sampling |= {"temperature": temperature, "top_p": top_p} if temperature else {}
         torch.manual_seed(seed)
@@ -49,38 +49,38 @@ class _Generator:
     sent_bytes = 0
 
     def __init__(self, model: Any, sampling: dict[str, Any]) -> None:
-        self._whole, self._sampling = model.with_weights().eval(), sampling
+        self._model, self._sampling = model.assemble_model().eval(), sampling
 
     def tokens(self, prompt: Tensor, most: int, end: Collection[int] = ()) -> Iterator[Token]:
         """Up to ``most`` tokens that answer ``prompt``, int64 [positions]; none after one of
         ``end``."""
-        times = _Times()
+        times = _TokenTimer()
         settings = {"max_new_tokens": most, "max_length": None, **self._sampling}
         settings |= {"eos_token_id": sorted(end)} if end else {}
-        prompt = prompt.to(next(self._whole.parameters()).device)
-        found = self._whole.generate(input_ids=prompt[None], streamer=times, **settings)
-        for token, seconds in zip(found[0][1:].tolist(), times.seconds, strict=True):
+        prompt = prompt.to(next(self._model.parameters()).device)
+        output = self._model.generate(input_ids=prompt[None], streamer=times, **settings)
+        for token, seconds in zip(output[0][1:].tolist(), times.seconds, strict=True):
             yield Token(token, seconds, seconds)
 
     def close(self) -> None:
         """Do nothing, since there are no other ranks to notify."""
 
 
-class _Times:
+class _TokenTimer:
     """A streamer for the transformers library that records the time of each token."""
 
     def __init__(self) -> None:
         self.seconds: list[float] = []
         self._last = time.perf_counter()
-        self._begins = True
+        self._is_first = True
 
     def put(self, tokens: Any) -> None:
         """Record new tokens. The first call has the decoder's start tokens, and is not timed."""
         now = time.perf_counter()
-        if not self._begins:
+        if not self._is_first:
             self.seconds.append(now - self._last)
             self._last = now
-        self._begins = False
+        self._is_first = False
 
     def end(self) -> None:
         """Do nothing; transformers calls this after the last token."""

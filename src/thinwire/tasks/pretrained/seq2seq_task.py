@@ -6,45 +6,47 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
-from thinwire.tasks.base import Data, Generation, Model, limits
-from thinwire.tasks.pretrained.task import Causal
+from thinwire.tasks.base import Data, Generation, Model, sample_limits
+from thinwire.tasks.pretrained.task import CausalTask
 
 if TYPE_CHECKING:
-    from thinwire.tasks.batches import Split
+    from thinwire.tasks.batches import Splits
 
 
-class Seq2Seq(Causal):
+class Seq2Seq(CausalTask):
     """An encoder-decoder of the transformers library on pairs of texts."""
 
-    path = "a table with columns for question and answer, as .jsonl, .csv or .parquet"
-    context, outlines = frozenset(), False
+    path_help = "a table with columns for question and answer, as .jsonl, .csv or .parquet"
+    context, uses_outline = frozenset(), False
 
-    def load(self, config: Config, shared: Path | None = None) -> Data:
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         from thinwire.tasks.pretrained import pairs
-        from thinwire.tasks.pretrained.model import cuttable
+        from thinwire.tasks.pretrained.model import build_cuttable_model
 
-        model = cuttable(config)
-        return pairs.load(config, model, self.limit(model.config))
+        model = build_cuttable_model(config)
+        return pairs.load_pairs(config, model, self.max_positions(model.config))
 
-    def split(self, config: Config, data: Data) -> Split:
-        from thinwire.tasks.batches import Split
+    def build_splits(self, config: Config, data: Data) -> Splits:
+        from thinwire.tasks.batches import Splits
         from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
 
         assert isinstance(data, Pairs)
-        train, held = limits(config)
-        test = None if data.test is None else PairSamples(data.test, data, held)
-        training = PairSamples(data.train, data, train)
-        return Split(training, PairSamples(data.validation, data, held), test)
+        max_train, max_eval = sample_limits(config)
+        test = None if data.test is None else PairSamples(data.test, data, max_eval)
+        training = PairSamples(data.train, data, max_train)
+        return Splits(training, PairSamples(data.validation, data, max_eval), test)
 
-    def model(self, config: Config, data: Data) -> Model:
+    def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.pretrained.pairs import Pairs
-        from thinwire.tasks.pretrained.seq2seq_model import PretrainedOnPairs
+        from thinwire.tasks.pretrained.seq2seq_model import PretrainedSeq2Seq
 
         assert isinstance(data, Pairs)
-        return PretrainedOnPairs(config, data.widths)
+        return PretrainedSeq2Seq(config, data.widths)
 
-    def generation(self, config: Config, folder: Path) -> Generation:
-        from thinwire.tasks.pretrained.model import bare
-        from thinwire.tasks.pretrained.seq2seq_model import Answering
+    def build_generation(self, config: Config, folder: Path) -> Generation:
+        from thinwire.tasks.pretrained.model import build_meta_model
+        from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 
-        return Answering(config, folder, self.limit(bare(config).config))
+        return Seq2SeqGeneration(
+            config, folder, self.max_positions(build_meta_model(config).config)
+        )

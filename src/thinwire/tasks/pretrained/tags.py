@@ -11,66 +11,76 @@ from thinwire.config.config import ConfigError
 from thinwire.data.conll import OUTSIDE
 from thinwire.data.record import Record
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, chained, chunks, joined
+from thinwire.tasks.pretrained.tokens import (
+    Tokenizer,
+    Tokens,
+    concat_tokens,
+    iter_chunks,
+    tokens_from_lists,
+)
 
 
-def tagged(
-    tokenizer: Tokenizer, records: Sequence[Record], tags: Sequence[str], most: int
+def tokenize_tagged(
+    tokenizer: Tokenizer, records: Sequence[Record], tags: Sequence[str], limit: int
 ) -> tuple[Tokens, list[int]]:
-    """Return the tokens of tagged texts, truncated to ``most``, and their untruncated lengths.
+    """Return the tokens of tagged texts, truncated to ``limit``, and their untruncated lengths.
 
     ``tags`` lists all tags in the order of the model's outputs. Raises ConfigError for another tag.
     """
-    if not tokenizer.own.is_fast:
+    if not tokenizer.hf.is_fast:
         raise ConfigError("the model's tokenizer does not report word offsets; use another model")
-    number_of = {tag: number for number, tag in enumerate(tags)}
+    tag_ids = {tag: number for number, tag in enumerate(tags)}
     parts: list[Tokens] = []
     sizes: list[int] = []
-    for some in chunks(records):
-        texts = [record.content for record in some]
-        cut = tokenizer.own(texts, return_offsets_mapping=True, verbose=False)
-        lengths = [*map(len, cut["input_ids"])]
+    for chunk in iter_chunks(records):
+        texts = [record.content for record in chunk]
+        encoded = tokenizer.hf(texts, return_offsets_mapping=True, verbose=False)
+        lengths = [*map(len, encoded["input_ids"])]
         sizes += lengths
-        if max(lengths) > most:
-            cut = tokenizer.own(
-                texts, return_offsets_mapping=True, truncation=True, max_length=most
+        if max(lengths) > limit:
+            encoded = tokenizer.hf(
+                texts, return_offsets_mapping=True, truncation=True, max_length=limit
             )
         targets = [
             target
-            for record, places in zip(some, cut["offset_mapping"], strict=True)
-            for target in _targets(record, places, number_of)
+            for record, offsets in zip(chunk, encoded["offset_mapping"], strict=True)
+            for target in _align_tags(record, offsets, tag_ids)
         ]
-        parts.append(joined(cut["input_ids"], targets=torch.tensor(targets, dtype=torch.int32)))
-    return chained(parts), sizes
+        parts.append(
+            tokens_from_lists(
+                encoded["input_ids"], targets=torch.tensor(targets, dtype=torch.int32)
+            )
+        )
+    return concat_tokens(parts), sizes
 
 
-def _targets(
-    record: Record, places: Sequence[tuple[int, int]], number_of: Mapping[str, int]
+def _align_tags(
+    record: Record, offsets: Sequence[tuple[int, int]], tag_ids: Mapping[str, int]
 ) -> Iterator[int]:
     """The tag's number for the first token of each word, ``IGNORED`` for others."""
     ends, last = [end for _, end, _ in record.tags], -1
-    for start, stop in places:
+    for start, stop in offsets:
         piece = record.content[start:stop]
         start += len(piece) - len(piece.lstrip())  # some tokens have the blank before a word
         word = bisect.bisect_right(ends, start)
         if piece.strip() and word not in (last, len(ends)) and record.tags[word][0] <= start:
-            yield _number(record, record.tags[word][2], number_of)
+            yield _tag_index(record, record.tags[word][2], tag_ids)
             last = word
         else:
             yield IGNORED
 
 
-def _number(record: Record, tag: str, number_of: Mapping[str, int]) -> int:
-    found = number_of.get(tag)
-    if found is None and tag.isdecimal() and int(tag) < len(number_of):
-        found = int(tag)  # which --data.classes has named
-    if found is None:
+def _tag_index(record: Record, tag: str, tag_ids: Mapping[str, int]) -> int:
+    index = tag_ids.get(tag)
+    if index is None and tag.isdecimal() and int(tag) < len(tag_ids):
+        index = int(tag)  # which --data.classes has named
+    if index is None:
         raise ConfigError(
-            f"{record.where}: tag '{tag}' is not one of the {len(number_of)} training tags"
+            f"{record.where}: tag '{tag}' is not one of the {len(tag_ids)} training tags"
         )
-    return found
+    return index
 
 
-def ordered(tags: Iterable[str]) -> list[str]:
+def sort_tags(tags: Iterable[str]) -> list[str]:
     """Tags by their types, ``O`` first."""
     return sorted(tags, key=lambda tag: (tag != OUTSIDE, *reversed(tag.partition("-"))))

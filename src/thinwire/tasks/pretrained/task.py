@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.data.rules import switches
-from thinwire.tasks.base import Data, Generation, Model, Task, limits
+from thinwire.tasks.base import Data, Generation, Model, Task, sample_limits
 from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
@@ -23,28 +23,28 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     import thinwire as tw
-    from thinwire.tasks.batches import Split
+    from thinwire.tasks.batches import Splits
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
-_NEEDED = ("transformers", "huggingface_hub")
+_REQUIRED_PACKAGES = ("transformers", "huggingface_hub")
 
 
-class Causal(Task):
+class CausalTask(Task):
     """A causal language model of the transformers library."""
 
     unit, noun = "tokens", "text"
-    other_data = "the texts are not those that it was trained on"
-    path = "a text file, a table as .jsonl, .csv or .parquet, or a folder of them"
+    mismatch_message = "the texts are not those that it was trained on"
+    path_help = "a text file, a table as .jsonl, .csv or .parquet, or a folder of them"
     context = frozenset({"token", "target"})
-    predicts, outlines, perplexity = False, True, True
-    to_lower = "--model.context"
+    predicts, uses_outline, has_perplexity = False, True, True
+    memory_options = "--model.context"
 
-    def check(self, config: Config) -> None:
-        lacking = [name for name in _NEEDED if importlib.util.find_spec(name) is None]
-        lacking += [] if config.lora.rank is None or importlib.util.find_spec("peft") else ["peft"]
-        if lacking:
+    def check_config(self, config: Config) -> None:
+        missing = [name for name in _REQUIRED_PACKAGES if importlib.util.find_spec(name) is None]
+        missing += [] if config.lora.rank is None or importlib.util.find_spec("peft") else ["peft"]
+        if missing:
             raise ConfigError(
-                f"model.kind {config.model.kind} needs {' and '.join(lacking)}; "
+                f"model.kind {config.model.kind} needs {' and '.join(missing)}; "
                 "pip install 'thinwire[models]'"
             )
         if not config.model.path:
@@ -76,74 +76,82 @@ class Causal(Task):
         if (old := outdated()) is not None:
             raise ConfigError(old)
 
-    def blocks(self, config: Config) -> int:
+    def count_blocks(self, config: Config) -> int:
         from thinwire.models import adapter_of
-        from thinwire.tasks.pretrained.model import bare
+        from thinwire.tasks.pretrained.model import build_meta_model
 
-        model = bare(config)
+        model = build_meta_model(config)
         return adapter_of(model).pieces(model)
 
     def check_stages(self, config: Config) -> None:
-        """Do nothing; ``load`` checks the stages once the model is known."""
+        """Do nothing; ``load_data`` checks the stages once the model is known."""
 
-    def more_compute(self, config: Config) -> str:
+    def suggest_more_compute(self, config: Config) -> str:
         return f"--train.batch {2 * config.train.batch}"
 
-    def load(self, config: Config, shared: Path | None = None) -> Data:
-        return self._load(config, shared, None)
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
+        return self.load_texts(config, cache_dir, None)
 
-    def _load(self, config: Config, shared: Path | None, tokenizer: Tokenizer | None) -> Data:
-        """Tokenize the data, unless a process of the command has left the tokens in ``shared``."""
+    def load_texts(
+        self, config: Config, cache_dir: Path | None, tokenizer: Tokenizer | None
+    ) -> Data:
+        """Tokenize the data, unless a process of the command has left the tokens in ``cache_dir``."""
         from thinwire.models.model_inputs import pools_last_token
         from thinwire.tasks.pretrained import outline, texts
-        from thinwire.tasks.pretrained.large import LargePart
-        from thinwire.tasks.pretrained.model import cuttable
+        from thinwire.tasks.pretrained.large import StoredSplit
+        from thinwire.tasks.pretrained.model import build_cuttable_model
 
-        tokens = None if shared is None else shared / f"tokens-{_digest(config)}"
-        if tokens is not None and tokens.exists():
+        cache = None if cache_dir is None else cache_dir / f"tokens-{_token_cache_key(config)}"
+        if cache is not None and cache.exists():
             if config.num_stages > 1:  # They may have been made for another number.
-                cuttable(config)
-            return outline.from_bytes(tokens.read_bytes())
-        model = cuttable(config)
-        own, known = model.config.get_text_config(), self.known(config, model.config)
-        words = getattr(own, "vocab_size", None)
+                build_cuttable_model(config)
+            return outline.from_bytes(cache.read_bytes())
+        model = build_cuttable_model(config)
+        scratch, classes = model.config.get_text_config(), self.model_classes(config, model.config)
+        vocab_size = getattr(scratch, "vocab_size", None)
         skipped = None
         if pools_last_token(model) and switches(config.data.rules).pools_by_pad_token:
-            skipped = own.pad_token_id
-        found = texts.load(
-            config, self.limit(model.config), known, words, shared, skipped, tokenizer
+            skipped = scratch.pad_token_id
+        data = texts.load_texts(
+            config,
+            self.max_positions(model.config),
+            classes,
+            vocab_size,
+            cache_dir,
+            skipped,
+            tokenizer,
         )
-        if tokens is not None and not isinstance(found.train, LargePart):
-            own = tokens.with_name(f"{tokens.name}-{os.getpid()}")
-            own.write_bytes(outline.to_bytes(found, with_tokens=True))
-            own.rename(tokens)
-        return found
+        if cache is not None and not isinstance(data.train, StoredSplit):
+            scratch = cache.with_name(f"{cache.name}-{os.getpid()}")
+            scratch.write_bytes(outline.to_bytes(data, with_tokens=True))
+            scratch.rename(cache)
+        return data
 
-    def _check_weights(self, config: Config) -> None:
+    def check_weights(self, config: Config) -> None:
         from thinwire.tasks.pretrained.model import check_weights
 
         check_weights(config)
 
-    def limit(self, configuration: Any) -> int:
+    def max_positions(self, hf_config: Any) -> int:
         """Return the longest sequence that a model takes. RoBERTa's positions start after the
         padding index."""
-        config = configuration.get_text_config()
+        config = hf_config.get_text_config()
         limit = int(getattr(config, "max_position_embeddings", 1 << 30))
         shifted = config.model_type in ("roberta", "xlm-roberta")
         return limit - (config.pad_token_id + 1 if shifted else 0)
 
-    def known(self, config: Config, configuration: Any) -> list[str] | None:
+    def model_classes(self, config: Config, hf_config: Any) -> list[str] | None:
         """Return the classes that the model has already."""
         return None
 
-    def outline(self, data: Data) -> bytes:
+    def encode_outline(self, data: Data) -> bytes:
         from thinwire.tasks.pretrained import outline
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
         return outline.to_bytes(data)
 
-    def outlined(self, message: bytes) -> Data:
+    def decode_outline(self, message: bytes) -> Data:
         from thinwire.tasks.pretrained import outline
 
         return outline.from_bytes(message)
@@ -162,65 +170,73 @@ class Causal(Task):
                 "--model.context or --pipeline.microbatches"
             )
 
-    def split(self, config: Config, data: Data) -> Split:
-        from thinwire.tasks.batches import Samples as AnySamples
-        from thinwire.tasks.batches import Split
-        from thinwire.tasks.gpt.text import Samples as Packed
-        from thinwire.tasks.pretrained.large import LargePart
-        from thinwire.tasks.pretrained.parts import Part
-        from thinwire.tasks.pretrained.samples import Samples, packed
+    def build_splits(self, config: Config, data: Data) -> Splits:
+        from thinwire.tasks.batches import Samples
+        from thinwire.tasks.batches import Splits
+        from thinwire.tasks.gpt.text import ChunkSamples
+        from thinwire.tasks.pretrained.large import StoredSplit
+        from thinwire.tasks.pretrained.parts import TextSplit
+        from thinwire.tasks.pretrained.samples import TextSamples, pack_texts
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
-        train, held = limits(config)
+        max_train, max_eval = sample_limits(config)
         packs = not data.classes and config.data.pack
-        apart = switches(config.data.rules).keeps_texts_apart
+        separate = switches(config.data.rules).keeps_texts_apart
 
-        def samples(part: Part | LargePart, limit: int | None) -> AnySamples:
-            if isinstance(part, LargePart):
-                return part.samples(data.pad, limit)
-            if data.whole or (packs and apart):
-                spans = packed(part.tokens, data.context)
-                return Samples(part.tokens, data.context, data.pad, None, limit, spans, apart)
+        def build_samples(split: TextSplit | StoredSplit, limit: int | None) -> Samples:
+            if isinstance(split, StoredSplit):
+                return split.build_samples(data.pad, limit)
+            if data.whole or (packs and separate):
+                spans = pack_texts(split.tokens, data.context)
+                return TextSamples(
+                    split.tokens, data.context, data.pad, None, limit, spans, separate
+                )
             if packs:
-                return Packed(part.tokens.ids, data.context, limit, part.tokens.counts)
-            return Samples(part.tokens, data.context, data.pad, part.labels, limit, apart=apart)
+                return ChunkSamples(split.tokens.ids, data.context, limit, split.tokens.loss_mask)
+            return TextSamples(
+                split.tokens, data.context, data.pad, split.labels, limit, separate=separate
+            )
 
-        test = None if data.test is None else samples(data.test, held)
-        return Split(samples(data.train, train), samples(data.validation, held), test)
+        test = None if data.test is None else build_samples(data.test, max_eval)
+        return Splits(
+            build_samples(data.train, max_train), build_samples(data.validation, max_eval), test
+        )
 
-    def model(self, config: Config, data: Data) -> Model:
+    def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.models.cutting import base_of
         from thinwire.tasks.pretrained.model import Pretrained
-        from thinwire.tasks.pretrained.segments import mark_segments
+        from thinwire.tasks.pretrained.segments import add_token_type_hooks
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
         model = Pretrained(config, data.context, data.classes)
         if data.separator is not None:
-            mark_segments(base_of(model.whole), data.separator)
+            add_token_type_hooks(base_of(model.module), data.separator)
         return model
 
-    def early_model(self, config: Config) -> Model | None:
-        from thinwire.tasks.pretrained.model import Pretrained, configured
-        from thinwire.tasks.pretrained.texts import context_of
+    def build_early_model(self, config: Config) -> Model | None:
+        from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
+        from thinwire.tasks.pretrained.texts import resolve_context
 
         with contextlib.suppress(ConfigError):  # which loading the data reports
             if KINDS[config.model.kind] == CAUSAL:
-                limit = self.limit(configured(config))
-                return Pretrained(config, context_of(config, limit, config.data.pack), ())
+                limit = self.max_positions(load_hf_config(config))
+                return Pretrained(config, resolve_context(config, limit, config.data.pack), ())
         return None
 
-    def generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> Generation:
         from thinwire.tasks.pretrained.generation import PretrainedGeneration
-        from thinwire.tasks.pretrained.model import bare
+        from thinwire.tasks.pretrained.model import build_meta_model
 
-        return PretrainedGeneration(config, folder, self.limit(bare(config).config))
+        return PretrainedGeneration(
+            config, folder, self.max_positions(build_meta_model(config).config)
+        )
 
-    def keep(self, config: Config, data: Data, folder: Path) -> None:
-        from thinwire.tasks.pretrained.exporting import keep
+    def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
+        from thinwire.tasks.pretrained.exporting import save_base_files
 
-        keep(config, data.names, folder)
+        save_base_files(config, data.class_names, folder)
 
     def export(
         self,
@@ -231,41 +247,41 @@ class Causal(Task):
         out: Path,
         dtype: torch.dtype | None = None,
     ) -> None:
-        from thinwire.tasks.pretrained.exporting import export
+        from thinwire.tasks.pretrained.exporting import export_run
 
-        export(config, weights, form, folder, out, dtype)
+        export_run(config, weights, form, folder, out, dtype)
 
 
-class Classifier(Causal):
+class TextClassifier(CausalTask):
     """A model of the transformers library with a head that classifies texts."""
 
-    unit, perplexity = "texts", False
-    path = "a table as .jsonl, .csv or .parquet, or a folder of texts for each class"
+    unit, has_perplexity = "texts", False
+    path_help = "a table as .jsonl, .csv or .parquet, or a folder of texts for each class"
     #: The class names of models that have such a head contain this text.
     head: ClassVar[str] = "SequenceClassification"
 
-    def known(self, config: Config, configuration: Any) -> list[str] | None:
+    def model_classes(self, config: Config, hf_config: Any) -> list[str] | None:
         """The classes that were named, or those of a model that has a head for them already."""
         if config.data.classes:
             return list(config.data.classes)
-        own = configuration
-        if not any(self.head in name for name in own.architectures or []):
+        settings = hf_config
+        if not any(self.head in name for name in settings.architectures or []):
             return None
-        numbers = [str(place) for place in range(own.num_labels)]
-        names = [str(own.id2label.get(int(place), place)) for place in numbers]
-        return numbers if names == [f"LABEL_{place}" for place in numbers] else names
+        numbers = [str(index) for index in range(settings.num_labels)]
+        names = [str(settings.id2label.get(int(index), index)) for index in numbers]
+        return numbers if names == [f"LABEL_{index}" for index in numbers] else names
 
-    def generation(self, config: Config, folder: Path) -> Generation:
-        return Task.generation(self, config, folder)
+    def build_generation(self, config: Config, folder: Path) -> Generation:
+        return Task.build_generation(self, config, folder)
 
-    def loss(self, model: Model) -> tw.TokenLoss:
+    def build_loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw
         from thinwire.tasks.batches import IGNORED
 
         return tw.ClassLoss(IGNORED)
 
 
-def _digest(config: Config) -> str:
+def _token_cache_key(config: Config) -> str:
     """Return a digest of the settings that determine the tokens."""
     # The dtype and the date are filled in after the data have first been read.
     model = dataclasses.asdict(config.model) | {"dtype": None}

@@ -5,19 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from thinwire.tasks.base import Model
-from thinwire.tasks.pretrained.task import Classifier
+from thinwire.tasks.pretrained.task import TextClassifier
 
 if TYPE_CHECKING:
     import thinwire as tw
 
 
-class TokenClassifier(Classifier):
+class TokenClassifier(TextClassifier):
     """A model of the transformers library with a head that predicts the tag of each word."""
 
-    path = "a CoNLL file, or a table as .jsonl or .parquet with 'tokens' and 'ner_tags'"
+    path_help = "a CoNLL file, or a table as .jsonl or .parquet with 'tokens' and 'ner_tags'"
     head = "TokenClassification"
 
-    def loss(self, model: Model) -> tw.TokenLoss:
+    def build_loss(self, model: Model) -> tw.TokenLoss:
         from thinwire.tasks.batches import IGNORED
         from thinwire.tasks.pretrained.entities import EntityLoss
         from thinwire.tasks.pretrained.model import Pretrained

@@ -20,12 +20,12 @@ from thinwire.data.rows import Field
 from thinwire.data.rules import switches
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, shared_length
+from thinwire.tasks.pretrained.chats import ChatTemplate, TemplateError, common_prefix_length
 from thinwire.utils.console.bar import tracked
 from thinwire.utils.console.words import one_line
 
 _CHUNK = 2048  # records
-_OF_PROCESSOR = "chat_template.json"
+_PROCESSOR_TEMPLATE = "chat_template.json"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -35,22 +35,22 @@ class Tokens:
     Attributes:
         ids: The token ids, int32.
         starts: The start of each text and the end of the last one, int64.
-        counts: Whether the loss counts each token, bool. None means that it counts all.
+        loss_mask: Whether the loss counts each token, bool. None means that it counts all.
         targets: The target of each token, int32, if that is not the next token.
     """
 
     ids: Tensor
     starts: Tensor
-    counts: Tensor | None = None
+    loss_mask: Tensor | None = None
     targets: Tensor | None = None
 
     def __len__(self) -> int:
         return len(self.starts) - 1
 
 
-def joined(
+def tokens_from_lists(
     texts: Sequence[Sequence[int]],
-    counts: Sequence[Sequence[bool]] | None = None,
+    masks: Sequence[Sequence[bool]] | None = None,
     targets: Tensor | None = None,
 ) -> Tokens:
     """The tokens of texts that are lists of ids."""
@@ -58,20 +58,20 @@ def joined(
     return Tokens(
         torch.tensor(list(itertools.chain.from_iterable(texts)), dtype=torch.int32),
         lengths.cumsum(0),
-        None if counts is None else torch.tensor(list(itertools.chain.from_iterable(counts))),
+        None if masks is None else torch.tensor(list(itertools.chain.from_iterable(masks))),
         targets,
     )
 
 
-def chained(parts: Sequence[Tokens]) -> Tokens:
-    """The tokens of all texts of ``parts``."""
-    sizes = torch.cat([part.starts.diff() for part in parts])
-    counts = [part.counts for part in parts if part.counts is not None]
-    targets = [part.targets for part in parts if part.targets is not None]
+def concat_tokens(chunks: Sequence[Tokens]) -> Tokens:
+    """The tokens of all texts of ``chunks``."""
+    sizes = torch.cat([chunk.starts.diff() for chunk in chunks])
+    masks = [chunk.loss_mask for chunk in chunks if chunk.loss_mask is not None]
+    targets = [chunk.targets for chunk in chunks if chunk.targets is not None]
     return Tokens(
-        torch.cat([part.ids for part in parts]),
+        torch.cat([chunk.ids for chunk in chunks]),
         torch.cat([sizes.new_zeros(1), sizes.cumsum(0)]),
-        torch.cat(counts) if counts else None,
+        torch.cat(masks) if masks else None,
         torch.cat(targets) if targets else None,
     )
 
@@ -97,11 +97,11 @@ class Tokenizer:
         origin = Files(source)
         fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
         try:
-            found = transformers.AutoTokenizer.from_pretrained(
+            tokenizer = transformers.AutoTokenizer.from_pretrained(
                 origin.source, revision=origin.revision, trust_remote_code=False
             )
-            self.own: Any = found
-            names = self.own.vocab_files_names.values()
+            self.hf: Any = tokenizer
+            names = self.hf.vocab_files_names.values()
             files = list(dict.fromkeys([*files, *names])) if names else []
         except Exception as error:  # noqa: BLE001  whatever is wrong with its files
             fault = one_line(error)
@@ -114,35 +114,35 @@ class Tokenizer:
             raise ConfigError(f"--model.path: {error}") from None
         if fault:
             raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
-        self.end: int | None = self.own.eos_token_id
-        self._remembered: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
+        self.end: int | None = self.hf.eos_token_id
+        self._cache: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
         self._is_legacy = not switches(rules).fits_chat_template
-        adds_begin = self.own("")["input_ids"][:1] == [self.own.bos_token_id]
+        adds_begin = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
         may_repeat = adds_begin and switches(rules).begins_once
-        self._begin_twice = [self.own.bos_token_id] * 2 if may_repeat else None
+        self._double_bos = [self.hf.bos_token_id] * 2 if may_repeat else None
         try:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
         except ValueError:
             raise ConfigError(f"--data.date {date} is not a date; write it as 2026-01-31") from None
         self._templates = {
             tools: ChatTemplate(
-                self.own, tools, self._is_legacy, switches(rules).aliases_reasoning, self._day
+                self.hf, tools, self._is_legacy, switches(rules).aliases_reasoning, self._day
             )
             for tools in (False, True)
         }
         if template is not None:
-            self.own.chat_template = chat_template.read(template)
+            self.hf.chat_template = chat_template.read(template)
             try:
-                self.template.check()
+                self.template.validate()
             except TemplateError as error:
                 raise ConfigError(f"--data.chat-template: {error}") from None
-        elif not self.own.chat_template and not self._is_legacy:
+        elif not self.hf.chat_template and not self._is_legacy:
             with contextlib.suppress(HubError):  # most models have none, and need no hub for that
-                if (file := origin.find(_OF_PROCESSOR)) is not None:
-                    self.own.chat_template = chat_template.of_file(file, "--model.path")
+                if (file := origin.find(_PROCESSOR_TEMPLATE)) is not None:
+                    self.hf.chat_template = chat_template.of_file(file, "--model.path")
 
     @classmethod
-    def of(cls, config: Config) -> Tokenizer:
+    def from_config(cls, config: Config) -> Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
         return cls(
             config.model.source, config.data.chat_template, config.data.rules, config.data.date
@@ -151,7 +151,7 @@ class Tokenizer:
     @property
     def date(self) -> str | None:
         """The date that the chat template writes; None if it writes none."""
-        return self._day.isoformat() if "strftime_now" in str(self.own.chat_template) else None
+        return self._day.isoformat() if "strftime_now" in str(self.hf.chat_template) else None
 
     @property
     def template(self) -> ChatTemplate:
@@ -162,48 +162,48 @@ class Tokenizer:
     def end_of_turn(self) -> int | None:
         """The added token with which the chat template ends the last answer, if there is one."""
         try:
-            tag = self.template.end_of_turn if self.own.chat_template else None
+            tag = self.template.end_of_turn if self.hf.chat_template else None
         except TemplateError:
             return None
-        token: int | None = self.own.get_added_vocab().get(tag)
+        token: int | None = self.hf.get_added_vocab().get(tag)
         return token
 
     @property
     def pad(self) -> int:
         """The padding token, which the model never attends to."""
-        return self.own.pad_token_id if self.own.pad_token_id is not None else self.end or 0
+        return self.hf.pad_token_id if self.hf.pad_token_id is not None else self.end or 0
 
-    def _pad_among(self, words: int | None) -> int:
+    def choose_pad_token(self, vocab_size: int | None) -> int:
         """Return a padding token that a model with so many tokens has.
 
         People often add one to the tokenizer, and leave the embedding as it is.
         """
         choices = (self.pad, self.end or 0, 0)
-        return next(token for token in choices if words is None or token < words)
+        return next(token for token in choices if vocab_size is None or token < vocab_size)
 
-    def continued(self, records: Sequence[Record], loss: str) -> Tokens:
+    def encode_for_lm(self, records: Sequence[Record], loss: str) -> Tokens:
         """Tokenize texts for language modelling, each with an end token. ``loss`` selects the
         tokens of messages that count."""
-        tokenize = self._continued if self._remembered is None else self._continued_once
-        return chained([tokenize(some, loss) for some in chunks(records)])
+        tokenize = self._encode_records if self._cache is None else self._encode_cached
+        return concat_tokens([tokenize(chunk, loss) for chunk in iter_chunks(records)])
 
-    def _remember(self) -> None:
-        """Keep the results of ``continued`` from now on, so that no text is tokenized twice."""
-        self._remembered = {}
+    def enable_cache(self) -> None:
+        """Keep the results of ``encode_for_lm`` from now on, so that no text is tokenized twice."""
+        self._cache = {}
 
-    def _continued_once(self, records: Sequence[Record], loss: str) -> Tokens:
-        known = self._remembered
-        assert known is not None
+    def _encode_cached(self, records: Sequence[Record], loss: str) -> Tokens:
+        cache = self._cache
+        assert cache is not None
         keys = [(loss, record.exchange, repr(record.content)) for record in records]
-        new = {key: record for key, record in zip(keys, records, strict=True) if key not in known}
-        tokens = self._continued([*new.values()], loss)
+        new = {key: record for key, record in zip(keys, records, strict=True) if key not in cache}
+        tokens = self._encode_records([*new.values()], loss)
         for key, (first, end) in zip(new, itertools.pairwise(tokens.starts.tolist()), strict=True):
-            counts = [] if tokens.counts is None else tokens.counts[first:end].tolist()
-            known[key] = tokens.ids[first:end].tolist(), counts
-        ids = [known[key][0] for key in keys]
-        return joined(ids, None if loss == "all" else [known[key][1] for key in keys])
+            mask = [] if tokens.loss_mask is None else tokens.loss_mask[first:end].tolist()
+            cache[key] = tokens.ids[first:end].tolist(), mask
+        ids = [cache[key][0] for key in keys]
+        return tokens_from_lists(ids, None if loss == "all" else [cache[key][1] for key in keys])
 
-    def loses(self, field: Field, loss: str) -> str | None:
+    def why_unused(self, field: Field, loss: str) -> str | None:
         """Return why a field of messages has no effect on the tokens; None if it has one."""
         message = dict(field.example[field.place])
         if field.key == "content":
@@ -213,131 +213,138 @@ class Tokenizer:
         changed = [*field.example[: field.place], message, *field.example[field.place + 1 :]]
         chats = (field.example, changed)
         try:
-            one, other = (
-                self._continued([Record(chat, None, field.where, "", field.exchange)], loss)
+            before, after = (
+                self._encode_records([Record(chat, None, field.where, "", field.exchange)], loss)
                 for chat in chats
             )
         except ConfigError:  # The template needs the field, or reports its own fault later.
             return None
-        if not torch.equal(one.ids, other.ids):
+        if not torch.equal(before.ids, after.ids):
             return None
-        counts = [
-            [] if tokens.counts is None else tokens.counts.tolist() for tokens in (one, other)
+        masks = [
+            [] if tokens.loss_mask is None else tokens.loss_mask.tolist()
+            for tokens in (before, after)
         ]
-        if counts[0] != counts[1]:
+        if masks[0] != masks[1]:
             return None
         if field.key == "weight":
             return "only 0 or false has an effect, with --data.loss assistant"
-        if not self.own.chat_template:
+        if not self.hf.chat_template:
             return "no chat template"
         return "the chat template does not write that"
 
-    def stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
+    def encode_stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
         """The tokens of texts that follow each other, with a mark behind those that end."""
         ids: list[int] = []
-        for part, (_, ends) in zip(self.ids([text for text, _ in texts]), texts, strict=True):
-            ids += self._ended(part) if ends else part
+        for piece, (_, ends) in zip(
+            self.encode_texts([text for text, _ in texts]), texts, strict=True
+        ):
+            ids += self._append_eos(piece) if ends else piece
         return ids
 
-    def _continued(self, records: Sequence[Record], loss: str) -> Tokens:
-        plain = iter(self.ids([r.content for r in records if isinstance(r.content, str)]))
-        texts, counts = [], []
+    def _encode_records(self, records: Sequence[Record], loss: str) -> Tokens:
+        plain = iter(self.encode_texts([r.content for r in records if isinstance(r.content, str)]))
+        texts, masks = [], []
         for record in records:
             if isinstance(record.content, str):
-                ids = self._ended(next(plain))
-                answers = [True] * len(ids)
+                ids = self._append_eos(next(plain))
+                mask = [True] * len(ids)
             elif loss == "completion" and record.exchange:
-                ids, answers = self._completion(record)
-            elif self._joins(record):
-                ids, answers = self._exchange(record)
+                ids, mask = self._encode_completion(record)
+            elif self._is_plain_exchange(record):
+                ids, mask = self._encode_exchange(record)
             else:
-                ids, answers = self._chat(record, loss)
+                ids, mask = self._encode_chat(record, loss)
             texts.append(ids)
-            counts.append(answers)
-        return joined(texts, None if loss == "all" else counts)
+            masks.append(mask)
+        return tokens_from_lists(texts, None if loss == "all" else masks)
 
-    def classified(self, records: Sequence[Record], most: int) -> tuple[Tokens, list[int]]:
+    def encode_for_classifier(
+        self, records: Sequence[Record], limit: int
+    ) -> tuple[Tokens, list[int]]:
         """Return the tokens of texts for a classifier, and their untruncated lengths.
 
-        Texts of more than ``most`` tokens are truncated before their end token.
+        Texts of more than ``limit`` tokens are truncated before their end token.
         """
-        parts = [self._classified(some, most) for some in chunks(records)]
-        return chained([part for part, _ in parts]), [size for _, some in parts for size in some]
+        parts = [self._encode_truncated(chunk, limit) for chunk in iter_chunks(records)]
+        return concat_tokens([tokens for tokens, _ in parts]), [
+            size for _, chunk in parts for size in chunk
+        ]
 
-    def _classified(self, records: Sequence[Record], most: int) -> tuple[Tokens, list[int]]:
-        texts = [self._text(record) for record in records]
-        found = self.ids(texts)
-        sizes = list(map(len, found))
-        long = [place for place, size in enumerate(sizes) if size > most]
+    def _encode_truncated(self, records: Sequence[Record], limit: int) -> tuple[Tokens, list[int]]:
+        texts = [self._classifier_input(record) for record in records]
+        encoded = self.encode_texts(texts)
+        sizes = list(map(len, encoded))
+        long = [index for index, size in enumerate(sizes) if size > limit]
         if long:
-            some = [texts[place] for place in long]
-            cut = self.ids(some, truncation=True, max_length=most)
-            for place, ids in zip(long, cut, strict=True):
-                found[place] = ids
-        return joined(found), sizes
+            long_texts = [texts[index] for index in long]
+            cut = self.encode_texts(long_texts, truncation=True, max_length=limit)
+            for index, ids in zip(long, cut, strict=True):
+                encoded[index] = ids
+        return tokens_from_lists(encoded), sizes
 
-    def ids(self, texts: list[Any], **options: Any) -> list[list[int]]:
+    def encode_texts(self, texts: list[Any], **options: Any) -> list[list[int]]:
         """The tokens of each text; all at once, which is many times as fast."""
-        found = self.own(texts, verbose=False, **options)["input_ids"] if texts else []
-        return [ids[1:] if self._repeats_begin(ids) else ids for ids in found]
+        encoded = self.hf(texts, verbose=False, **options)["input_ids"] if texts else []
+        return [ids[1:] if self._has_double_bos(ids) else ids for ids in encoded]
 
-    def _repeats_begin(self, ids: list[int]) -> bool:
+    def _has_double_bos(self, ids: list[int]) -> bool:
         """Whether the tokenizer has added a BOS token to a text that has one."""
-        return ids[:2] == self._begin_twice
+        return ids[:2] == self._double_bos
 
-    def _text(self, record: Record) -> str | tuple[str, ...]:
+    def _classifier_input(self, record: Record) -> str | tuple[str, ...]:
         if isinstance(record.content, str):
             return record.content
         if is_pair(record.content):
             return tuple(text["content"] for text in record.content)
-        if self._joins(record):
-            return "".join(_exchanged(record))
-        return self._rendered(record, record.content)
+        if self._is_plain_exchange(record):
+            return "".join(_question_and_answer(record))
+        return self._render_chat(record, record.content)
 
-    def _ended(self, ids: list[int]) -> list[int]:
+    def _append_eos(self, ids: list[int]) -> list[int]:
         """A text's tokens with the mark at its end."""
         return ids if self.end is None or ids[-1:] == [self.end] else [*ids, self.end]
 
-    def _joins(self, record: Record) -> bool:
+    def _is_plain_exchange(self, record: Record) -> bool:
         """Whether a question and its answer are one text, since no template writes them."""
-        return record.exchange and not self.own.chat_template
+        return record.exchange and not self.hf.chat_template
 
-    def _exchange(self, record: Record) -> tuple[list[int], list[bool]]:
+    def _encode_exchange(self, record: Record) -> tuple[list[int], list[bool]]:
         """The tokens of a question and its answer, and which are the answer's."""
-        question, answer = _exchanged(record)
-        encoded = self.own(question + answer, return_offsets_mapping=True, verbose=False)
-        ids = self._ended(encoded["input_ids"])
-        answers = [stop > len(question) for _, stop in encoded["offset_mapping"]]
-        answers += [True] * (len(ids) - len(answers))
-        answers[-1] = True  # the mark at the end, which may have no place in the text
-        first = self._repeats_begin(ids)
-        return ids[first:], answers[first:]
+        question, answer = _question_and_answer(record)
+        encoded = self.hf(question + answer, return_offsets_mapping=True, verbose=False)
+        ids = self._append_eos(encoded["input_ids"])
+        mask = [stop > len(question) for _, stop in encoded["offset_mapping"]]
+        mask += [True] * (len(ids) - len(mask))
+        mask[-1] = True  # the mark at the end, which may have no place in the text
+        first = self._has_double_bos(ids)
+        return ids[first:], mask[first:]
 
-    def _completion(self, record: Record) -> tuple[list[int], list[bool]]:
+    def _encode_completion(self, record: Record) -> tuple[list[int], list[bool]]:
         """Return the tokens of a prompt and its completion, and which are the completion's: as in
         TRL, those from the first that the prompt alone does not have."""
-        place, are_texts = completion(record.content)
+        index, are_texts = completion(record.content)
         if are_texts:
             question, answer = (message["content"] for message in record.content)
-            prompt, ids = self.ids([question, question + answer])
-            ids = self._ended(ids)
-        elif self._joins(record):
-            return self._exchange(record)
+            prompt, ids = self.encode_texts([question, question + answer])
+            ids = self._append_eos(ids)
+        elif self._is_plain_exchange(record):
+            return self._encode_exchange(record)
         else:
-            ids, _ = self._chat(record, "all")
-            prompt = self.as_written(self._rendered(record, record.content[:place], True))
-        given = shared_length(prompt, ids)
-        return ids, [at >= given for at in range(len(ids))]
+            ids, _ = self._encode_chat(record, "all")
+            prompt = self.encode_verbatim(self._render_chat(record, record.content[:index], True))
+        start = common_prefix_length(prompt, ids)
+        return ids, [at >= start for at in range(len(ids))]
 
-    def as_written(self, text: str) -> list[int]:
+    def encode_verbatim(self, text: str) -> list[int]:
         """Return the tokens of a text that has its special tokens already."""
-        ids: list[int] = self.own(text, add_special_tokens=False, verbose=False)["input_ids"]
+        ids: list[int] = self.hf(text, add_special_tokens=False, verbose=False)["input_ids"]
         return ids
 
     @contextlib.contextmanager
-    def _template_for(self, record: Record) -> Iterator[ChatTemplate]:
+    def _use_template(self, record: Record) -> Iterator[ChatTemplate]:
         """Yield the template for a conversation; its errors name the record."""
-        if not self.own.chat_template:
+        if not self.hf.chat_template:
             raise ConfigError(
                 f"{record.where} has messages, but the model's tokenizer has no chat template; "
                 "give one with --data.chat-template, use a chat model, or give texts, or "
@@ -348,63 +355,66 @@ class Tokenizer:
         except TemplateError as error:
             raise ConfigError(f"{record.where}: {error}") from None
 
-    def _rendered(self, record: Record, messages: Any, prompt: bool = False) -> str:
+    def _render_chat(self, record: Record, messages: Any, prompt: bool = False) -> str:
         """Messages as the model's chat template writes them."""
-        with self._template_for(record) as template:
-            return template.text(messages, prompt)
+        with self._use_template(record) as template:
+            return template.render(messages, prompt)
 
-    def _chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
+    def _encode_chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
         """The tokens of a conversation, and which of them count."""
-        with self._template_for(record) as template:
+        with self._use_template(record) as template:
             if loss == ASSISTANT and not self._is_legacy:
-                return template.tokens(record.content)
-            whole = template.whole(record.content)
+                return template.tokenize_with_mask(record.content)
+            text = template.render_checked(record.content)
         if loss == ASSISTANT:
-            return self._legacy_answers(record, whole)
-        ids = self.as_written(whole)
+            return self._encode_legacy_chat(record, text)
+        ids = self.encode_verbatim(text)
         return ids, [True] * len(ids)
 
-    def _legacy_answers(self, record: Record, whole: str) -> tuple[list[int], list[bool]]:
+    def _encode_legacy_chat(self, record: Record, text: str) -> tuple[list[int], list[bool]]:
         """Return the tokens of a conversation, and which are the assistant's by rules 1 and 2."""
-        encoded = self.own(
-            whole, add_special_tokens=False, return_offsets_mapping=True, verbose=False
+        encoded = self.hf(
+            text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
         )
-        said = [
-            (self._until(record, whole, place, True), self._until(record, whole, place + 1, False))
-            for place, message in enumerate(record.content)
+        spans = [
+            (
+                self._rendered_length(record, text, index, True),
+                self._rendered_length(record, text, index + 1, False),
+            )
+            for index, message in enumerate(record.content)
             if is_learned(message)
         ]
-        answers = [
-            any(first <= start < stop for first, stop in said)
+        mask = [
+            any(first <= start < stop for first, stop in spans)
             for start, _ in encoded["offset_mapping"]
         ]
-        return encoded["input_ids"], answers
+        return encoded["input_ids"], mask
 
-    def _until(self, record: Record, whole: str, count: int, prompt: bool) -> int:
-        """Return how many characters of ``whole`` the first ``count`` messages take.
+    def _rendered_length(self, record: Record, text: str, count: int, prompt: bool) -> int:
+        """Return how many characters of ``text`` the first ``count`` messages take.
 
         With ``prompt``, the generation prompt of the next message counts too.
         """
-        part = self._rendered(record, list(record.content)[:count], prompt) if count else ""
-        if not whole.startswith(part):
+        prefix = self._render_chat(record, list(record.content)[:count], prompt) if count else ""
+        if not text.startswith(prefix):
             raise ConfigError(
                 f"{record.where}: the chat template writes earlier messages in another way once "
                 "others follow, so the assistant's answers can't be found; leave out "
                 "--data.loss assistant, or split the conversation"
             )
-        return len(part)
+        return len(prefix)
 
 
-def chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
+def iter_chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
     """Yield the records in chunks, since a tokenizer's output is a hundred times as large as the
     ids."""
     starts = range(0, max(1, len(records)), _CHUNK)
     return (records[at : at + _CHUNK] for at in tracked("tokenizing", starts, len(starts)))
 
 
-def _exchanged(record: Record) -> tuple[str, str]:
+def _question_and_answer(record: Record) -> tuple[str, str]:
     """A question, with what leads to it, and its answer on a line of its own."""
     *before, answer = (message["content"] for message in record.content)
     question = "\n\n".join(before)
-    apart = question[-1:].isspace() or answer[:1].isspace()
-    return question + ("" if apart else "\n"), answer
+    has_space = question[-1:].isspace() or answer[:1].isspace()
+    return question + ("" if has_space else "\n"), answer

@@ -17,15 +17,15 @@ from thinwire.models._peft_internals import has_swapped_features
 from thinwire.models._transformers_internals import as_saved, saved_layout
 from thinwire.models.cutting import base_of
 from thinwire.models.stored_weights import plain_name
-from thinwire.tasks.pretrained.adapters import block_of
+from thinwire.tasks.pretrained.adapters import block_prefix
 from thinwire.tasks.pretrained.model import Pretrained
 
-SAVED = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
+SAVED_INFIX = ".modules_to_save.default."  # in the names of tensors that PEFT trains whole
 _LORA = ".lora_"
 #: PEFT's file, the beginning of the names in it, and their end for the rows of trainable tokens.
-_ADAPTER_FILE = "adapter_model.safetensors"
-_PREFIX = "base_model.model."
-_ROWS = ".token_adapter.trainable_tokens_delta"
+ADAPTER_FILE = "adapter_model.safetensors"
+PEFT_PREFIX = "base_model.model."
+ROWS_SUFFIX = ".token_adapter.trainable_tokens_delta"
 
 
 class TrainedModel:
@@ -37,11 +37,11 @@ class TrainedModel:
     """
 
     def __init__(self, run: Pretrained, weights: Mapping[str, Tensor]) -> None:
-        self._run, self._weights, self._adapted = run, weights, base_of(run.whole)
+        self._run, self._weights, self._adapted = run, weights, base_of(run.module)
         self._tensors: dict[str, Tensor] = self._adapted.state_dict(keep_vars=True)
         self._saved_as = {id(x): name for name, x in run.named_tensors([run.only_stage]).items()}
         #: The layers with trainable rows, by the name of their matrix.
-        self._with_rows = {
+        self._token_layers = {
             f"{path}.weight": layer for path, layer in token_rows.layers_of(self._adapted)
         }
 
@@ -53,7 +53,7 @@ class TrainedModel:
         """
         if self._run.config.lora.rank is None:
             return self._adapted
-        model = copy.deepcopy(self._run.whole).float().merge_and_unload()
+        model = copy.deepcopy(self._run.module).float().merge_and_unload()
         for _, layer in [*token_rows.layers_of(model)]:
             delattr(layer, token_rows.CHANGES)
         head = model.get_output_embeddings()
@@ -67,7 +67,7 @@ class TrainedModel:
         """The tensors of ``skeleton`` that transformers saves; a tied one has one name."""
         return saved_layout(self.skeleton)
 
-    def tensors(self, names: Iterable[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+    def iter_tensors(self, names: Iterable[str] | None = None) -> Iterator[tuple[str, Tensor]]:
         """Yield the named tensors of ``skeleton`` layer by layer, by default those of ``layout``.
 
         Raises:
@@ -75,22 +75,22 @@ class TrainedModel:
         """
         layers: dict[str, dict[str, str]] = {}
         for name in self.layout if names is None else names:
-            wrapped = self._wrapped[name]
+            wrapped = self._peft_names[name]
             layers.setdefault(wrapped.partition(".base_layer.")[0], {})[name] = wrapped
-        for layer, wanted in layers.items():
-            if layer in self._with_rows:
-                ids, changes = self._changes(layer)
-                matrix = self._value(layer).to(torch.float32, copy=True)
+        for layer, members in layers.items():
+            if layer in self._token_layers:
+                ids, changes = self._read_token_deltas(layer)
+                matrix = self._read_tensor(layer).to(torch.float32, copy=True)
                 values = {layer: matrix.index_add_(0, ids, changes)}
                 del matrix  # It is freed before the next one is computed.
             elif layer in self._tensors:
-                values = {layer: self._value(layer)}
+                values = {layer: self._read_tensor(layer)}
             else:
-                values = self._merged(layer)
-            for name, wrapped in wanted.items():
+                values = self._merge_layer(layer)
+            for name, wrapped in members.items():
                 yield name, values.pop(wrapped).to(self.layout[name].dtype)
 
-    def as_saved(self) -> tuple[dict[str, Tensor], Iterator[tuple[str, Tensor]]]:
+    def to_saved_format(self) -> tuple[dict[str, Tensor], Iterator[tuple[str, Tensor]]]:
         """Return the layout and the tensors that ``save_pretrained`` would write.
 
         transformers reverts its conversions, for example into one tensor for each expert. These may
@@ -98,43 +98,45 @@ class TrainedModel:
         """
         blocks: dict[str, list[str]] = {}
         for name in self.layout:
-            blocks.setdefault(block_of(name) or name.rsplit(".", 2)[0], []).append(name)
+            blocks.setdefault(block_prefix(name) or name.rsplit(".", 2)[0], []).append(name)
 
-        def tensors() -> Iterator[tuple[str, Tensor]]:
+        def iter_saved_tensors() -> Iterator[tuple[str, Tensor]]:
             for names in blocks.values():
-                yield from as_saved(self.skeleton, dict(self.tensors(names))).items()
+                yield from as_saved(self.skeleton, dict(self.iter_tensors(names))).items()
 
-        return as_saved(self.skeleton, self.layout), tensors()
+        return as_saved(self.skeleton, self.layout), iter_saved_tensors()
 
-    def adapter(self) -> dict[str, Tensor]:
+    def adapter_state_dict(self) -> dict[str, Tensor]:
         """Return the state dict of PEFT's model, in which only the adapter has values."""
-        prefix = next(n for n, m in self._run.whole.named_modules() if m is self._adapted)
+        prefix = next(n for n, m in self._run.module.named_modules() if m is self._adapted)
         return {
-            f"{prefix}.{name}": self._value(name) if _LORA in name or SAVED in name else x
+            f"{prefix}.{name}": self._read_tensor(name)
+            if _LORA in name or SAVED_INFIX in name
+            else x
             for name, x in self._tensors.items()
         }
 
-    def _rows(self) -> dict[str, Tensor]:
+    def read_token_rows(self) -> dict[str, Tensor]:
         """Return the rows of the trainable tokens by layer; of tied layers, the embedding's.
 
         PEFT stores whole rows, so this reads the base.
         """
         rows = {}
         seen = set()
-        for name, layer in self._with_rows.items():
+        for name, layer in self._token_layers.items():
             if layer.token_changes not in seen:
                 seen.add(layer.token_changes)
-                ids, changes = self._changes(name)
-                before = self._run.base_tensor(name, layer.weight)[ids]
+                ids, changes = self._read_token_deltas(name)
+                before = self._run.read_base_tensor(name, layer.weight)[ids]
                 rows[name.removesuffix(".weight")] = before.float() + changes
         return rows
 
-    def _changes(self, name: str) -> tuple[Tensor, Tensor]:
+    def _read_token_deltas(self, name: str) -> tuple[Tensor, Tensor]:
         """Return the trainable tokens of a matrix, and the changes of their rows."""
-        changes = self._value(name.removesuffix("weight") + token_rows.CHANGES)
-        return self._with_rows[name].token_ids, changes
+        changes = self._read_tensor(name.removesuffix("weight") + token_rows.CHANGES)
+        return self._token_layers[name].token_ids, changes
 
-    def factors(self) -> Iterator[tuple[str, Tensor, Tensor, float]]:
+    def iter_lora_factors(self) -> Iterator[tuple[str, Tensor, Tensor, float]]:
         """Yield ``(name, a, b, scale)`` for each tensor of ``skeleton`` that has an adapter.
 
         A merge adds ``scale * b @ a`` to that tensor. The factors are float32, and those of fused
@@ -147,7 +149,7 @@ class TrainedModel:
             pattern = (
                 "{}.lora_{}.default.weight" if layer.lora_A else "{}.lora_embedding_{}.default"
             )
-            a, b = (self._value(pattern.format(path, factor)).float() for factor in "AB")
+            a, b = (self._read_tensor(pattern.format(path, factor)).float() for factor in "AB")
             is_transposed = not layer.lora_A
             if (experts := getattr(layer, "num_experts", 1)) > 1:
                 a, b = a.unflatten(0, (experts, -1)), b.unflatten(1, (-1, experts)).permute(2, 0, 1)
@@ -156,19 +158,24 @@ class TrainedModel:
                 a, b = b.mT, a.mT
             name = f"{path}.{getattr(layer, 'parameter_name', 'weight')}"
             yield plain_name(name), a, b, layer.scaling["default"]
-        for name, layer in self._with_rows.items():  # One factor puts the changes into their rows.
-            ids, changes = self._changes(name)
+        for (
+            name,
+            layer,
+        ) in self._token_layers.items():  # One factor puts the changes into their rows.
+            ids, changes = self._read_token_deltas(name)
             yield name, changes, functional.one_hot(ids, len(layer.weight)).T.float(), 1.0
 
     @functools.cached_property
-    def _wrapped(self) -> dict[str, str]:
+    def _peft_names(self) -> dict[str, str]:
         """The name among PEFT's layers of each tensor of ``skeleton``."""
         return {plain_name(name): name for name in self._tensors if ".original_module." not in name}
 
-    def _merged(self, path: str) -> dict[str, Tensor]:
+    def _merge_layer(self, path: str) -> dict[str, Tensor]:
         """Let PEFT merge a copy of one of its layers, and return the tensors of that."""
         layer: Any = copy.deepcopy(self._adapted.get_submodule(path))
-        values = {name: self._value(f"{path}.{name}", copies=True) for name in layer.state_dict()}
+        values = {
+            name: self._read_tensor(f"{path}.{name}", copies=True) for name in layer.state_dict()
+        }
         layer.load_state_dict(values, assign=True)
         del values  # which may be narrower than float32
         for module in layer.float().modules():  # Each tensor of fused experts has its own wrapper.
@@ -176,14 +183,14 @@ class TrainedModel:
                 module.merge()
         return dict(layer.state_dict(prefix=f"{path}."))
 
-    def _value(self, name: str, copies: bool = False) -> Tensor:
+    def _read_tensor(self, name: str, copies: bool = False) -> Tensor:
         """Return a tensor as the run had it, from the checkpoint if it was trained."""
         tensor = self._tensors[name]
         saved_as = self._saved_as.get(id(tensor))
         if saved_as is None and _LORA in name:  # PEFT also adapts the experts of frozen blocks.
             return torch.zeros(tensor.shape, dtype=tensor.dtype)
         if saved_as is None:
-            return self._run.base_tensor(name, tensor).to(tensor.dtype, copy=copies)
+            return self._run.read_base_tensor(name, tensor).to(tensor.dtype, copy=copies)
         value = self._weights.get(saved_as)
         if value is None or value.shape != tensor.shape:
             raise ConfigError(

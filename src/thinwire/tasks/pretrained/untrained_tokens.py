@@ -19,24 +19,24 @@ from thinwire.models.files import Files
 from thinwire.models.hub_file import NoRanges
 from thinwire.models.ranged_file import RangedTensor
 from thinwire.models.stored_weights import StoredWeights
-from thinwire.tasks.pretrained.adapters import adapted
-from thinwire.tasks.pretrained.model import _as_config_error, bare, untie
+from thinwire.tasks.pretrained.adapters import add_adapters
+from thinwire.tasks.pretrained.model import build_meta_model, untie_head, wrap_model_errors
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 from thinwire.utils.console.bar import Bar, tracked
 
 #: A row is untrained if another is nearer than this share of its median distance to all rows. For
 #: <|im_end|>, the share is 0.016 in SmolLM2-135M, and 0.15 in its instruct model.
 _NEAR = 0.1
-_ROWS = 4096  # of the head that are in float32 at a time
+_CHUNK_ROWS = 4096  # of the head that are in float32 at a time
 #: Of a head that has not been downloaded, a sample is read unless it has at most these bytes.
-_SMALL = 1 << 24
+_SMALL_HEAD_BYTES = 1 << 24
 #: The sample has this many evenly spaced runs of this many rows. The mean of 1,024 rows is off by
 #: about a 32nd of the usual distance, which is well below ``_NEAR``.
-_RUNS = 32
-_RUN = 32
+_NUM_RUNS = 32
+_RUN_ROWS = 32
 #: It also has this many rows at both ends, and on both sides of each token in question. Unused
 #: tokens stand there: bytes that no text has, reserved tokens, and the padding of the vocabulary.
-_AROUND = 128
+_MARGIN_ROWS = 128
 
 
 class _Head(NamedTuple):
@@ -53,49 +53,51 @@ class _Head(NamedTuple):
     is_typical: Tensor
 
 
-def untrained_tokens(config: Config, tokenizer: Tokenizer, tokens: Tokens) -> dict[int, str]:
+def find_untrained_tokens(config: Config, tokenizer: Tokenizer, tokens: Tokens) -> dict[int, str]:
     """Return the added tokens that count in the loss and were never trained, with their texts.
 
     There are none if the run trains or adapts the head itself. Raises ConfigError.
     """
-    counted = tokens.ids if tokens.counts is None else tokens.ids[tokens.counts]
-    added = tokenizer.own.added_tokens_decoder
-    model = bare(config)
-    untie(model, config)
+    counted = tokens.ids if tokens.loss_mask is None else tokens.ids[tokens.loss_mask]
+    added = tokenizer.hf.added_tokens_decoder
+    model = build_meta_model(config)
+    untie_head(model, config)
     lora = config.lora
     # PEFT takes seconds for a large model, and its "all-linear" leaves the head out.
     if lora.targets != "all-linear" or lora.modules_to_save or lora.layout:
-        adapted(model, config)
+        add_adapters(model, config)
     head = model.get_output_embeddings()
     if not isinstance(head, nn.Linear):  # PEFT has wrapped it.
         return {}
     ids = [token for token in counted.unique().tolist() if token in added]
     ids = [token for token in ids if token < head.out_features]  # Others are refused later.
-    stored = _stored_head(model, config, ids) if ids else None
+    stored = _read_head_rows(model, config, ids) if ids else None
     if stored is None:
         return {}
-    are_untrained = _are_untrained(stored, ids)
+    are_untrained = _untrained_mask(stored, ids)
     return {token: added[token].content for token in torch.tensor(ids)[are_untrained].tolist()}
 
 
-def _stored_head(model: Any, config: Config, ids: list[int]) -> _Head | None:
+def _read_head_rows(model: Any, config: Config, ids: list[int]) -> _Head | None:
     """Return the rows of the head with which ``ids`` are compared; None if the model is unfit."""
     head = model.get_output_embeddings()
     name = next(f"{name}.weight" for name, layer in model.named_modules() if layer is head)
     files = Files(config.model.source)
     try:
-        file_of = files.weights()
+        shards = files.weights()
     except (OSError, ValueError):  # The run reports that, together with its need of memory.
         return None
-    with _as_config_error(config.model.source):
+    with wrap_model_errors(config.model.source):
         stored = StoredWeights(model, files)
         sources = [*stored.sources([name], ())]
         # A quantized head has several tensors, and can only be read as a whole.
-        remote = files.remote(file_of[sources[0]]) if len(sources) == 1 else None
+        remote = files.remote(shards[sources[0]]) if len(sources) == 1 else None
         if remote is not None:
             tensor = remote.get_slice(sources[0])
             with contextlib.suppress(NoRanges):  # Then the shard has to be downloaded after all.
-                return _sampled(tensor, ids) if tensor.shape == [*head.weight.shape] else None
+                return (
+                    _sample_head_rows(tensor, ids) if tensor.shape == [*head.weight.shape] else None
+                )
         files.check_access_and_room(stored.shards([name]))
         weight = dict(stored.read([name])).get(name)
     if weight is None or weight.shape != head.weight.shape:
@@ -103,16 +105,16 @@ def _stored_head(model: Any, config: Config, ids: list[int]) -> _Head | None:
     return _Head(weight, torch.arange(len(weight)), torch.ones(len(weight), dtype=torch.bool))
 
 
-def _sampled(tensor: RangedTensor, ids: list[int]) -> _Head:
+def _sample_head_rows(tensor: RangedTensor, ids: list[int]) -> _Head:
     """Read a few megabytes of a head that is on the hub."""
     count = tensor.shape[0]
-    is_typical = torch.full((count,), tensor.end - tensor.start <= _SMALL)
-    for run in range(_RUNS):
-        first = (2 * run + 1) * count // (2 * _RUNS)
-        is_typical[first : first + _RUN] = True
+    is_typical = torch.full((count,), tensor.end - tensor.start <= _SMALL_HEAD_BYTES)
+    for run in range(_NUM_RUNS):
+        first = (2 * run + 1) * count // (2 * _NUM_RUNS)
+        is_typical[first : first + _RUN_ROWS] = True
     is_read = is_typical.clone()
     for token in (0, *ids, count - 1):
-        is_read[max(0, token - _AROUND) : token + _AROUND + 1] = True
+        is_read[max(0, token - _MARGIN_ROWS) : token + _MARGIN_ROWS + 1] = True
     # Each run of neighbouring rows takes one request.
     runs = []
     first = 0
@@ -125,22 +127,22 @@ def _sampled(tensor: RangedTensor, ids: list[int]) -> _Head:
     return _Head(torch.cat(parts), is_read.nonzero().flatten(), is_typical[is_read])
 
 
-def _are_untrained(head: _Head, ids: list[int]) -> Tensor:
+def _untrained_mask(head: _Head, ids: list[int]) -> Tensor:
     """Return for each of ``ids`` whether its row is nearly a copy of another."""
-    places = torch.searchsorted(head.tokens, torch.tensor(ids))
-    rows = head.weight[places].float()
+    indices = torch.searchsorted(head.tokens, torch.tensor(ids))
+    rows = head.weight[indices].float()
     total = torch.zeros(head.weight.shape[1])
     parts = []
     with Bar("comparing the rows of the head", len(head.weight)) as bar:
-        for first in range(0, len(head.weight), _ROWS):
-            some = head.weight[first : first + _ROWS].float()
-            total += some[head.is_typical[first : first + _ROWS]].sum(0)
-            parts.append(torch.cdist(rows, some))
-            bar.advance(len(some))
+        for first in range(0, len(head.weight), _CHUNK_ROWS):
+            chunk = head.weight[first : first + _CHUNK_ROWS].float()
+            total += chunk[head.is_typical[first : first + _CHUNK_ROWS]].sum(0)
+            parts.append(torch.cdist(rows, chunk))
+            bar.advance(len(chunk))
     distances = torch.cat(parts, dim=1)
-    usual = distances[:, head.is_typical].median(dim=1).values
-    distances[torch.arange(len(ids)), places] = math.inf
+    median = distances[:, head.is_typical].median(dim=1).values
+    distances[torch.arange(len(ids)), indices] = math.inf
     # A token that was added later may be alone at the mean of all rows, or at zero.
     starts = torch.stack([total / head.is_typical.sum(), torch.zeros_like(total)])
     nearest = torch.cat([distances, torch.cdist(rows, starts)], dim=1).amin(dim=1)
-    return nearest < _NEAR * usual
+    return nearest < _NEAR * median

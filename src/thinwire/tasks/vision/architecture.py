@@ -26,26 +26,26 @@ class Block(NamedTuple):
         return 1 if self.inputs == self.outputs or self.layer == 0 else 2
 
 
-def _blocks(widths: tuple[int, ...], depth: int) -> tuple[Block, ...]:
+def _make_blocks(widths: tuple[int, ...], depth: int) -> tuple[Block, ...]:
     """Return ``depth`` blocks for each layer, with the channels in ``widths``."""
-    found: list[Block] = []
+    blocks: list[Block] = []
     for layer, width in enumerate(widths):
         for block in range(depth):
-            inputs = found[-1].outputs if found else width
-            found.append(Block(f"layer{layer + 1}.{block}", layer, inputs, width))
-    return tuple(found)
+            inputs = blocks[-1].outputs if blocks else width
+            blocks.append(Block(f"layer{layer + 1}.{block}", layer, inputs, width))
+    return tuple(blocks)
 
 
 #: The blocks of each kind of model, in order.
 BLOCKS = {
-    "resnet8": _blocks((16, 32, 64), 1),
-    "resnet10": _blocks((16, 32, 64, 128), 1),
-    "resnet20": _blocks((16, 32, 64), 3),
-    "resnet18": _blocks((64, 128, 256, 512), 2),
+    "resnet8": _make_blocks((16, 32, 64), 1),
+    "resnet10": _make_blocks((16, 32, 64, 128), 1),
+    "resnet20": _make_blocks((16, 32, 64), 3),
+    "resnet18": _make_blocks((64, 128, 256, 512), 2),
 }
 
 
-def kept(kind: str, height: int, width: int) -> int:
+def count_activations(kind: str, height: int, width: int) -> int:
     """Return a lower bound on the values that the forward pass of one image saves.
 
     It counts the inputs and outputs of both convolutions of each block.
@@ -57,16 +57,16 @@ def kept(kind: str, height: int, width: int) -> int:
     return total
 
 
-def costs(kind: str) -> list[int]:
+def block_costs(kind: str) -> list[int]:
     """Return the relative number of multiplications in each block; the first includes the stem."""
     blocks = BLOCKS[kind]
     last = blocks[-1].layer
-    found = [(9 * _CHANNELS * blocks[0].inputs) << 2 * last]
-    found += [0] * (len(blocks) - 1)
+    costs = [(9 * _CHANNELS * blocks[0].inputs) << 2 * last]
+    costs += [0] * (len(blocks) - 1)
     for index, block in enumerate(blocks):
         weights = 9 * block.outputs * (block.inputs + block.outputs)
         if block.inputs != block.outputs:
             weights += block.inputs * block.outputs
         # Each layer has a quarter of the pixels of the one before.
-        found[index] += weights << 2 * (last - block.layer)
-    return found
+        costs[index] += weights << 2 * (last - block.layer)
+    return costs

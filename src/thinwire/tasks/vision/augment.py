@@ -15,14 +15,14 @@ from thinwire.store import signed
 _PAD = 4
 
 
-def crop_flip(pixels: Tensor, seed: int, numbers: Tensor, variants: Tensor) -> Tensor:
+def crop_flip(pixels: Tensor, seed: int, indices: Tensor, variants: Tensor) -> Tensor:
     """Pad images with 4 black pixels a side, crop them at random, and flip half of them.
 
-    ``pixels`` is uint8 ``[rows, C, H, W]``. The result depends only on ``seed`` and on ``numbers``
+    ``pixels`` is uint8 ``[rows, C, H, W]``. The result depends only on ``seed`` and on ``indices``
     and ``variants``, which are int64 ``[rows]``.
     """
     rows, _, height, width = pixels.shape
-    pairs = zip(numbers.tolist(), variants.tolist(), strict=True)
+    pairs = zip(indices.tolist(), variants.tolist(), strict=True)
     seeds = [signed(xxhash.xxh3_64_intdigest(struct.pack("<3q", seed, *pair))) for pair in pairs]
     drawn = uniform(torch.tensor(seeds, dtype=torch.int64), 3)
     top, left = (drawn[:, :2] * (2 * _PAD + 1)).long().unbind(1)

@@ -11,47 +11,47 @@ from thinwire.config.config import RULES, ConfigError
 from thinwire.data import arrays
 from thinwire.data.images import pictures
 from thinwire.tasks.vision import folder
-from thinwire.tasks.vision.parts import Found, Part, as_config_error, check_memory
+from thinwire.tasks.vision.parts import ImageSplit, RawImages, check_memory, wrap_data_errors
 
 
-def load(
+def read_images(
     path: str,
     size: int | None,
     validation: str | None = None,
-    first: bool = False,
+    legacy: bool = False,
     label: str | None = None,
     rules: int = RULES,
-) -> Found:
+) -> RawImages:
     """Read the images of ``path``. Raises a one-line ConfigError if they can't be read.
 
     Args:
         path: The value of ``data.path``.
         size: The size to which image files are resized, since they may have any size.
         validation: The path of other images to validate on.
-        first: Whether to read as the first release did, for its runs.
+        legacy: Whether to read as the first release did, for its runs.
         label: The column with the classes, if a table has them.
         rules: The value of ``data.rules``.
     """
     root = Path(path)
-    with as_config_error(root):
-        if root.is_dir() and (found := _in_one_size(root, size)):
+    with wrap_data_errors(root):
+        if root.is_dir() and (images := _read_idx_or_cifar(root, size)):
             if validation is None:
-                return found
+                return images
             raise ConfigError(
                 f"--data.validation {validation}: the images in {path} can only be validated on a "
                 "held-out fraction, such as 0.05"
             )
-        if every := pictures.find(path, first, label, rules):
+        if listing := pictures.find(path, legacy, label, rules):
             if validation is not None:
-                every = pictures.validated(every, validation, label, rules)
-            return folder.load(root, every, size, first)
+                listing = pictures.validated(listing, validation, label, rules)
+            return folder.decode_images(root, listing, size, legacy)
     raise ConfigError(
         f"--data.path: no images in {path}: it has neither IDX files, as "
         "train-images-idx3-ubyte.gz, nor CIFAR's, as data_batch_1.bin, nor a folder for each class"
     )
 
 
-def _in_one_size(folder: Path, size: int | None) -> Found | None:
+def _read_idx_or_cifar(folder: Path, size: int | None) -> RawImages | None:
     """The images in files of IDX or CIFAR; None where there are none."""
     root = arrays.root_of(folder)
     if root is None:
@@ -68,11 +68,11 @@ def _in_one_size(folder: Path, size: int | None) -> Found | None:
             "same size"
         )
     splits, classes = arrays.read(root, check_memory)
-    test = _joined(splits["test"]) if "test" in splits else None
-    return Found(_joined(splits["train"]), test, classes)
+    test = _concat_files(splits["test"]) if "test" in splits else None
+    return RawImages(_concat_files(splits["train"]), test, classes)
 
 
-def _joined(files: list[arrays.ImageFile]) -> Part:
+def _concat_files(files: list[arrays.ImageFile]) -> ImageSplit:
     pixels = files[0].pixels if len(files) == 1 else np.concatenate([f.pixels for f in files])
     labels = np.concatenate([file.labels for file in files])
-    return Part(torch.from_numpy(pixels), torch.from_numpy(labels).long())
+    return ImageSplit(torch.from_numpy(pixels), torch.from_numpy(labels).long())

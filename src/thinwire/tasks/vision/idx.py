@@ -7,10 +7,10 @@ from pathlib import Path
 import torch
 
 from thinwire.data.arrays import read_idx
-from thinwire.tasks.vision.parts import as_config_error, check_memory
+from thinwire.tasks.vision.parts import check_memory, wrap_data_errors
 
 
-def read(path: Path, dimensions: int) -> torch.Tensor:
+def read_idx_tensor(path: Path, dimensions: int) -> torch.Tensor:
     """Return the uint8 values of a file with this many dimensions. Raises ConfigError."""
-    with as_config_error(path):
+    with wrap_data_errors(path):
         return torch.from_numpy(read_idx(path, dimensions, check_memory))

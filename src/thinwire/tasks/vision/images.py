@@ -25,7 +25,7 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.vision import files
 from thinwire.tasks.vision.augment import crop_flip
-from thinwire.tasks.vision.parts import Found, Part
+from thinwire.tasks.vision.parts import ImageSplit, RawImages
 from thinwire.utils.console.words import counted
 
 
@@ -38,20 +38,20 @@ class Augmentation:
 
 
 @dataclass(frozen=True)
-class Scale:
+class Normalization:
     """Mean and standard deviation of each channel of the images trained on; black is 0, white 1."""
 
     mean: tuple[float, ...]
     std: tuple[float, ...]
 
-    def normalised(self, pixels: Tensor) -> Tensor:
+    def normalize(self, pixels: Tensor) -> Tensor:
         """uint8 ``[rows, C, H, W]`` as float32, without a fused operation: alike on all CPUs."""
-        mean, std = (torch.tensor(each)[:, None, None] * 255 for each in (self.mean, self.std))
+        mean, std = (torch.tensor(stat)[:, None, None] * 255 for stat in (self.mean, self.std))
         return pixels.float().sub_(mean).div_(std)
 
 
-class Samples(batches.Samples):
-    """The images of a split at the indices ``places``.
+class ImageSamples(batches.Samples):
+    """The images of a split at the indices ``rows``.
 
     With ``limit``, only that many are used. They are evenly spread, since the images may be sorted
     by class.
@@ -59,40 +59,40 @@ class Samples(batches.Samples):
 
     def __init__(
         self,
-        part: Part,
-        places: Tensor,
-        scale: Scale,
+        split: ImageSplit,
+        rows: Tensor,
+        scale: Normalization,
         augmentation: Augmentation | None = None,
         limit: int | None = None,
     ) -> None:
-        places = places[batches.evenly_spread(len(places), limit)]
-        self.part, self.places, self.scale = part, places, scale
+        rows = rows[batches.spaced_indices(len(rows), limit)]
+        self.split, self.rows, self.scale = split, rows, scale
         self.augmentation = augmentation
         self.variants = 1 if augmentation is None else augmentation.variants
 
     def __len__(self) -> int:
-        return len(self.places)
+        return len(self.rows)
 
-    def batch(self, numbers: Tensor, epoch: int = 0) -> Batch:
+    def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
         """``inputs`` float32 ``[rows, C, H, W]``, ``target`` int64 ``[rows]``."""
-        places = self.places[numbers]
-        pixels, ids = self.part.pixels[places], self.ids(numbers, epoch)
+        rows = self.rows[indices]
+        pixels, ids = self.split.pixels[rows], self.sample_ids(indices, epoch)
         if self.augmentation is not None:
             pixels = crop_flip(pixels, self.augmentation.seed, *ids.unbind(1))
-        return Batch(self.scale.normalised(pixels), self.part.labels[places], ids, lengths=None)
+        return Batch(self.scale.normalize(pixels), self.split.labels[rows], ids, lengths=None)
 
-    def ids(self, numbers: Tensor, epoch: int) -> Tensor:
+    def sample_ids(self, indices: Tensor, epoch: int) -> Tensor:
         """Return the numbers; with augmentation, ``[rows, 2]`` with each number and its variant."""
         if self.augmentation is None:
-            return numbers
+            return indices
         variant = epoch % self.variants if self.variants else epoch
-        return torch.stack([numbers, torch.full_like(numbers, variant)], dim=1)
+        return torch.stack([indices, torch.full_like(indices, variant)], dim=1)
 
-    def filled(self, batch: Batch, rows: int) -> Batch:
+    def pad_batch(self, batch: Batch, rows: int) -> Batch:
         """Pad the batch with copies of its rows, since BatchNorm includes them in its
         statistics."""
-        there = len(batch.inputs)
-        copied = torch.arange(rows - there) % there
+        count = len(batch.inputs)
+        copied = torch.arange(rows - count) % count
         ids = batch.sample_ids[copied].clone()
         unused = torch.arange(len(self), len(self) + len(ids))
         ids[(slice(None), 0) if ids.dim() == 2 else slice(None)] = unused
@@ -108,17 +108,17 @@ class Samples(batches.Samples):
 class Images(Data):
     """The images of a run: ``training`` and ``validation`` are places in ``train``, sorted."""
 
-    train: Part
+    train: ImageSplit
     training: Tensor
     validation: Tensor
-    test: Part | None
+    test: ImageSplit | None
     classes: int
-    scale: Scale
+    scale: Normalization
     sha256: str
     source: str
     skipped: Mapping[str, int]
     notes: Sequence[str] = ()
-    names: Sequence[str] = ()
+    class_names: Sequence[str] = ()
     left_out: Sequence[LeftOut] = ()
 
     @property
@@ -128,13 +128,13 @@ class Images(Data):
         return channels, height, width
 
     @property
-    def described(self) -> str:
+    def description(self) -> str:
         channels, height, width = self.shape
         inside = f"{height}×{width} in {counted(channels, 'channel')}"
         return f"{self.source}, {inside} and {self.classes} classes"
 
     @property
-    def facts(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, Any]:
         return {
             "train_images": len(self.training),
             "validation_images": len(self.validation),
@@ -146,79 +146,79 @@ class Images(Data):
         }
 
 
-def load(config: DataConfig) -> Images:
+def load_images(config: DataConfig) -> Images:
     """Read and split images; raises ConfigError where they can't be read or are too few."""
     assert config.path is not None
-    beside = config.validation_path
-    first = not switches(config.rules).finds_image_layouts
-    found = files.load(config.path, config.size, beside, first, config.label, config.rules)
-    if found.classes < 2:
+    val_path = config.validation_path
+    legacy = not switches(config.rules).finds_image_layouts
+    raw = files.read_images(config.path, config.size, val_path, legacy, config.label, config.rules)
+    if raw.classes < 2:
         raise ConfigError(
             f"--data.path: {config.path} has one class only; there is nothing to learn"
         )
-    training, validation = _split(found, config)
-    scale = _scale(found.train.pixels, training)
+    training, validation = _split_indices(raw, config)
+    scale = _compute_mean_std(raw.train.pixels, training)
     return Images(
-        found.train,
+        raw.train,
         training,
         validation,
-        found.test,
-        found.classes,
+        raw.test,
+        raw.classes,
         scale,
-        _digest(found, training, scale),
+        _hash_images(raw, training, scale),
         config.path,
-        found.skipped,
-        found.notes,
-        tuple(found.names) or tuple(map(str, range(found.classes))),
-        found.left_out,
+        raw.skipped,
+        raw.notes,
+        tuple(raw.class_names) or tuple(map(str, range(raw.classes))),
+        raw.left_out,
     )
 
 
-def _split(found: Found, config: DataConfig) -> tuple[Tensor, Tensor]:
+def _split_indices(raw: RawImages, config: DataConfig) -> tuple[Tensor, Tensor]:
     """Return the indices of the training and validation images.
 
     The validation split is the one that the data name, or else a fraction that the seed chooses.
     """
-    count = len(found.train.labels)
-    if found.held:
-        places = torch.arange(count)
-        return places[: -found.held], places[-found.held :]
-    held = min(max(1, round(config.held_out * count)), count - 1)
-    if not held:
+    count = len(raw.train.labels)
+    if raw.num_val:
+        indices = torch.arange(count)
+        return indices[: -raw.num_val], indices[-raw.num_val :]
+    num_val = min(max(1, round(config.held_out * count)), count - 1)
+    if not num_val:
         raise ConfigError(
             f"--data.path: {config.path} has one image to train on, and none would be left for "
             "validation"
         )
     order = torch.randperm(count, generator=seeded_generator(f"validation:{config.seed}"))
-    return order[held:].sort().values, order[:held].sort().values
+    return order[num_val:].sort().values, order[:num_val].sort().values
 
 
 _CHUNK = 1 << 22  # values at a time: their squares take eight times their room
 
 
-def _scale(pixels: Tensor, places: Tensor) -> Scale:
+def _compute_mean_std(pixels: Tensor, indices: Tensor) -> Normalization:
     """Compute the statistics from integer sums, so that they are the same on every machine."""
     channels = pixels.shape[1]
-    count = len(places) * pixels[0, 0].numel()
+    count = len(indices) * pixels[0, 0].numel()
     total = torch.zeros(channels, dtype=torch.int64)
     squares = torch.zeros(channels, dtype=torch.int64)
-    for index in places.split(max(1, _CHUNK // pixels[0].numel())):
+    for index in indices.split(max(1, _CHUNK // pixels[0].numel())):
         values = pixels[index].long()
         total += values.sum((0, 2, 3))
         squares += values.square_().sum((0, 2, 3))
     mean, std = [], []
-    for once, twice in zip(total.tolist(), squares.tolist(), strict=True):
-        variance = (count * twice - once**2) / count**2
-        mean.append(once / count / 255)
+    for sum_x, sum_sq in zip(total.tolist(), squares.tolist(), strict=True):
+        variance = (count * sum_sq - sum_x**2) / count**2
+        mean.append(sum_x / count / 255)
         std.append(math.sqrt(variance) / 255 or 1.0)  # all are alike: nothing to scale
-    return Scale(tuple(mean), tuple(std))
+    return Normalization(tuple(mean), tuple(std))
 
 
-def _digest(found: Found, training: Tensor, scale: Scale) -> str:
+def _hash_images(raw: RawImages, training: Tensor, scale: Normalization) -> str:
     """Return a digest of all images and labels, with their split and their normalisation."""
-    parts = [found.train] if found.test is None else [found.train, found.test]
-    head = [found.classes, scale.mean, scale.std, *(list(part.pixels.shape) for part in parts)]
+    splits = [raw.train] if raw.test is None else [raw.train, raw.test]
+    head = [raw.classes, scale.mean, scale.std, *(list(split.pixels.shape) for split in splits)]
     digest = hashlib.sha256(json.dumps(head).encode())
-    for tensor in (training, *(t for part in parts for t in (part.pixels, part.labels))):
+    for tensor in (training, *(t for split in splits for t in (split.pixels, split.labels))):
         digest.update(tensor.contiguous().numpy().data)
     return digest.hexdigest()

@@ -16,7 +16,7 @@ from thinwire.utils.ram import physical_memory
 
 
 @dataclass(frozen=True)
-class Part:
+class ImageSplit:
     """``pixels`` uint8 ``[images, channels, height, width]`` and ``labels`` int64 ``[images]``."""
 
     pixels: Tensor
@@ -24,24 +24,24 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Found:
+class RawImages:
     """The images of a folder: a training split and perhaps a test split.
 
     Attributes:
         classes: The number of classes.
         skipped: The number of files that were left out, by reason.
-        held: The number of images at the end of ``train`` that form the validation split.
+        num_val: The number of images at the end of ``train`` that form the validation split.
         notes: Remarks on how the images were read, where that is not obvious.
-        names: The names of the classes, if they have any.
+        class_names: The names of the classes, if they have any.
     """
 
-    train: Part
-    test: Part | None
+    train: ImageSplit
+    test: ImageSplit | None
     classes: int
     skipped: Mapping[str, int] = field(default_factory=dict)
-    held: int = 0
+    num_val: int = 0
     notes: Sequence[str] = ()
-    names: Sequence[str] = ()
+    class_names: Sequence[str] = ()
     left_out: Sequence[LeftOut] = ()
 
 
@@ -56,16 +56,16 @@ def check_memory(nbytes: int, path: Path) -> None:
 
 
 @contextlib.contextmanager
-def as_config_error(path: Path) -> Iterator[None]:
+def wrap_data_errors(path: Path) -> Iterator[None]:
     """Report the errors of reading ``path`` as errors of ``--data.path``."""
     try:
         yield
     except DataError as error:
         raise ConfigError(f"--data.path: {error}") from None
     except OSError as error:
-        raise unreadable(error.filename or path, error) from None
+        raise unreadable_error(error.filename or path, error) from None
 
 
-def unreadable(path: Path | str, error: OSError) -> ConfigError:
+def unreadable_error(path: Path | str, error: OSError) -> ConfigError:
     """Return the error for a file that the operating system can't read."""
     return ConfigError(f"--data.path: can't read {path}: {error.strerror or error}")

@@ -24,7 +24,7 @@ from thinwire.tasks.base import Model
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.tasks.vision import architecture
 from thinwire.tasks.vision.architecture import BLOCKS
-from thinwire.tasks.vision.cuts import stops
+from thinwire.tasks.vision.cuts import stage_ends
 from thinwire.utils.console.words import one_line
 
 
@@ -33,14 +33,14 @@ class BasicBlock(nn.Module):
 
     def __init__(self, block: architecture.Block) -> None:
         super().__init__()
-        self.conv1 = _convolution(block.inputs, block.outputs, 3, block.stride)
+        self.conv1 = _make_conv(block.inputs, block.outputs, 3, block.stride)
         self.bn1 = nn.BatchNorm2d(block.outputs)
-        self.conv2 = _convolution(block.outputs, block.outputs, 3, 1)
+        self.conv2 = _make_conv(block.outputs, block.outputs, 3, 1)
         self.bn2 = nn.BatchNorm2d(block.outputs)
         self.downsample = None
         if block.inputs != block.outputs:
             self.downsample = nn.Sequential(
-                _convolution(block.inputs, block.outputs, 1, block.stride),
+                _make_conv(block.inputs, block.outputs, 1, block.stride),
                 nn.BatchNorm2d(block.outputs),
             )
 
@@ -50,7 +50,7 @@ class BasicBlock(nn.Module):
         return functional.relu(y + (x if self.downsample is None else self.downsample(x)))
 
 
-def _convolution(inputs: int, outputs: int, size: int, stride: int) -> nn.Conv2d:
+def _make_conv(inputs: int, outputs: int, size: int, stride: int) -> nn.Conv2d:
     return nn.Conv2d(inputs, outputs, size, stride, padding=size // 2, bias=False)
 
 
@@ -64,9 +64,9 @@ class ResNetStage(BuiltInStage):
         blocks = BLOCKS[kind]
         self.has_stem, self.has_head = first == 0, stop == len(blocks)
         if self.has_stem:
-            self.conv1 = _convolution(channels, blocks[0].inputs, 3, 1)
+            self.conv1 = _make_conv(channels, blocks[0].inputs, 3, 1)
             self.bn1 = nn.BatchNorm2d(blocks[0].inputs)
-        self.names = [block.name for block in blocks[first:stop]]
+        self.block_names = [block.name for block in blocks[first:stop]]
         for block in blocks[first:stop]:
             layer, _, number = block.name.partition(".")
             if not hasattr(self, layer):
@@ -78,7 +78,7 @@ class ResNetStage(BuiltInStage):
     def forward(self, x: Tensor) -> Tensor:
         if self.has_stem:
             x = functional.relu(self.bn1(self.conv1(x)))
-        for name in self.names:
+        for name in self.block_names:
             x = self.get_submodule(name)(x)
         if self.has_head:
             x = self.fc(x.mean((2, 3)))
@@ -87,7 +87,7 @@ class ResNetStage(BuiltInStage):
     def freeze(self, names: Sequence[str]) -> None:
         """Freeze the named blocks and the stem. Their BatchNorm keeps its running statistics
         fixed."""
-        frozen = [self.get_submodule(name) for name in self.names if name in names]
+        frozen = [self.get_submodule(name) for name in self.block_names if name in names]
         if self.has_stem and names:
             frozen += [self.conv1, self.bn1]
         for module in frozen:
@@ -97,55 +97,59 @@ class ResNetStage(BuiltInStage):
 class ResNet(Model):
     """The network of a run, for images of ``shape``: channels, height and width."""
 
-    draws = False
+    is_stochastic = False
 
     def __init__(self, config: Config, shape: tuple[int, int, int], classes: int) -> None:
         self.config, self.shape, self.classes = config, shape, classes
         self.kind = config.model.kind
-        self._stops = stops(config)
+        self._stops = stage_ends(config)
         self._frozen = [block.name for block in BLOCKS[self.kind][: config.train.frozen]]
 
     @property
-    def parameters(self) -> int:
+    def num_parameters(self) -> int:
         with torch.device("meta"):
-            stages = [self._stage(index) for index in range(len(self._stops))]
+            stages = [self._make_stage(index) for index in range(len(self._stops))]
         return sum(p.numel() for stage in stages for p in stage.parameters())
 
     @property
-    def frozen(self) -> str:
+    def frozen_summary(self) -> str:
         return f"the stem and {len(self._frozen)} of {len(BLOCKS[self.kind])} blocks"
 
-    def _stage(self, index: int) -> ResNetStage:
+    def _make_stage(self, index: int) -> ResNetStage:
         first = self._stops[index - 1] if index else 0
         stage = ResNetStage(
             self.kind, index, first, self._stops[index], self.shape[0], self.classes
         )
         if (source := self.config.model.path) is not None:
-            own = tuple(name for name, module in stage.named_modules() if not [*module.children()])
-            with _of_shrunk(source):
+            leaves = tuple(
+                name for name, module in stage.named_modules() if not [*module.children()]
+            )
+            with _wrap_checkpoint_errors(source):
                 layout = configuration_of(source)[LAYOUT]
-                apply_layout(stage, {n: sizes for n, sizes in layout.items() if n.startswith(own)})
+                apply_layout(
+                    stage, {n: sizes for n, sizes in layout.items() if n.startswith(leaves)}
+                )
         return stage
 
-    def stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
-        found: list[BuiltInStage] = []
+    def build_stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
+        stages: list[BuiltInStage] = []
         for index in indices:
             with torch.device("meta"):
-                stage = self._stage(index)
+                stage = self._make_stage(index)
             stage.to_empty(device="cpu")
-            _initialise(stage, self.config.train.seed)
+            _init_weights(stage, self.config.train.seed)
             if (source := self.config.model.path) is not None and not is_kept(source):
-                with _of_shrunk(source):
+                with _wrap_checkpoint_errors(source):
                     files, names = Files(source), {name: name for name in stage.state_dict()}
                     stage.load_state_dict(read(files, names, files.weights()))
             stage.freeze(self._frozen)
-            found.append(stage)
-        return found
+            stages.append(stage)
+        return stages
 
-    def inputs(self, rows: int) -> Tensor:
+    def meta_input(self, rows: int) -> Tensor:
         return torch.empty(rows, *self.shape, device="meta")
 
-    def boundary(self, edge: int, rows: int) -> Tensor:
+    def meta_boundary(self, edge: int, rows: int) -> Tensor:
         stop = self._stops[edge]
         before = BLOCKS[self.kind][:stop]
         _, height, width = self.shape
@@ -154,7 +158,7 @@ class ResNet(Model):
         shape = (rows, before[-1].outputs, height, width)
         return torch.empty(shape, device="meta", requires_grad=stop > len(self._frozen))
 
-    def outputs(self, rows: int) -> Tensor:
+    def meta_output(self, rows: int) -> Tensor:
         return torch.empty(rows, self.classes, device="meta", requires_grad=True)
 
     def named_tensors(self, stages: Sequence[BuiltInStage]) -> dict[str, Tensor]:
@@ -166,7 +170,7 @@ class ResNet(Model):
 
 
 @contextlib.contextmanager
-def _of_shrunk(source: str) -> Iterator[None]:
+def _wrap_checkpoint_errors(source: str) -> Iterator[None]:
     try:
         yield
     except (LookupError, AttributeError, ValueError, RuntimeError) as error:
@@ -175,7 +179,7 @@ def _of_shrunk(source: str) -> Iterator[None]:
         ) from None
 
 
-def _initialise(stage: ResNetStage, seed: int) -> None:
+def _init_weights(stage: ResNetStage, seed: int) -> None:
     """Draw uniform initial weights.
 
     Convolutions get the fan-out scale of He et al., and the head is scaled by its fan-in.

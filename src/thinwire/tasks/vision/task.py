@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from thinwire.config.config import Config, ConfigError, shortened
 from thinwire.config.model_kind import BUILT_IN, configuration_of
 from thinwire.config.resumed_settings import KEPT
-from thinwire.tasks.base import Data, Model, Task, limits
-from thinwire.tasks.vision.architecture import BLOCKS, kept
-from thinwire.tasks.vision.cuts import parse, stops
+from thinwire.tasks.base import Data, Model, Task, sample_limits
+from thinwire.tasks.vision.architecture import BLOCKS, count_activations
+from thinwire.tasks.vision.cuts import parse_cuts, stage_ends
 from thinwire.utils.console.words import counted
 from thinwire.utils.ram import physical_memory
 
@@ -18,22 +18,22 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     import thinwire as tw
-    from thinwire.tasks.batches import Split
+    from thinwire.tasks.batches import Splits
 
 _DEEPER = {"resnet8": "resnet20", "resnet10": "resnet20", "resnet20": "resnet18"}
 
 
-class Vision(Task):
+class VisionTask(Task):
     """A ResNet on images; ``images`` and ``resnet`` do the work."""
 
     unit, noun = "images", "images"
-    other_data = "the images are not those that it was trained on"
-    path = "a folder of images"
+    mismatch_message = "the images are not those that it was trained on"
+    path_help = "a folder of images"
     context = frozenset({"target"})
-    least_rows = 2  # of a single one BatchNorm has no statistics worth the name
-    to_lower = "--train.batch, --data.size, or choose a smaller --model.kind"
+    min_rows = 2  # of a single one BatchNorm has no statistics worth the name
+    memory_options = "--train.batch, --data.size, or choose a smaller --model.kind"
 
-    def check(self, config: Config) -> None:
+    def check_config(self, config: Config) -> None:
         kind, train, data = config.model.kind, config.train, config.data
         if data.path is None:
             raise ConfigError(
@@ -56,43 +56,43 @@ class Vision(Task):
                 f"nothing would be left to train; with {blocks} the head alone is trained"
             )
 
-    def cuts(self, config: Config) -> tuple[int, ...]:
-        named = config.pipeline.cuts
-        return () if named is None else parse(named, config.model.kind)
+    def parse_cuts(self, config: Config) -> tuple[int, ...]:
+        text = config.pipeline.cuts
+        return () if text is None else parse_cuts(text, config.model.kind)
 
-    def cut_at(self, config: Config) -> tuple[int, ...]:
-        return stops(config)
+    def partition_key(self, config: Config) -> tuple[int, ...]:
+        return stage_ends(config)
 
-    def blocks(self, config: Config) -> int:
+    def count_blocks(self, config: Config) -> int:
         return len(BLOCKS[config.model.kind])
 
     def check_stages(self, config: Config) -> None:
-        kind, stages, blocks = config.model.kind, config.num_stages, self.blocks(config)
+        kind, stages, blocks = config.model.kind, config.num_stages, self.count_blocks(config)
         if stages > blocks:
             raise ConfigError(
                 f"{counted(stages, 'stage')} but {kind} has {blocks} blocks: a stage needs a "
                 "block; lower --nproc or --pipeline.stages, or choose a deeper --model.kind"
             )
         fewest = config.shares.index(batch := min(config.shares))
-        parts = config.microbatches_of(fewest)
-        if parts <= batch < self.least_rows * parts:
+        count = config.microbatches_of(fewest)
+        if count <= batch < self.min_rows * count:
             raise ConfigError(
-                f"train.batch {config.train.batch} in {counted(parts, 'micro-batch')} leaves one "
+                f"train.batch {config.train.batch} in {counted(count, 'micro-batch')} leaves one "
                 "image to some, but BatchNorm needs two; raise --train.batch or lower "
                 "--pipeline.microbatches"
             )
 
-    def more_compute(self, config: Config) -> str:
+    def suggest_more_compute(self, config: Config) -> str:
         deeper = _DEEPER.get(config.model.kind)
         # a later cut: fewer values cross it
         return f"--model.kind {deeper}" if deeper else "--pipeline.cuts layer3"
 
-    def load(self, config: Config, shared: Path | None = None) -> Data:
+    def load_data(self, config: Config, cache_dir: Path | None = None) -> Data:
         from thinwire.tasks.vision import images
 
-        found = images.load(config.data)
-        self._check_activations(config, *found.shape[1:])
-        return found
+        data = images.load_images(config.data)
+        self._check_activations(config, *data.shape[1:])
+        return data
 
     def _check_activations(self, config: Config, height: int, width: int) -> None:
         """Refuse images so large that one micro-batch exceeds this machine's memory.
@@ -101,59 +101,61 @@ class Vision(Task):
         itself.
         """
         memory, rows = physical_memory(), config.microbatch_rows
-        needed = 4 * rows * kept(config.model.kind, height, width) // config.ranks
+        needed = 4 * rows * count_activations(config.model.kind, height, width) // config.ranks
         if memory is not None and config.is_on_cpu and needed > memory:
             raise ConfigError(
                 f"{counted(rows, 'image')} of {height}×{width} in a micro-batch need "
                 f"{needed / 1e9:,.1f} GB for activations in each process, but this machine has "
-                f"{memory / 1e9:,.1f} GB; lower {self.to_lower}, or raise --pipeline.microbatches"
+                f"{memory / 1e9:,.1f} GB; lower {self.memory_options}, or raise --pipeline.microbatches"
             )
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
         parts = config.pipeline.microbatches
-        least = self.least_rows * parts
-        if count < least:
+        minimum = self.min_rows * parts
+        if count < minimum:
             raise ConfigError(
-                f"{data.source}: {counted(count, 'image')} to train on, fewer than the {least} of "
+                f"{data.source}: {counted(count, 'image')} to train on, fewer than the {minimum} of "
                 f"a step of {parts} micro-batches; give more images or lower "
                 "--pipeline.microbatches"
             )
 
-    def split(self, config: Config, data: Data) -> Split:
+    def build_splits(self, config: Config, data: Data) -> Splits:
         import torch
 
-        from thinwire.tasks.batches import Split
-        from thinwire.tasks.vision.images import Augmentation, Images, Samples
+        from thinwire.tasks.batches import Splits
+        from thinwire.tasks.vision.images import Augmentation, Images, ImageSamples
 
         assert isinstance(data, Images)
-        train, held = limits(config)
+        max_train, max_eval = sample_limits(config)
         augmentation = None
         if config.data.augment != "none":
             augmentation = Augmentation(config.train.seed, config.data.variants)
         test = None
         if data.test is not None:
-            test = Samples(data.test, torch.arange(len(data.test.labels)), data.scale, limit=held)
-        return Split(
-            Samples(data.train, data.training, data.scale, augmentation, train),
-            Samples(data.train, data.validation, data.scale, limit=held),
+            test = ImageSamples(
+                data.test, torch.arange(len(data.test.labels)), data.scale, limit=max_eval
+            )
+        return Splits(
+            ImageSamples(data.train, data.training, data.scale, augmentation, max_train),
+            ImageSamples(data.train, data.validation, data.scale, limit=max_eval),
             test,
         )
 
-    def model(self, config: Config, data: Data) -> Model:
+    def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.vision.images import Images
         from thinwire.tasks.vision.resnet import ResNet
 
         assert isinstance(data, Images)
         return ResNet(config, data.shape, data.classes)
 
-    def keep(self, config: Config, data: Data, folder: Path) -> None:
+    def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         if config.model.path is not None and not (folder / KEPT).exists():
             (folder / KEPT).mkdir()
             (folder / KEPT / "config.json").write_text(
                 json.dumps(configuration_of(config.model.path))
             )
 
-    def loss(self, model: Model) -> tw.TokenLoss:
+    def build_loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw
         from thinwire.tasks.batches import IGNORED
 

@@ -127,13 +127,13 @@ def state(subject: OptimizerSpec) -> None:
     with on("its state after 5 steps"):
         named = dict(model.named_parameters())
         saved = {
-            name: weights.from_bytes(weights.to_bytes(entry))
-            for name, entry in weights.collect(named, stepper).items()
+            name: weights.deserialize_entry(weights.serialize_entry(entry))
+            for name, entry in weights.collect_entries(named, stepper).items()
         }
         exchange_state = OptimizerExchange(stepper, list(named.values())).state_dict()
         resumed_model = small_model()
         resumed_optimizer = _over(subject, resumed_model, 0.01)
-        weights.apply(saved, dict(resumed_model.named_parameters()), resumed_optimizer)
+        weights.load_entries(saved, dict(resumed_model.named_parameters()), resumed_optimizer)
         if exchange_state:
             OptimizerExchange(resumed_optimizer, list(resumed_model.parameters())).load_state_dict(
                 exchange_state

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Generic, Literal, NoReturn, TypeVar
 
-from thinwire.utils.signals import handled
+from thinwire.utils.signals import handle_signals
 
 T = TypeVar("T")
 Status = Literal["passed", "failed", "not applicable"]
@@ -129,7 +129,7 @@ def _limited(seconds: float) -> Iterator[None]:
         return
     with contextlib.ExitStack() as afterwards:
         number = getattr(signal, "SIGALRM", signal.SIGTERM)  # which nobody sends on Windows
-        afterwards.enter_context(handled(over, [number]))
+        afterwards.enter_context(handle_signals(over, [number]))
         if hasattr(signal, "setitimer"):
             signal.setitimer(signal.ITIMER_REAL, seconds)
             afterwards.callback(signal.setitimer, signal.ITIMER_REAL, 0)

@@ -17,13 +17,13 @@ from thinwire.planning import precision
 from thinwire.planning.arrange.fitting import DTYPES
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
-from thinwire.planning.measure.compute import stage_seconds
-from thinwire.planning.measure.survey import USABLE
+from thinwire.planning.measure.compute import time_stage
+from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve import consistency, preset
-from thinwire.planning.widening import widening
+from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks.base import Load
 from thinwire.tasks.pretrained.footprint import attention_dtype
-from thinwire.tasks.pretrained.model import Pretrained, configured
+from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
 from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
 from thinwire.utils.console.screen import console, waiting
@@ -91,7 +91,7 @@ def _write_model(folder: Path) -> str | None:
 def _finding(folder: Path, dtype: str, device: torch.device) -> Finding:
     if dtype == "bfloat16" and not devices.has_bf16(device):
         return Finding("block", True, f"{dtype}: skipped, since the device lacks this dtype")
-    devices._release(device)
+    devices.release_memory(device)
     try:
         return _measured(_model(folder, dtype), device)
     except Exception as error:  # noqa: BLE001  the other dtypes may work all the same
@@ -112,7 +112,7 @@ def _model(folder: Path, dtype: str) -> Pretrained:
         "lora.targets": "all-linear",
         "nproc": _STAGES,
     }
-    return Pretrained(consistency.resolved(by_name.build(values)), _TIMED_TOKENS[-1], ())
+    return Pretrained(consistency.complete_config(by_name.build(values)), _TIMED_TOKENS[-1], ())
 
 
 def _measured(model: Pretrained, device: torch.device) -> Finding:
@@ -121,20 +121,20 @@ def _measured(model: Pretrained, device: torch.device) -> Finding:
     dtype = config.model.dtype
     before = devices.memory(device)
     estimates = {tokens: _estimate(model, tokens, device) for tokens in _TIMED_TOKENS}
-    fitting = [n for n in _TIMED_TOKENS if not before or estimates[n] <= USABLE * before.free]
+    fitting = [n for n in _TIMED_TOKENS if not before or estimates[n] <= USABLE_SHARE * before.free]
     if not fitting:
         needed = bytes_text(estimates[_TIMED_TOKENS[0]])
         return Finding("block", True, f"{dtype}: skipped, since it needs {needed} on the device")
     stage, error = _compared(model, device)
     for tokens in fitting:
-        devices._release(device)
-        inputs = example_inputs(model.shortened(tokens), _STAGE, _STAGES, 1, device)
-        seconds = sum(stage_seconds(stage, inputs, warm_ups=1, runs=1, window=_WINDOW_S))
+        devices.release_memory(device)
+        inputs = example_inputs(model.copy_for_length(tokens), _STAGE, _STAGES, 1, device)
+        seconds = sum(time_stage(stage, inputs, warm_ups=1, runs=1, window=_WINDOW_S))
         if seconds > _LONG_S:
             break
     after = devices.memory(device)
     peak = after.peak - before.used if after and before else None
-    computed_in = attention_dtype(config, memory.is_mixed(device, config))
+    computed_in = attention_dtype(config, memory.is_mixed_precision(device, config))
     plain, masked = (_kernel(model, device, computed_in, has_mask) for has_mask in (False, True))
     text = (
         f"{dtype}: {tokens / seconds:,.0f} tokens a second at {tokens:,} tokens, {error:.1e} from "
@@ -157,25 +157,27 @@ def _measured(model: Pretrained, device: torch.device) -> Finding:
 
 def _estimate(model: Pretrained, tokens: int, device: torch.device) -> int:
     """Return the bytes that a run would plan for the block, apart from its optimizer."""
-    is_mixed = memory.is_mixed(device, model.config)
-    load = Load(1, tokens, is_mixed, is_on_cpu=False, math_attention=model.math_attention(device))
-    held = [(model.activations(_STAGE, load), 1)]
-    return memory.combined(*model.weight_bytes([_STAGE]), 0, held, device.type, False).total
+    is_mixed = memory.is_mixed_precision(device, model.config)
+    load = Load(
+        1, tokens, is_mixed, is_on_cpu=False, math_attention=model.math_attention_dtypes(device)
+    )
+    held = [(model.estimate_activations(_STAGE, load), 1)]
+    return memory.sum_memory(*model.estimate_weights([_STAGE]), 0, held, device.type, False).total
 
 
 def _compared(model: Pretrained, device: torch.device) -> tuple[Any, float]:
     """Load the block; returns it on ``device``, and how far its results are from the CPU's."""
-    (stage,) = model.stages([_STAGE])
-    model.economize([stage])
+    (stage,) = model.build_stages([_STAGE])
+    model.reduce_memory([stage])
     generator = torch.Generator().manual_seed(0)
     for name, parameter in stage.named_parameters():
         if "lora_B" in name:  # It begins as zero, with which lora_A would have no gradient.
             parameter.detach().normal_(std=0.02, generator=generator)
-    like = model.shortened(_COMPARED_TOKENS).boundary(_STAGE - 1, 1)
+    like = model.copy_for_length(_COMPARED_TOKENS).meta_boundary(_STAGE - 1, 1)
     x, outer = torch.randn(2, *like.shape, generator=generator).to(like.dtype)
-    with widening(model.config):
+    with upcast_if_slow(model.config):
         expected = _results(stage, x, outer)
-    stage = precision.prepared(stage.to(device), model.config, device)
+    stage = precision.prepare_stage(stage.to(device), model.config, device)
     found = _results(stage, x.to(device), outer.to(device))
     return stage, difference(found, expected)
 
@@ -192,7 +194,7 @@ def _results(stage: Any, x: Tensor, outer: Tensor) -> list[Tensor]:
 
 def _kernel(model: Pretrained, device: torch.device, dtype: str, is_masked: bool) -> str:
     """Name the attention kernel of the block."""
-    heads = heads_of(configured(model.config))
+    heads = heads_of(load_hf_config(model.config))
     assert heads is not None
     kernel = kernel_of(device, getattr(torch, dtype), heads, is_masked)
     if kernel is None:

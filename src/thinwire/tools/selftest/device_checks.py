@@ -20,7 +20,7 @@ import thinwire as tw
 from thinwire import reference_hashes
 from thinwire.native import triton_use
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.measure.coding import Through, product_loss
+from thinwire.planning.measure.coding import BiasStage, product_loss
 from thinwire.planning.resolve import budgets
 from thinwire.tools.selftest.finding import Finding, difference
 from thinwire.utils import devices
@@ -127,7 +127,7 @@ def _memory(device: torch.device) -> Iterator[Finding]:
     example = torch.empty_like(x, device="meta", requires_grad=True)
     with process_group():
         stages = [
-            tw.PipelineStage(Through(1024).to(device), k, 2, device, example, example)
+            tw.PipelineStage(BiasStage(1024).to(device), k, 2, device, example, example)
             for k in range(2)
         ]
         schedule = tw.build_schedule("LoopedBFS", stages, 1, product_loss)
@@ -174,7 +174,7 @@ def _codec_times(device: torch.device) -> Iterator[Finding]:
 
 def _default_link(device: torch.device) -> Iterator[Finding]:
     """Send activations and gradients with the default codecs of ``finetune``."""
-    pair = budgets.pairs_for(2)[-1]
+    pair = budgets.sufficient_pairs(2)[-1]
     expected, _ = _sent(pair, devices.CPU)
     found, seconds = _sent(pair, device)
     error = difference(found, expected)
@@ -194,7 +194,7 @@ def _sent(pair: budgets.Pair, device: torch.device) -> tuple[list[torch.Tensor],
     """
     generator = torch.Generator().manual_seed(0)
     example = torch.empty(_LINK_SHAPE, device="meta", requires_grad=True)
-    first, second = (Through(_LINK_SHAPE[-1]).to(device) for _ in range(2))
+    first, second = (BiasStage(_LINK_SHAPE[-1]).to(device) for _ in range(2))
     arrived = []
     second.register_forward_pre_hook(lambda _, inputs: arrived.append(inputs[0].detach().clone()))
     seconds = []

@@ -24,7 +24,7 @@ from thinwire.tools.study.results import Result, append, load, of_failure, of_ru
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.errors import ConfigError
-from thinwire.utils.signals import handled
+from thinwire.utils.signals import handle_signals
 
 _POLL_S = 0.2
 #: Errors that the plan itself causes: the study reports them and continues.
@@ -87,7 +87,7 @@ class Runner:
         """
         done = load(self._folder)
         waiting = [case for key, case in {c.key: c for c in cases}.items() if key not in done]
-        with handled(self._on_signal), Bar("study", len(waiting)) as bar:
+        with handle_signals(self._on_signal), Bar("study", len(waiting)) as bar:
             return self._run(waiting, done, bar)
 
     def _run(

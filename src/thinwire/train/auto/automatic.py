@@ -27,35 +27,35 @@ from thinwire.config.config import LAYERS, Config, ConfigError, PlanConfig, Reso
 from thinwire.config.plans import OFF, plan_of, write_edges
 from thinwire.data_parallel.exchanges import exchange
 from thinwire.data_parallel.reducer import DEFAULT
-from thinwire.planning.estimate.step_time import links_of
+from thinwire.planning.estimate.step_time import list_links
 from thinwire.planning.resolve import budgets, combinations
-from thinwire.planning.resolve.replication import check_replicas, expanded
+from thinwire.planning.resolve.replication import check_replicas, expand_local_steps
 from thinwire.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
     GRADIENTS_FAR,
-    LEFT,
+    OFF_PAIR,
     VALUES,
+    CodecChooser,
     Pair,
     Pairs,
-    Widths,
 )
 from thinwire.tasks.base import Data
-from thinwire.tasks.microbatches import extent_of, typical
+from thinwire.tasks.microbatches import make_timing_setup, measure_run_extent
 from thinwire.tasks.registry import task_of
 from thinwire.train.auto import measurements
 from thinwire.train.auto.measurements import Routes
 from thinwire.train.build import Run
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
-from thinwire.utils.spec import _respelled
+from thinwire.utils.spec import respell_spec
 
 #: Exchanges of the replicas' gradients, the finest first, with their bits per value.
-_AVERAGED = {"raw": 32.0, "bf16": 16.0, DEFAULT: 4.3}
+_EXCHANGE_BITS = {"raw": 32.0, "bf16": 16.0, DEFAULT: 4.3}
 #: The same where layers may differ; runs that started without this continue without it.
 #: The last one sends what two steps have learned.
 _SPARSEST = "local(sparseloco:0.25/sign2,decay=0.95,every=2,lr=1,momentum=0)"
-_ADAPTED = {"raw": 32.0, "bf16": 16.0, f"adaptive({DEFAULT})": 4.3, _SPARSEST: 1.1}
+_ADAPTIVE_BITS = {"raw": 32.0, "bf16": 16.0, f"adaptive({DEFAULT})": 4.3, _SPARSEST: 1.1}
 _PROBE_SHARE = 0.01  # of the training time, for probing links
 _PROBE_SHARE_SLOW = 0.1  # the same once steps have become slower
 _SLOWDOWN = 1.3
@@ -74,19 +74,19 @@ class Replan(Exception):
 
 
 @dataclasses.dataclass
-class Automatic:
+class AutoPlanner:
     """The measurements of a run and the plan chosen from them.
 
-    ``ways``: the measured route between two ranks; ``pairs``: forward and backward scheme by edge;
-    ``times``: how often the run was restarted for a new plan; ``probed_at``: when links were last
+    ``routes``: the measured route between two ranks; ``pairs``: forward and backward scheme by edge;
+    ``restarts``: how often the run was restarted for a new plan; ``probed_at``: when links were last
     measured.
     """
 
     config: Config
-    widths: Widths
-    ways: Routes
+    widths: CodecChooser
+    routes: Routes
     pairs: Pairs
-    times: int = 0
+    restarts: int = 0
     probed_at: float = dataclasses.field(default_factory=time.monotonic)
     _proposed: Pairs = dataclasses.field(default_factory=dict)
     _exchange_pays: bool = False
@@ -98,8 +98,8 @@ class Automatic:
         """The plan as settings: the most common pair of schemes, and the edges that differ."""
         if not self.pairs:  # only the exchange of gradients is automatic
             return self.config.plan
-        compressed = [pair for pair in self.pairs.values() if pair != LEFT]
-        common_pair = statistics.mode(compressed) if compressed else LEFT
+        compressed = [pair for pair in self.pairs.values() if pair != OFF_PAIR]
+        common_pair = statistics.mode(compressed) if compressed else OFF_PAIR
         exceptions = {edge: pair for edge, pair in self.pairs.items() if pair != common_pair}
         tied = str(plan_of(self.config.plan).tied_exchange)  # as steps were simulated
         return dataclasses.replace(
@@ -110,63 +110,67 @@ class Automatic:
             tied=tied,
         )
 
-    def note_compute(self, seconds: Mapping[int, float]) -> None:
+    def update_compute_times(self, seconds: Mapping[int, float]) -> None:
         """Update the compute time of each stage, in seconds per step."""
         job = self.widths.job
         compute = list(self.widths.job.compute)
         for stage, measured in seconds.items():
             expected = compute[stage].forward + compute[stage].backward
             if measured and expected:
-                compute[stage] = compute[stage].scaled(measured / job.microbatches / expected)
+                compute[stage] = compute[stage].scale(measured / job.microbatches / expected)
         self.widths.job = dataclasses.replace(job, compute=compute)
 
-    def is_due(self, since_s: float, step_s: float) -> bool:
+    def should_probe(self, since_s: float, step_s: float) -> bool:
         """Return whether to probe the links: occasionally, and sooner after steps have become
         slower. Where all edges are left to torch, only then."""
         if self._step_s is None:
             self._step_s = step_s
         slower = step_s > _SLOWDOWN * self._step_s
-        if not self.ways or (set(self.pairs.values()) == {LEFT} and not slower):
+        if not self.routes or (set(self.pairs.values()) == {OFF_PAIR} and not slower):
             return False
         share = _PROBE_SHARE_SLOW if slower else _PROBE_SHARE
-        return measurements.probe_seconds(self.ways) < share * since_s
+        return measurements.estimate_probe_time(self.routes) < share * since_s
 
-    def note_links(self, probed: Routes, step_s: float) -> None:
+    def update_routes(self, probed: Routes, step_s: float) -> None:
         """Update the routes whose rate has clearly changed."""
         self.probed_at = time.monotonic()
         self._step_s = step_s
         for pair, route in probed.items():
-            ratios = [new / old for new, old in zip(route[1:3], self.ways[pair][1:3], strict=True)]
+            ratios = [
+                new / old for new, old in zip(route[1:3], self.routes[pair][1:3], strict=True)
+            ]
             if max(*ratios, *(1 / ratio for ratio in ratios)) > _LINK_CHANGE:
-                self.ways[pair] = route
-        network = measurements.network_of(self.config, self.ways)
+                self.routes[pair] = route
+        network = measurements.build_network(self.config, self.routes)
         self.widths.job = dataclasses.replace(self.widths.job, network=network)
 
-    def consider(self, steps: int, is_first: bool = False) -> tuple[Pairs | None, bool]:
+    def propose_schemes(self, steps_left: int, is_first: bool = False) -> tuple[Pairs | None, bool]:
         """Return new pairs of schemes, if the same were chosen twice in a row, and whether they
-        need another pipeline. ``steps``: those remaining; ``is_first``: samples are still new."""
-        inputs = self._choice_inputs(is_first)
+        need another pipeline. ``steps_left``: those remaining; ``is_first``: samples are still new."""
+        inputs = self._choice_cache_key(is_first)
         if self._last_choice is None or self._last_choice[0] != inputs:
             chosen = self.widths.choose(self.pairs, is_first=is_first)
             with_torch = chosen
-            if LEFT in self.pairs.values():  # else leaving an edge to torch gains next to nothing
-                with_torch = self.widths.choose(self.pairs, may_leave=True, is_first=is_first)
+            if (
+                OFF_PAIR in self.pairs.values()
+            ):  # else leaving an edge to torch gains next to nothing
+                with_torch = self.widths.choose(self.pairs, can_disable=True, is_first=is_first)
             self._last_choice = inputs, chosen, with_torch
         _, chosen, with_torch = self._last_choice
-        needs_restart = with_torch != chosen and self._pays(
-            self.widths.seconds(chosen), self.widths.seconds(with_torch), steps
+        needs_restart = with_torch != chosen and self._is_restart_worthwhile(
+            self.widths.step_seconds(chosen), self.widths.step_seconds(with_torch), steps_left
         )
         before = self._proposed
         self._proposed = with_torch if needs_restart else chosen
         if needs_restart:
             return (with_torch if before == with_torch else None), True
-        agreed = {edge: self._confirmed(edge, pair, before) for edge, pair in chosen.items()}
+        agreed = {edge: self._keep_confirmed(edge, pair, before) for edge, pair in chosen.items()}
         return (agreed if agreed != self.pairs else None), False
 
-    def _confirmed(self, edge: int, pair: Pair, before: Pairs) -> Pair:
+    def _keep_confirmed(self, edge: int, pair: Pair, last_choice: Pairs) -> Pair:
         """Return ``pair`` with only those schemes changed that were also chosen last time, since
         noise may change a single choice."""
-        previous = before.get(edge, LEFT)
+        previous = last_choice.get(edge, OFF_PAIR)
         current = self.pairs[edge]
         forward, backward = (
             spec if spec == earlier else present
@@ -174,7 +178,7 @@ class Automatic:
         )
         return forward, backward
 
-    def _choice_inputs(self, is_first: bool) -> tuple[Any, ...]:
+    def _choice_cache_key(self, is_first: bool) -> tuple[Any, ...]:
         """Return the rounded inputs of a choice, which is only repeated when they change: it takes
         long compared to a step of a small model."""
         widths = self.widths
@@ -184,28 +188,28 @@ class Automatic:
             is_first,
             tuple(self.pairs.items()),
             tuple(_log_bucket(times.forward + times.backward) for times in job.compute),
-            tuple(_log_bucket(rate) for route in self.ways.values() for rate in route[1:3]),
+            tuple(_log_bucket(rate) for route in self.routes.values() for rate in route[1:3]),
             tuple((key, used, _log_bucket(error)) for key, (used, error) in errors),
         )
 
-    def _pays(self, current_s: float, expected_s: float, steps: int) -> bool:
-        """Return whether a restart pays off over ``steps`` steps; never with local steps, or if
+    def _is_restart_worthwhile(self, current_s: float, expected_s: float, steps_left: int) -> bool:
+        """Return whether a restart pays off over ``steps_left`` steps; never with local steps, or if
         replicas may be lost."""
         if self.config.parallel.sync_every is not None or self.config.parallel.is_tolerant:
             return False
         return (
             current_s > _RESTART_SPEEDUP * expected_s
-            and steps * (current_s - expected_s) > _RESTART_GAIN_S * 2**self.times
+            and steps_left * (current_s - expected_s) > _RESTART_GAIN_S * 2**self.restarts
         )
 
-    def note_exchange(self, exchange_s: float, step_s: float, steps: int) -> bool:
+    def vote_to_coarsen(self, exchange_s: float, step_s: float, steps_left: int) -> bool:
         """Return whether coarser gradients would pay off, for the second time in a row, given the
         seconds per step spent on their exchange. It never returns to finer ones, which make no step
         shorter."""
-        bits = (_AVERAGED | _ADAPTED).get(self.config.plan.gradients, 0.0)
-        saved = exchange_s * (1 - min(_AVERAGED.values()) / max(bits, 1.0))
+        bits = (_EXCHANGE_BITS | _ADAPTIVE_BITS).get(self.config.plan.gradients, 0.0)
+        saved = exchange_s * (1 - min(_EXCHANGE_BITS.values()) / max(bits, 1.0))
         automatic = "gradients" in self.config.plan.auto.split() and self.config.parallel.data > 1
-        pays = automatic and self._pays(step_s, step_s - saved, steps)
+        pays = automatic and self._is_restart_worthwhile(step_s, step_s - saved, steps_left)
         confirmed = pays and self._exchange_pays
         self._exchange_pays = pays
         return confirmed
@@ -216,13 +220,13 @@ def _log_bucket(value: float) -> int:
     return round(5 * math.log(value)) if value > 0 else 0
 
 
-def is_early(step: int, steps_per_epoch: int) -> bool:
+def is_early_in_epoch(step: int, steps_per_epoch: int) -> bool:
     """Return whether ``auto`` always measures this step: the first two of each epoch but the first,
     since activation changes shrink from visit to visit."""
     return step > steps_per_epoch and (step - 1) % steps_per_epoch < 2
 
 
-def ladders(config: Config) -> tuple[Sequence[str], Sequence[str]]:
+def candidate_schemes(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     """Return the forward and backward schemes to choose from, the finest first; a scheme that was
     set is the only choice."""
     plan = config.plan
@@ -230,24 +234,24 @@ def ladders(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     caches = tw.scheme(plan.forward).has_first
     forward: Sequence[str] = CHANGES if caches else VALUES
     backward: Sequence[str] = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
-    if budgets.bits_of(plan.forward) is not None:
-        forward, backward = zip(*budgets.pairs_for(config.num_stages, caches), strict=True)
+    if budgets.parse_budget(plan.forward) is not None:
+        forward, backward = zip(*budgets.sufficient_pairs(config.num_stages, caches), strict=True)
     return (
         forward if "forward" in automatic else [str(tw.scheme(plan.forward))],
         backward if "backward" in automatic else [str(tw.scheme(plan.backward))],
     )
 
 
-def begin(
+def choose_initial_plan(
     config: ResolvedConfig,
     data: Data,
     place: RankPlace,
     screen: Console,
-    times: int = 0,
-    earlier: str | None = None,
-) -> tuple[ResolvedConfig, Automatic | None]:
-    """Measure links, stages and codecs, and choose the first plan (collective). ``times``: how
-    often the run was restarted for a new plan; ``earlier``: what a resumed one averaged gradients
+    restarts: int = 0,
+    saved_spec: str | None = None,
+) -> tuple[ResolvedConfig, AutoPlanner | None]:
+    """Measure links, stages and codecs, and choose the first plan (collective). ``restarts``: how
+    often the run was restarted for a new plan; ``saved_spec``: what a resumed one averaged gradients
     in."""
     automatic = config.plan.auto.split()
     if "gradients" in automatic and config.parallel.data == 1:
@@ -256,67 +260,73 @@ def begin(
     if not automatic:
         return config, None
     task = task_of(config)
-    extent = extent_of(config, task.split(config, data).training)
-    timed, model = typical(config, task.model(config, data), extent)
-    links = links_of(config)
+    extent = measure_run_extent(config, task.build_splits(config, data).training)
+    timed, model = make_timing_setup(config, task.build_model(config, data), extent)
+    links = list_links(config)
     if "gradients" in automatic:
-        specs = _fitting(config, _ADAPTED) if LAYERS in automatic else _AVERAGED
-        spec = measurements.gradients(timed, model, place, specs, _among(config, specs, earlier))
-        config = _with_gradients(config, spec)
+        specs = (
+            _filter_compatible(config, _ADAPTIVE_BITS) if LAYERS in automatic else _EXCHANGE_BITS
+        )
+        spec = measurements.choose_exchange(
+            timed, model, place, specs, _find_saved_spec(config, specs, saved_spec)
+        )
+        config = _replace_exchange(config, spec)
         screen.print(f"auto: gradients {spec}", soft_wrap=True, markup=False)
     if not links or not {"forward", "backward"} & set(automatic):
-        widths, routes = measurements.measure(timed, model, place, [], ([], []), extent.trained)
-        return config, Automatic(config, widths, routes, {}, times)
+        widths, routes = measurements.measure_pipeline(
+            timed, model, place, [], ([], []), extent.trained
+        )
+        return config, AutoPlanner(config, widths, routes, {}, restarts)
     screen.print("auto: measuring links, stages and codecs")
-    widths, routes = measurements.measure(
-        timed, model, place, links, ladders(config), extent.trained
+    widths, routes = measurements.measure_pipeline(
+        timed, model, place, links, candidate_schemes(config), extent.trained
     )
     initial = config.plan.forward, config.plan.backward
     pairs = dict.fromkeys((link.edge for link in links), initial)
-    may_leave = not config._has_own_widths  # torch's own operations would pad every micro-batch.
+    may_leave = not config.has_own_widths  # torch's own operations would pad every micro-batch.
     pairs = _broadcast_pairs(widths.choose(pairs, may_leave) if place.rank == 0 else None)
-    automatic_plan = Automatic(config, widths, routes, pairs, times)
+    automatic_plan = AutoPlanner(config, widths, routes, pairs, restarts)
     config = ResolvedConfig.of(config, plan=automatic_plan.plan)
     automatic_plan.config = config
     if place.rank == 0:
-        expected_ms = 1e3 * widths.seconds(pairs)
-        torch_ms = 1e3 * widths.seconds(dict.fromkeys(pairs, LEFT))
+        expected_ms = 1e3 * widths.step_seconds(pairs)
+        torch_ms = 1e3 * widths.step_seconds(dict.fromkeys(pairs, OFF_PAIR))
         expected = f"; {expected_ms:.0f} ms a step are expected, {torch_ms:.0f} by torch alone"
-        screen.print(f"auto: {described(config.plan)}{expected}", soft_wrap=True, markup=False)
+        screen.print(f"auto: {describe_plan(config.plan)}{expected}", soft_wrap=True, markup=False)
     return config, automatic_plan
 
 
-def _among(config: Config, specs: Iterable[str], earlier: str | None) -> str | None:
-    """Return the one of ``specs`` that a resumed run has stored as ``earlier``, if there is one."""
-    if earlier is None:
+def _find_saved_spec(config: Config, specs: Iterable[str], saved_spec: str | None) -> str | None:
+    """Return the one of ``specs`` that a resumed run has stored as ``saved_spec``, if there is one."""
+    if saved_spec is None:
         return None
     for spec in specs:
-        stored = _with_gradients(config, spec).plan.gradients
-        if _respelled(stored, exchange) == _respelled(earlier, exchange):
+        stored = _replace_exchange(config, spec).plan.gradients
+        if respell_spec(stored, exchange) == respell_spec(saved_spec, exchange):
             return spec
     return None
 
 
-def _fitting(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
+def _filter_compatible(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
     """Return those of ``specs`` that are compatible with the other settings."""
-    fitting = {}
+    compatible = {}
     for spec, bits in specs.items():
         with contextlib.suppress(ConfigError):
-            _with_gradients(config, spec)
-            fitting[spec] = bits
-    return fitting
+            _replace_exchange(config, spec)
+            compatible[spec] = bits
+    return compatible
 
 
-def _with_gradients(config: Config, spec: str) -> ResolvedConfig:
+def _replace_exchange(config: Config, spec: str) -> ResolvedConfig:
     """Return ``config`` with the exchange ``spec``. Raises ConfigError if they do not combine."""
     plan = dataclasses.replace(config.plan, gradients=spec)
-    config = expanded(dataclasses.replace(config.draft(), plan=plan))
+    config = expand_local_steps(dataclasses.replace(config.draft(), plan=plan))
     check_replicas(config)
-    combinations.check(config)
+    combinations.check_features(config)
     return ResolvedConfig.of(config)
 
 
-def described(plan: PlanConfig) -> str:
+def describe_plan(plan: PlanConfig) -> str:
     """Describe the schemes of a plan."""
     if plan.forward == OFF:
         return "no link is worth compressing for; edges are left to torch"
@@ -330,11 +340,11 @@ def _broadcast_pairs(pairs: Pairs | None) -> Pairs:
     return {int(edge): (forward, backward) for edge, (forward, backward) in items}
 
 
-def follow(automatic: Automatic, run: Run, journal: Journal, step: int) -> PlanConfig | None:
+def update_plan(automatic: AutoPlanner, run: Run, journal: Journal, step: int) -> PlanConfig | None:
     """Change the plan after a measured step if that pays off (collective). Returns the new plan, or
     None. Raises Replan if it needs a restart."""
     is_first = step <= run.steps_per_epoch
-    _note_errors(automatic, run, visit=(step - 1) // run.steps_per_epoch)
+    _record_coding_errors(automatic, run, visit=(step - 1) // run.steps_per_epoch)
     stages = [stage.stage_index for stage in run.stages]
     step_s = statistics.median(journal.clock.steps_ms[-_RECENT:]) / 1e3
     remaining = run.steps - step
@@ -349,19 +359,19 @@ def follow(automatic: Automatic, run: Run, journal: Journal, step: int) -> PlanC
     for rank_timings in all_timings:  # a step waits for the slowest replica
         for stage, seconds in rank_timings["compute"].items():
             compute[int(stage)] = max(seconds, compute.get(int(stage), 0.0))
-    automatic.note_compute(compute)
+    automatic.update_compute_times(compute)
     step_s = all_timings[0]["step"]
     exchange_s = min(rank_timings["exchange"] for rank_timings in all_timings)
-    if automatic.note_exchange(exchange_s, step_s, remaining):
+    if automatic.vote_to_coarsen(exchange_s, step_s, remaining):
         raise Replan(step)
-    if automatic.is_due(all_timings[0]["since"], step_s):
-        probes = ranks.gather_json(measurements.probe(run, automatic.ways))
-        automatic.note_links(measurements.slowest(itertools.chain(*probes)), step_s)
+    if automatic.should_probe(all_timings[0]["since"], step_s):
+        probes = ranks.gather_json(measurements.probe_links(run, automatic.routes))
+        automatic.update_routes(measurements.merge_slowest_routes(itertools.chain(*probes)), step_s)
 
     # The leading rank decides, and all others take its decision.
     decided: Any = None
-    if run.leads:
-        pairs, needs_restart = automatic.consider(remaining, is_first)
+    if run.is_leader:
+        pairs, needs_restart = automatic.propose_schemes(remaining, is_first)
         decided = None if pairs is None else [list(pairs.items()), needs_restart]
     decided = next(filter(None, ranks.gather_json(decided)), None)
     if decided is None:
@@ -375,7 +385,7 @@ def follow(automatic: Automatic, run: Run, journal: Journal, step: int) -> PlanC
     return automatic.plan
 
 
-def _note_errors(automatic: Automatic, run: Run, visit: int) -> None:
+def _record_coding_errors(automatic: AutoPlanner, run: Run, visit: int) -> None:
     """Record the coding errors of the last step, in which most samples had been seen ``visit``
     times."""
     if automatic.plan.forward == OFF:

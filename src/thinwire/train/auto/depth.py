@@ -16,22 +16,22 @@ import torch
 from thinwire import ranks
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
-from thinwire.planning.estimate.step_time import job_of
-from thinwire.planning.measure.link import glance_at_link
-from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, with_depth
-from thinwire.tasks.microbatches import Microbatching, extent_of
+from thinwire.planning.estimate.step_time import build_job
+from thinwire.planning.measure.link import probe_link
+from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, choose_depth
+from thinwire.tasks.microbatches import Microbatching, measure_run_extent
 from thinwire.train.build import Run
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices
 from thinwire.utils.ram import available_memory, resident_memory
 
 _PROBE_BYTES = 32 << 10
-_FIRST_LOOK = 2  # The very first step is slow for other reasons.
-_LOOK_EVERY = 50  # steps
+_FIRST_CHECK = 2  # The very first step is slow for other reasons.
+_CHECK_EVERY = 50  # steps
 _SPARE = 0.5  # of the free memory may go to more micro-batches; later batches may be longer
 
 
-class Depth:
+class DepthTuner:
     """Call ``end_step`` after each step, on all ranks of the pipeline."""
 
     def __init__(self, run: Run, journal: Journal) -> None:
@@ -45,60 +45,60 @@ class Depth:
         is_open = is_open and run.slices is None
         # A stage also has to run ahead of a long micro-batch, on any link.
         may_wait = is_slow or run.microbatching.has_own_widths
-        self._chooses = may_wait and is_open and 1 < config.ranks == config.num_stages
+        self._is_enabled = may_wait and is_open and 1 < config.ranks == config.num_stages
         self._steps = 0
         self._sent: dict[str, int] = {}
         self._route: list[float] | None = None
-        self._resident, _, _ = self._memory()
-        self._room: float | None = None
+        self._resident, _, _ = self._read_memory_use()
+        self._capacity: float | None = None
 
     def end_step(self, step: int) -> None:
         """Choose the depth, if that is due (collective in the pipeline)."""
-        if not self._chooses:
+        if not self._is_enabled:
             return
         run = self._run
         before = self._sent
         self._steps += 1
         self._sent = {c.direction: c.training.bytes for c in run.pipeline.link_counters()}
-        first_changes = step == run.steps_per_epoch + 1 and self._steps > _FIRST_LOOK
-        if self._steps % _LOOK_EVERY != _FIRST_LOOK and not first_changes:
+        first_changes = step == run.steps_per_epoch + 1 and self._steps > _FIRST_CHECK
+        if self._steps % _CHECK_EVERY != _FIRST_CHECK and not first_changes:
             return
-        if self._room is None:
-            self._room = self._find_room()
+        if self._capacity is None:
+            self._capacity = self._max_microbatches()
             self._route = self._measure_route()
         stage = {
-            **{way: self._sent[way] - before[way] for way in before},
+            **{direction: self._sent[direction] - before[direction] for direction in before},
             "seconds": self._journal.compute_s,
             "compressed": run.pipeline.stages[0].next is not None,
             "route": self._route,
-            "room": self._room,
+            "room": self._capacity,
         }
-        depth = self._best(ranks.gather_json(stage, run.groups.pipeline))
+        depth = self._choose_depth(ranks.gather_json(stage, run.groups.pipeline))
         if depth != run.pipeline.schedule.depth:
             run.pipeline.schedule.run_ahead(depth)
-            self._journal.note_depth(step, depth)
+            self._journal.record_depth(step, depth)
 
-    def _best(self, stages: list[dict[str, Any]]) -> int:
+    def _choose_depth(self, stages: list[dict[str, Any]]) -> int:
         """Return the depth for a step that costs the stages as much as the last one."""
         run = self._run
         routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
         tokens = []
         if run.microbatching.has_own_widths:
-            extent = extent_of(run.config, run.samples.training, run.model)
+            extent = measure_run_extent(run.config, run.samples.training, run.model)
             tokens = Microbatching.from_config(run.config, run.model).estimate_step_tokens(extent)
-        job = job_of(run.config, [], [], Network.of_links(len(stages), routes), tokens)
-        parts = job.microbatches
-        compute = [Compute(1 / 3, 2 / 3).scaled(stage["seconds"] / parts) for stage in stages]
+        job = build_job(run.config, [], [], Network.from_links(len(stages), routes), tokens)
+        count = job.microbatches
+        compute = [Compute(1 / 3, 2 / 3).scale(stage["seconds"] / count) for stage in stages]
         edges = [
             Edge(
-                Message(upper["forward"] / parts),
-                Message(lower["backward"] / parts),
+                Message(upper["forward"] / count),
+                Message(lower["backward"] / count),
                 upper["compressed"],
             )
             for upper, lower in itertools.pairwise(stages)
         ]
         job = dataclasses.replace(job, compute=compute, edges=edges)
-        depth = with_depth(job, [stage["room"] for stage in stages]).ahead
+        depth = choose_depth(job, [stage["room"] for stage in stages]).ahead
         assert depth is not None
         return depth
 
@@ -115,26 +115,26 @@ class Depth:
         # a link measure it at the same time.
         neighbours = (rank - 1, rank + 1) if rank % 2 else (rank + 1, rank - 1)
         routes = {
-            other: glance_at_link(pipeline.transport, other, _PROBE_BYTES, control)
+            other: probe_link(pipeline.transport, other, _PROBE_BYTES, control)
             for other in neighbours
             if 0 <= other < config.ranks
         }
         return routes.get(rank + 1)
 
-    def _find_room(self) -> float:
+    def _max_microbatches(self) -> float:
         """Return how many micro-batches this stage has memory for, if all that it has taken since
         training began were theirs."""
         pipeline = self._run.pipeline
         stages = self._run.config.num_stages
         held = in_flight(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)
-        now, peak, free = self._memory()
+        now, peak, free = self._read_memory_use()
         if self._run.need is not None and self._run.microbatching.has_own_widths:
             # The longest samples may be still to come.
             peak = max(peak, now + self._run.need.activations)
         spare = _SPARE * max(free - (peak - now), 0)
         return held + math.floor(held * spare / max(peak - self._resident, 1))
 
-    def _memory(self) -> tuple[int, int, int]:
+    def _read_memory_use(self) -> tuple[int, int, int]:
         """Return the bytes that this rank holds, has held at most, and may still take."""
         place = self._run.place
         memory = devices.memory(place.device)

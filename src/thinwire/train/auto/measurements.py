@@ -13,17 +13,17 @@ from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.plans import plan_of
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning.estimate.step_time import LinkRanks, job_of
-from thinwire.planning.measure.link import PROBES, glance_at_link, measure_link
+from thinwire.planning.estimate.step_time import LinkRanks, build_job
+from thinwire.planning.measure.link import PROBES, measure_link, probe_link
 from thinwire.planning.simulation import Compute, Message, Network, Route
-from thinwire.planning.simulation.widths import Widths, covering
+from thinwire.planning.simulation.widths import CodecChooser, covering_pairs
 from thinwire.tasks.base import Model, ties_across_ranks
 from thinwire.train.build import Run, build_transports
 from thinwire.train.place import RankPlace
-from thinwire.train.timing import _edge_costs, links_in_turn, stage_times
+from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
 
 _TOLERANCE = 1.01  # finer gradients are taken where a step takes at most this much longer
-_CLEARLY = 1.1  # how much faster steps must be for a resumed run to change its exchange
+_MIN_SPEEDUP = 1.1  # how much faster steps must be for a resumed run to change its exchange
 _PROBE_S = 0.05  # how long a probe message should occupy its link
 _PROBED_BYTES = 8 << 10, 512 << 10
 
@@ -31,7 +31,7 @@ _PROBED_BYTES = 8 << 10, 512 << 10
 Routes = dict[tuple[int, int], Route]
 
 
-def slowest(measured: Iterable[tuple[int, int, Sequence[float]]]) -> Routes:
+def merge_slowest_routes(measured: Iterable[tuple[int, int, Sequence[float]]]) -> Routes:
     """Merge the measurements of all replicas, keeping the worst, since a step waits for it."""
     routes: Routes = {}
     for first, second, route in measured:
@@ -41,28 +41,32 @@ def slowest(measured: Iterable[tuple[int, int, Sequence[float]]]) -> Routes:
     return routes
 
 
-def network_of(config: Config, routes: Routes) -> Network:
+def build_network(config: Config, routes: Routes) -> Network:
     """Build the network that joins the ranks of one replica."""
-    return Network.of_links(config.ranks, [(*pair, route) for pair, route in routes.items()])
+    return Network.from_links(config.ranks, [(*pair, route) for pair, route in routes.items()])
 
 
-def measure(
+def measure_pipeline(
     config: Config,
     model: Model,
     place: RankPlace,
     links: list[LinkRanks],
     ladders: tuple[Sequence[str], Sequence[str]],
-    trained: float = 1.0,
-) -> tuple[Widths, Routes]:
+    target_share: float = 1.0,
+) -> tuple[CodecChooser, Routes]:
     """Measure links, stages and codecs (collective); returns the same on all ranks.
 
-    ``trained`` is the share of the positions that have a target.
+    ``target_share`` is the share of the positions that have a target.
     """
     routes = _measure_links(config, place, links)
     ranks.barrier()
-    stages = {str(s.stage_index): times for s, times in stage_times(config, model, place, trained)}
+    stages = {
+        str(s.stage_index): times for s, times in time_stages(config, model, place, target_share)
+    }
     by_rank = ranks.gather_json([routes, stages])
-    slowest_routes = slowest(route for rank_routes, _ in by_rank for route in rank_routes)
+    slowest_routes = merge_slowest_routes(
+        route for rank_routes, _ in by_rank for route in rank_routes
+    )
     compute: dict[int, Compute] = {}
     for _, rank_stages in by_rank:  # A step waits for the slowest replica of each stage.
         for stage, (forward, backward) in rank_stages.items():
@@ -71,13 +75,13 @@ def measure(
                 max(so_far.forward, forward), max(so_far.backward, backward)
             )
     with own_group() as group:
-        codings = _coding_costs(config, model, ladders, group) if place.rank == 0 else None
+        codings = _measure_coding_costs(config, model, ladders, group) if place.rank == 0 else None
     codings = ranks.gather_json(codings)[0]
     assert codings is not None
     times = [compute[stage] for stage in range(config.num_stages)]
     ties = ties_across_ranks(config, model.ties)
     job = dataclasses.replace(
-        job_of(config, times, [], network_of(config, slowest_routes)),
+        build_job(config, times, [], build_network(config, slowest_routes)),
         tied=sum(plan_of(config.plan).tied_exchange.nbytes(tie.shape) for tie in ties),
     )
     rows = config.microbatch_rows
@@ -85,8 +89,10 @@ def measure(
         spec: [Message(*values) for values in by_edge]
         for spec, by_edge in codings["messages"].items()
     }
-    raw = [Message(4.0 * rows * model.values(edge)) for edge in range(config.num_stages - 1)]
-    return Widths(job, ladders, coded, raw, codings["overhead"]), slowest_routes
+    raw = [
+        Message(4.0 * rows * model.boundary_numel(edge)) for edge in range(config.num_stages - 1)
+    ]
+    return CodecChooser(job, ladders, coded, raw, codings["overhead"]), slowest_routes
 
 
 def _measure_links(
@@ -95,80 +101,85 @@ def _measure_links(
     """Measure the links that begin at this rank: the two ranks and the route between them."""
     transport, replica_transport, _ = build_transports(config, place)
     pairs = dict.fromkeys((min(k.upper, k.lower), max(k.upper, k.lower)) for k in links)
-    measured = links_in_turn([transport], pairs)
+    measured = measure_links_in_turn([transport], pairs)
     for transport_to_close in (transport, replica_transport):
         if transport_to_close is not None:
             transport_to_close.close()
-    return [(*pair, Route(link.latency, *link.ways, *link.busy)) for pair, link in measured.items()]
+    return [
+        (*pair, Route(link.latency, *link.effective_rates, *link.duplex_rates))
+        for pair, link in measured.items()
+    ]
 
 
-def _coding_costs(
+def _measure_coding_costs(
     config: Config, model: Model, ladders: tuple[Sequence[str], Sequence[str]], group: Any
 ) -> dict[str, Any]:
     """Measure the cost of each scheme on every edge, as JSON values."""
     messages: dict[str, list[Any]] = {spec: [] for specs in ladders for spec in specs}
     overheads = [0.0]
-    for forward, backward in covering(ladders):
-        costs = _edge_costs(config, model, (forward, backward), group)
-        messages[forward] = [_as_json(cost.edge.forward) for cost in costs]
-        messages[backward] = [_as_json(cost.edge.backward) for cost in costs]
+    for forward, backward in covering_pairs(ladders):
+        costs = measure_edge_costs(config, model, (forward, backward), group)
+        messages[forward] = [_message_to_json(cost.edge.forward) for cost in costs]
+        messages[backward] = [_message_to_json(cost.edge.backward) for cost in costs]
         overheads += [cost.overhead for cost in costs]
     return {"messages": messages, "overhead": statistics.median(overheads)}
 
 
-def _as_json(message: Message | None) -> list[float]:
+def _message_to_json(message: Message | None) -> list[float]:
     assert message is not None
     return [message.nbytes, message.encode, message.decode]
 
 
-def probe_seconds(routes: Routes) -> float:
-    """Return the most seconds that ``probe`` may take."""
+def estimate_probe_time(routes: Routes) -> float:
+    """Return the most seconds that ``probe_links`` may take."""
     return sum(
-        PROBES * (8 * _probe_size(route) / rate + 4 * route.latency)
+        PROBES * (8 * _probe_bytes(route) / rate + 4 * route.latency)
         for route in routes.values()
-        for rate in (route.there, route.back)
+        for rate in (route.out, route.back)
     )
 
 
-def probe(run: Run, known_routes: Routes) -> list[tuple[int, int, Route]]:
+def probe_links(run: Run, last_routes: Routes) -> list[tuple[int, int, Route]]:
     """Measure links with a few messages between two steps (collective). Returns those that begin at
-    this rank, as ``slowest`` takes them."""
+    this rank, as ``merge_slowest_routes`` takes them."""
     transport = run.pipeline.transport
     rank = transport.address
     routes = []
     # disjoint links are measured in parallel
-    for first, second in sorted(known_routes, key=lambda pair: pair[0] % 2):
+    for first, second in sorted(last_routes, key=lambda pair: pair[0] % 2):
         if rank in (first, second):
-            route = known_routes[first, second]
+            route = last_routes[first, second]
             peer = first + second - rank
-            latency, there, back = glance_at_link(
-                transport, peer, _probe_size(route), latency=route.latency
+            latency, rate_out, rate_in = probe_link(
+                transport, peer, _probe_bytes(route), latency=route.latency
             )
             if rank == first:
                 # A probe does not saturate both directions, so those rates are scaled.
-                there_busy = route.there_busy * there / route.there
-                back_busy = route.back_busy * back / route.back
-                routes.append((first, second, Route(latency, there, back, there_busy, back_busy)))
+                there_busy = route.out_busy * rate_out / route.out
+                back_busy = route.back_busy * rate_in / route.back
+                routes.append(
+                    (first, second, Route(latency, rate_out, rate_in, there_busy, back_busy))
+                )
     return routes
 
 
-def _probe_size(route: Route) -> int:
+def _probe_bytes(route: Route) -> int:
     """Return the size in bytes of a probe message."""
-    least, most = _PROBED_BYTES
-    return int(min(max(_PROBE_S * min(route.there, route.back) / 8, least), most))
+    low, high = _PROBED_BYTES
+    return int(min(max(_PROBE_S * min(route.out, route.back) / 8, low), high))
 
 
-def gradients(
+def choose_exchange(
     config: Config,
     model: Model,
     place: RankPlace,
     specs: Mapping[str, float],
-    earlier: str | None = None,
+    saved_spec: str | None = None,
 ) -> str:
     """Choose the exchange of the replicas' gradients (collective).
 
     ``specs``: bits per value by spec, the finest first. Returns the first one with which a step is
-    about as fast as with the fastest; or ``earlier``, which a resumed run had, unless another makes
+    about as fast as with the fastest; or ``saved_spec``, which a resumed run had, unless another makes
     steps clearly faster.
     """
     pipeline_transport, replica_transport, _ = build_transports(config, place)
@@ -182,18 +193,18 @@ def gradients(
         if transport is not None:
             transport.close()
     rate: float = min(rate for by_rank in ranks.gather_json(rates) for rate in by_rank)
-    step = sum(sum(times) for _, times in stage_times(config, model, place))
+    step = sum(sum(times) for _, times in time_stages(config, model, place))
     step *= config.pipeline.microbatches * (config.parallel.sync_every or 1)
     slowest_s = float(max(ranks.gather_json(step)))
-    sent = 2 * model.trained / config.ranks  # values, once to be summed, once as sums
+    sent = 2 * model.num_trainable / config.ranks  # values, once to be summed, once as sums
     seconds = {spec: slowest_s + sent * bits / rate for spec, bits in specs.items()}
-    earlier = ranks.gather_json(earlier)[0]
-    return finest(seconds, earlier)
+    saved_spec = ranks.gather_json(saved_spec)[0]
+    return pick_finest_fast_spec(seconds, saved_spec)
 
 
-def finest(seconds: Mapping[str, float], earlier: str | None) -> str:
-    """Choose as ``gradients`` does, by the ``seconds`` of a step with each spec."""
+def pick_finest_fast_spec(seconds: Mapping[str, float], saved_spec: str | None) -> str:
+    """Choose as ``choose_exchange`` does, by the ``seconds`` of a step with each spec."""
     fastest = min(seconds.values())
-    if earlier is not None and seconds.get(earlier, math.inf) <= _CLEARLY * fastest:
-        return earlier
+    if saved_spec is not None and seconds.get(saved_spec, math.inf) <= _MIN_SPEEDUP * fastest:
+        return saved_spec
     return next(spec for spec, step_s in seconds.items() if step_s <= _TOLERANCE * fastest)

@@ -9,27 +9,31 @@ from thinwire.config.resumed_settings import is_kept
 from thinwire.train.checkpoint import run_folder
 
 
-def record(config: Config, folder: Path) -> None:
+def record_or_check(config: Config, folder: Path) -> None:
     """Record the base of a run that begins, and check that of one that is resumed."""
     from thinwire.tasks.pretrained import provenance
 
-    facts = run_folder.read(folder)
-    if "base" in facts or facts.get("committed"):  # Runs of earlier releases have recorded none.
-        check(config, folder)
-    elif _has_base(config):
-        run_folder.note(folder, base=provenance.identity(config.model.source))
+    run_info = run_folder.read_run_info(folder)
+    if "base" in run_info or run_info.get(
+        "committed"
+    ):  # Runs of earlier releases have recorded none.
+        check_unchanged(config, folder)
+    elif _has_full_base_model(config):
+        run_folder.update_run_info(folder, base=provenance.identify_model(config.model.source))
 
 
-def check(config: Config, folder: Path) -> None:
+def check_unchanged(config: Config, folder: Path) -> None:
     """Raise ConfigError if the adapters of the run in ``folder`` were trained on other weights."""
     from thinwire.tasks.pretrained import provenance
 
     # Without adapters, all weights come from the run's checkpoint.
-    if config.lora.rank is not None and _has_base(config):
-        provenance.check(config.model.source, run_folder.read(folder).get("base", {}), str(folder))
+    if config.lora.rank is not None and _has_full_base_model(config):
+        provenance.check_base(
+            config.model.source, run_folder.read_run_info(folder).get("base", {}), str(folder)
+        )
 
 
-def _has_base(config: Config) -> bool:
+def _has_full_base_model(config: Config) -> bool:
     """Return whether this machine has all weights of a pretrained model."""
     if KINDS[config.model.kind] not in PRETRAINED or is_kept(config.model.source):
         return False

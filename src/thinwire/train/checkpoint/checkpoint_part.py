@@ -23,7 +23,7 @@ from typing import Any
 import xxhash
 
 from thinwire.store.flush import flush
-from thinwire.train.checkpoint.manifest import fault
+from thinwire.train.checkpoint.manifest import find_manifest_fault
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.utils.disk import patiently
 
@@ -50,7 +50,7 @@ class Content(enum.IntEnum):
     WHOLE = 3
 
     @classmethod
-    def of(cls, name: str) -> Content:
+    def from_file_name(cls, name: str) -> Content:
         """Return the lowest level that includes a file of a shard, or a file of reference rows."""
         file = name.rpartition("/")[2]
         if file == MANIFEST:
@@ -61,8 +61,8 @@ class Content(enum.IntEnum):
 
 
 @dataclasses.dataclass(frozen=True)
-class CheckpointPart:
-    """A shard whose manifest is intact; its files are checked by ``verify``."""
+class Shard:
+    """A shard whose manifest is intact; its files are checked by ``verify_files``."""
 
     folder: Path
     manifest: dict[str, Any]
@@ -85,15 +85,15 @@ def rank_folder(parent: Path, rank: int) -> Path:
 
 def rank_folders(parent: Path) -> dict[int, Path]:
     """Return the rank folders on this machine, by rank."""
-    return _numbered(parent, _RANK)
+    return _list_numbered(parent, _RANK)
 
 
 def step_folders(rank_path: Path) -> dict[int, Path]:
     """Return the shards in a rank's folder by step, oldest first, including damaged ones."""
-    return _numbered(rank_path, _STEP)
+    return _list_numbered(rank_path, _STEP)
 
 
-def _numbered(parent: Path, pattern: re.Pattern[str]) -> dict[int, Path]:
+def _list_numbered(parent: Path, pattern: re.Pattern[str]) -> dict[int, Path]:
     """Return the entries of a folder that match ``pattern``, sorted by the number in their name."""
     if not parent.is_dir():
         return {}
@@ -105,73 +105,73 @@ def _numbered(parent: Path, pattern: re.Pattern[str]) -> dict[int, Path]:
     return dict(sorted(folders.items()))
 
 
-def _name_of(step: int) -> str:
+def _step_folder_name(step: int) -> str:
     return f"step-{step:08d}"
 
 
-def unfinished(rank_path: Path) -> list[Path]:
+def list_unfinished(rank_path: Path) -> list[Path]:
     """List partly written or partly deleted shards, left by a process that was killed."""
     return sorted(rank_path.glob(".step-*")) if rank_path.is_dir() else []
 
 
-def prepare(rank_path: Path) -> None:
+def create_rank_folder(rank_path: Path) -> None:
     """Create a rank's folder, and sync it and its parents to disk. Raises OSError."""
     rank_path.mkdir(parents=True, exist_ok=True)
     for folder in (rank_path, *rank_path.absolute().parents[:2]):
         flush(folder)
 
 
-def begin(
-    rank_path: Path, step: int, fill: Callable[[Path], dict[str, Any]]
-) -> Callable[[], CheckpointPart]:
+def begin_write(
+    rank_path: Path, step: int, write_files: Callable[[Path], dict[str, Any]]
+) -> Callable[[], Shard]:
     """Begin to write the shard of ``step``, and return the function that completes it.
 
-    ``fill`` puts files into a folder and returns the manifest's values; training has to pause only
+    ``write_files`` puts files into a folder and returns the manifest's values; training has to pause only
     for this. A shard of the same step is replaced.
     """
-    for left in unfinished(rank_path):
-        _remove(left)
-    name = _name_of(step)
+    for leftover in list_unfinished(rank_path):
+        _remove_path(leftover)
+    name = _step_folder_name(step)
     temporary = rank_path / f".{name}"
     target = rank_path / name
     temporary.mkdir()
     # The values are copied, since training may change them before the manifest is written.
-    values = {"step": step, **copy.deepcopy(fill(temporary))}
-    return functools.partial(_finish, temporary, target, values)
+    values = {"step": step, **copy.deepcopy(write_files(temporary))}
+    return functools.partial(_commit_shard, temporary, target, values)
 
 
-def _finish(temporary: Path, target: Path, values: dict[str, Any]) -> CheckpointPart:
+def _commit_shard(temporary: Path, target: Path, values: dict[str, Any]) -> Shard:
     files = sorted(path for path in temporary.rglob("*") if path.is_file())
-    described = {
+    listing = {
         path.relative_to(temporary).as_posix(): {
             "bytes": path.stat().st_size,
-            "xxh3": _digest(path),
+            "xxh3": _hash_file(path),
         }
         for path in files
     }
-    manifest = {"format": FORMAT, **values, "files": described}
+    manifest = {"format": FORMAT, **values, "files": listing}
     _write_manifest(temporary, manifest)
     for path in [*files, temporary / MANIFEST, *{path.parent for path in files}, temporary]:
         flush(path)
     if os.path.lexists(target):
-        delete(target)
+        delete_shard(target)
     patiently(temporary.rename, target)
     flush(target.parent)
-    return CheckpointPart(target, manifest)
+    return Shard(target, manifest)
 
 
 def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
-    text = json.dumps({"xxh3": _digest_of(manifest), "manifest": manifest}, allow_nan=False)
+    text = json.dumps({"xxh3": _hash_manifest(manifest), "manifest": manifest}, allow_nan=False)
     (folder / MANIFEST).write_text(text + "\n", encoding="utf-8")
 
 
-def reduce_to(folder: Path, content: Content) -> None:
+def trim_copy(folder: Path, content: Content) -> None:
     """Make the copy of a shard in ``folder`` an intact shard that holds at most ``content``.
 
     The files that are left out need not be there. Raises DamagedError or OSError.
     """
-    manifest = read(folder).manifest
-    left_out = [name for name in manifest["files"] if Content.of(name) > content]
+    manifest = read_shard(folder).manifest
+    left_out = [name for name in manifest["files"] if Content.from_file_name(name) > content]
     if not left_out:
         return
     for name in left_out:
@@ -182,16 +182,16 @@ def reduce_to(folder: Path, content: Content) -> None:
     _write_manifest(folder, manifest | {"content": int(content)})
 
 
-def delete(folder: Path) -> None:
+def delete_shard(folder: Path) -> None:
     """Delete a shard; an interrupted deletion leaves nothing that looks like one."""
     hidden = folder.with_name(f".{folder.name}.deleted")
     if os.path.lexists(hidden):
-        _remove(hidden)
+        _remove_path(hidden)
     patiently(folder.rename, hidden)
-    _remove(hidden)
+    _remove_path(hidden)
 
 
-def _remove(path: Path) -> None:
+def _remove_path(path: Path) -> None:
     """Delete a folder, or a file in its place; a symbolic link is not followed."""
     if path.is_symlink() or not path.is_dir():
         path.unlink()
@@ -199,10 +199,10 @@ def _remove(path: Path) -> None:
         shutil.rmtree(path)
 
 
-def read(folder: Path) -> CheckpointPart:
+def read_shard(folder: Path) -> Shard:
     """Read the manifest of the shard in ``folder``. Raises DamagedError if it is not intact."""
     try:
-        if not _may_be_read(folder / MANIFEST):
+        if not _is_regular_file(folder / MANIFEST):
             raise DamagedError(f"{MANIFEST} is no file")
         document = json.loads((folder / MANIFEST).read_text(encoding="utf-8"))
         manifest = document["manifest"]
@@ -215,31 +215,31 @@ def read(folder: Path) -> CheckpointPart:
         raise
     except (ValueError, KeyError, TypeError, RecursionError):
         raise DamagedError(f"{MANIFEST} is damaged") from None
-    if not isinstance(manifest, dict) or digest != _digest_of(manifest):
+    if not isinstance(manifest, dict) or digest != _hash_manifest(manifest):
         raise DamagedError(f"{MANIFEST} is damaged: its digest differs")
     if manifest.get("format") != FORMAT:
         raise DamagedError(f"its format is {manifest.get('format')}, this thinwire reads {FORMAT}")
-    why = fault(manifest)
-    if why is not None:
-        raise DamagedError(f"{MANIFEST} is damaged: {why}")
+    problem = find_manifest_fault(manifest)
+    if problem is not None:
+        raise DamagedError(f"{MANIFEST} is damaged: {problem}")
     if manifest.get("content", Content.WHOLE) not in list(Content):
         raise DamagedError(f"{MANIFEST} is damaged: its content is not what thinwire writes")
-    if folder.name != _name_of(manifest["step"]):
+    if folder.name != _step_folder_name(manifest["step"]):
         raise DamagedError(f"{MANIFEST} is that of step {manifest['step']}")
-    return CheckpointPart(folder, manifest)
+    return Shard(folder, manifest)
 
 
-def verify(part: CheckpointPart) -> None:
+def verify_files(shard: Shard) -> None:
     """Verify the digest of every file. Raises DamagedError."""
-    for name, expected in part.manifest["files"].items():
-        path = part.folder / name
+    for name, expected in shard.manifest["files"].items():
+        path = shard.folder / name
         try:
-            if not _may_be_read(path):
+            if not _is_regular_file(path):
                 raise DamagedError(f"{name} is no file")
             size = path.stat().st_size
             if size != expected["bytes"]:
                 raise DamagedError(f"{name} has {size} bytes, not {expected['bytes']}")
-            if _digest(path) != expected["xxh3"]:
+            if _hash_file(path) != expected["xxh3"]:
                 raise DamagedError(f"{name} is damaged: its digest differs")
         except FileNotFoundError:
             raise DamagedError(f"{name} is missing") from None
@@ -247,21 +247,21 @@ def verify(part: CheckpointPart) -> None:
             raise DamagedError(f"{name} can't be read: {error.strerror}") from None
 
 
-def parts(rank_path: Path) -> Iterator[CheckpointPart]:
+def iter_shards(rank_path: Path) -> Iterator[Shard]:
     """Yield the shards in a rank's folder whose manifest is intact, oldest first."""
     for folder in step_folders(rank_path).values():
         try:
-            yield read(folder)
+            yield read_shard(folder)
         except DamagedError:
             continue
 
 
-def _may_be_read(path: Path) -> bool:
+def _is_regular_file(path: Path) -> bool:
     """Return whether this is a regular file: reading a pipe could block forever."""
     return stat.S_ISREG(path.stat().st_mode)
 
 
-def _digest(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     digest = xxhash.xxh3_64()
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK):
@@ -269,5 +269,5 @@ def _digest(path: Path) -> str:
     return digest.hexdigest()
 
 
-def _digest_of(manifest: dict[str, Any]) -> str:
+def _hash_manifest(manifest: dict[str, Any]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(manifest, sort_keys=True).encode())

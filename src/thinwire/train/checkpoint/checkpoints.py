@@ -30,8 +30,8 @@ from thinwire.pipeline.references import rows_of
 from thinwire.planning.estimate import storage
 from thinwire.store import FolderInUseError, FolderLock
 from thinwire.train.checkpoint import checkpoint_part, weights
-from thinwire.train.checkpoint.interval import Interval
-from thinwire.train.checkpoint.manifest import versions
+from thinwire.train.checkpoint.interval import SaveTimer
+from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.background import Background
 from thinwire.utils.console.bar import expected
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 PROGRESS_FILE = "progress.safetensors"
 _SECONDS_A_PARAMETER = 12 / 200e6  # with Adam's moments, on an ordinary disk
 _LAG = 10  # steps that are taken while a checkpoint goes to the disk
-KEPT = 2  # the last one may turn out damaged
+NUM_KEPT = 2  # the last one may turn out damaged
 
 
 class Key(NamedTuple):
@@ -56,7 +56,7 @@ class Key(NamedTuple):
     lost: int = 0
 
     @property
-    def parts(self) -> int:
+    def num_shards(self) -> int:
         """The number of shards of a complete checkpoint."""
         return self.world_size - self.lost
 
@@ -74,12 +74,12 @@ class _Pending(NamedTuple):
     step: int
     best_step: int
     seconds: float
-    work: Background[checkpoint_part.CheckpointPart] | Exception
+    work: Background[checkpoint_part.Shard] | Exception
 
 
-def key_of(part: checkpoint_part.CheckpointPart) -> Key:
+def checkpoint_key(shard: checkpoint_part.Shard) -> Key:
     """Return the key of the checkpoint that a shard belongs to."""
-    manifest = part.manifest
+    manifest = shard.manifest
     return Key(
         manifest["step"], manifest["attempt"], manifest["world_size"], len(manifest.get("lost", ()))
     )
@@ -92,43 +92,43 @@ class Checkpoints:
         self._run = run
         self._run_folder = run_folder
         self._journal = journal
-        self._rank_folder = checkpoint_part.rank_folder(run_folder.parts, run.place.rank)
-        self._saved = done
+        self._rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
+        self._saved_step = done
         # The lag is a whole number of rounds, since replicas with local steps meet no more often.
         round_steps = run.config.parallel.sync_every or 1
         self._lag = math.ceil(_LAG / round_steps) * round_steps
         self._pending: _Pending | None = None
         self._round_steps = round_steps
-        self._interval = _interval_of(run, done)
+        self._timer = _create_save_timer(run, done)
         self._has_validated = False
 
     def end_step(self, step: int, is_last: bool, is_stopped: bool) -> None:
         """Save the checkpoint that is due after ``step``, if there is one (collective)."""
         every = self._run.config.checkpoint.every
-        self.settle(step)
+        self.commit_pending(step)
         if is_stopped or is_last:  # A complete run needs references only if it is made longer.
             self.save(step, references=is_stopped or every is not None)
             return
         if (every and self._run.is_due(step, every)) or self._journal.best.step == step:
-            self.save_beside(step)
-        if self._interval and step % self._round_steps == 0 and self._interval.is_read(step):
+            self.save_async(step)
+        if self._timer and step % self._round_steps == 0 and self._timer.should_poll(step):
             # Where steps are slow, a checkpoint must not wait for ten more to be committed.
             if self._pending is not None and self._pending.step < step:
-                self.settle()
-            if self._interval.has_passed(step):
-                self.save(step, references=every is not None or self._has_room())
+                self.commit_pending()
+            if self._timer.poll_due(step):
+                self.save(step, references=every is not None or self._has_disk_space())
 
-    def _has_room(self) -> bool:
+    def _has_disk_space(self) -> bool:
         """Return whether each rank's disk surely holds the references in its RAM (collective).
 
         Only a run that saves by steps has checked that at its start.
         """
         run = self._run
         # Two checkpoints are kept while a third one is written.
-        most = 3 * run.place.local_world_size * resident_memory()[0] if run.remembered else 0
-        return all(ranks.gather_json(shutil.disk_usage(self._rank_folder).free >= most))
+        needed = 3 * run.place.local_world_size * resident_memory()[0] if run.cache_summary else 0
+        return all(ranks.gather_json(shutil.disk_usage(self._rank_folder).free >= needed))
 
-    def before_validation(self, step: int, is_stopped: bool) -> None:
+    def save_before_validation(self, step: int, is_stopped: bool) -> None:
         """Save a pretrained model, so that a validation that fails loses no step (collective).
 
         A run that resumes from this checkpoint begins with that validation.
@@ -144,17 +144,17 @@ class Checkpoints:
         # Validating first averages replicas that differ, and an early stop has to be in the
         # checkpoint that ends the run.
         may_stop = best.step and best.stale + 1 >= (train.early_stopping_patience or math.inf)
-        has_learned = self._journal._health.applied > 0
-        if may_stop or not has_learned or not run.replicas._are_equal:
+        has_learned = self._journal.health.applied > 0
+        if may_stop or not has_learned or not run.replicas.are_equal:
             return
         is_continued = is_stopped or step < run.steps or run.config.checkpoint.every is not None
         self._journal.is_unvalidated = True
         self.save(step, references=is_continued)
 
-    def after_validation(self, step: int) -> None:
+    def record_if_best(self, step: int) -> None:
         """Note the best model, if it is the one that was saved before its validation."""
         if self._journal.is_unvalidated and self._journal.best.step == step:
-            self._run_folder.note(best=step)
+            self._run_folder.update_info(best=step)
         self._journal.is_unvalidated = False
 
     def save(self, step: int, references: bool) -> None:
@@ -162,47 +162,47 @@ class Checkpoints:
 
         Raises OSError on a rank that can't write, and LinkError on the others.
         """
-        with self._shown():
-            self._begin(step, references)
-            self.settle()
+        with self._show_progress():
+            self._begin_save(step, references)
+            self.commit_pending()
 
-    def save_beside(self, step: int) -> None:
-        """Like ``save``, but if checkpoints are rare, write asynchronously until ``settle``."""
+    def save_async(self, step: int) -> None:
+        """Like ``save``, but if checkpoints are rare, write asynchronously until ``commit_pending``."""
         if 2 * self._lag > (self._run.config.checkpoint.every or 0):
             self.save(step, references=True)
             return
-        with self._shown():
-            self._begin(step, references=True)
+        with self._show_progress():
+            self._begin_save(step, references=True)
 
-    def _shown(self) -> contextlib.AbstractContextManager[None]:
+    def _show_progress(self) -> contextlib.AbstractContextManager[None]:
         earlier = self._journal.checkpoints
         run = self._run
-        at_first = _SECONDS_A_PARAMETER * run.model.trained / run.config.ranks
-        return expected("saving", earlier.seconds / earlier.count if earlier.count else at_first)
+        estimate = _SECONDS_A_PARAMETER * run.model.num_trainable / run.config.ranks
+        return expected("saving", earlier.seconds / earlier.count if earlier.count else estimate)
 
-    def _begin(self, step: int, references: bool) -> None:
-        self.settle()
-        if step == self._saved:
+    def _begin_save(self, step: int, references: bool) -> None:
+        self.commit_pending()
+        if step == self._saved_step:
             return
         start = time.perf_counter()
-        if self._interval is not None:
-            self._interval.restart()
+        if self._timer is not None:
+            self._timer.restart()
         if self._run.config.parallel.keep_going:
             ranks.gather_json(None)  # so that the manifests name all replicas that are lost
-        work: Background[checkpoint_part.CheckpointPart] | Exception
+        work: Background[checkpoint_part.Shard] | Exception
         try:
-            self._journal.sync()
-            with self._run.replicas.united():
-                write = functools.partial(self._write_files, self._run.entries(), references)
-                work = Background(checkpoint_part.begin(self._rank_folder, step, write))
+            self._journal.flush()
+            with self._run.replicas.use_mean_model():
+                write = functools.partial(self._write_files, self._run.collect_state(), references)
+                work = Background(checkpoint_part.begin_write(self._rank_folder, step, write))
         except (OSError, SafetensorError) as error:
             work = error
         self._pending = _Pending(step, self._journal.best.step, time.perf_counter() - start, work)
 
-    def settle(self, now: float = math.inf) -> None:
-        """Complete the checkpoint that is under way, if it is due after step ``now``
+    def commit_pending(self, current_step: float = math.inf) -> None:
+        """Complete the checkpoint that is under way, if it is due after step ``current_step``
         (collective)."""
-        if self._pending is None or now < self._pending.step + self._lag:
+        if self._pending is None or current_step < self._pending.step + self._lag:
             return
         step, best, spent, work = self._pending
         self._pending = None
@@ -217,10 +217,14 @@ class Checkpoints:
             nbytes = work.result().nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
-        intact = (part for folder in self._folders() for part in checkpoint_part.parts(folder))
-        parts = [part for part in intact if part.manifest["run"] == self._run_folder.run]
-        part_keys = [(part.manifest["rank"], key_of(part)) for part in parts]
-        reports = ranks.gather_json({"problem": problem, "bytes": nbytes, "held": part_keys})
+        intact = (
+            shard
+            for folder in self._managed_folders()
+            for shard in checkpoint_part.iter_shards(folder)
+        )
+        shards = [shard for shard in intact if shard.manifest["run"] == self._run_folder.run]
+        keys = [(shard.manifest["rank"], checkpoint_key(shard)) for shard in shards]
+        reports = ranks.gather_json({"problem": problem, "bytes": nbytes, "held": keys})
         if problem is not None:
             raise OSError(problem)
         for rank, report in enumerate(reports):
@@ -229,72 +233,74 @@ class Checkpoints:
 
         # Phase 2: every shard is on a disk, so the step is committed and older ones are deleted.
         if best:
-            self._run_folder.note(committed=step, best=best)
+            self._run_folder.update_info(committed=step, best=best)
         else:
-            self._run_folder.note(committed=step)
-        saved_parts = [(rank, Key(*key)) for report in reports for rank, key in report["held"]]
+            self._run_folder.update_info(committed=step)
+        all_keys = [(rank, Key(*key)) for report in reports for rank, key in report["held"]]
         # Shards of this or a later step from an earlier attempt were skipped on resume as damaged.
         attempt = self._run_folder.attempt
-        complete = _complete(
-            (rank, key) for rank, key in saved_parts if key.step < step or key.attempt == attempt
+        complete = _find_complete_keys(
+            (rank, key) for rank, key in all_keys if key.step < step or key.attempt == attempt
         )
-        self._prune(parts, complete, best)
-        self._saved = step
+        self._delete_old_shards(shards, complete, best)
+        self._saved_step = step
         seconds = time.perf_counter() - start
-        self._journal.end_checkpoint(step, sum(report["bytes"] for report in reports), seconds)
+        self._journal.record_checkpoint(step, sum(report["bytes"] for report in reports), seconds)
 
-    def _folders(self) -> Iterator[Path]:
+    def _managed_folders(self) -> Iterator[Path]:
         """Yield the folders that this rank manages: its own, including those of earlier attempts,
         and on the first rank of a machine those of ranks that no longer exist."""
         place = self._run.place
-        for parts in self._run_folder.all_parts():
-            for rank, folder in checkpoint_part.rank_folders(parts).items():
+        for root in self._run_folder.all_shard_roots():
+            for rank, folder in checkpoint_part.rank_folders(root).items():
                 is_orphaned = rank >= place.world_size and self._run_folder.local_rank == 0
                 if rank == place.rank or is_orphaned:
                     yield folder
 
-    def _prune(
+    def _delete_old_shards(
         self,
-        parts: Sequence[checkpoint_part.CheckpointPart],
+        shards: Sequence[checkpoint_part.Shard],
         complete: Iterable[Key],
         best_step: int,
     ) -> None:
-        """Delete all ``parts`` except those of the last two complete checkpoints, of the best
+        """Delete all ``shards`` except those of the last two complete checkpoints, of the best
         one, and of the last one before the loss began to diverge."""
         keys = sorted(complete)
-        sound = [key for key in keys if key.step <= self._journal._health.sound][-1:]
-        kept_keys = keys[-KEPT:]
-        for key in map(key_of, parts):
+        sound = [key for key in keys if key.step <= self._journal.health.sound][-1:]
+        kept_keys = keys[-NUM_KEPT:]
+        for key in map(checkpoint_key, shards):
             is_being_copied = (self._rank_folder / checkpoint_part.HELD.format(key.step)).exists()
             if is_being_copied:
                 kept_keys.append(key)
-        kept_folders = {part.folder for part in parts if key_of(part) in kept_keys}
-        all_folders = {part.folder for part in parts}
+        kept_folders = {shard.folder for shard in shards if checkpoint_key(shard) in kept_keys}
+        all_folders = {shard.folder for shard in shards}
         all_folders.update(checkpoint_part.step_folders(self._rank_folder).values())
-        best = {p.folder for p in parts if key_of(p).step == best_step or key_of(p) in sound}
+        best = {
+            p.folder
+            for p in shards
+            if checkpoint_key(p).step == best_step or checkpoint_key(p) in sound
+        }
         for folder in sorted(all_folders - kept_folders):
             self._run.pipeline.release(folder)
             if folder in best:  # kept for its weights, without its references
                 continue
             with contextlib.suppress(FileNotFoundError):  # another machine may share this disk
-                checkpoint_part.delete(folder)
-        for folder in self._folders():
+                checkpoint_part.delete_shard(folder)
+        for folder in self._managed_folders():
             if folder != self._rank_folder and not checkpoint_part.step_folders(folder):
-                _clear(folder)
-        self._delete_unused_references([part for part in parts if part.folder in kept_folders])
+                _delete_if_unlocked(folder)
+        self._delete_unused_references([shard for shard in shards if shard.folder in kept_folders])
 
-    def _delete_unused_references(
-        self, kept_parts: Iterable[checkpoint_part.CheckpointPart]
-    ) -> None:
+    def _delete_unused_references(self, kept_shards: Iterable[checkpoint_part.Shard]) -> None:
         """Delete stored references that none of the kept shards uses, left from other stages or
         another plan."""
         manifests = [
-            part.manifest["pipeline"]
-            for part in kept_parts
-            if part.folder.parent == self._rank_folder
+            shard.manifest["pipeline"]
+            for shard in kept_shards
+            if shard.folder.parent == self._rank_folder
         ]
-        used_rows = {rows_of(where) for pipeline in manifests for where in pipeline["references"]}
-        for file in storage.row_files(self._rank_folder / checkpoint_part.REFERENCES):
+        used_rows = {rows_of(store) for pipeline in manifests for store in pipeline["references"]}
+        for file in storage.list_row_files(self._rank_folder / checkpoint_part.REFERENCES):
             if file.stem.rpartition("-")[0] not in used_rows:
                 file.unlink()
 
@@ -308,7 +314,7 @@ class Checkpoints:
         progress = {
             **generator_states(place.device),
             "steps_ms": self._journal.steps_ms,
-            "loss_scale": run.scale.state(),
+            "loss_scale": run.scale.to_tensor(),
         }
         save_file(progress, folder / PROGRESS_FILE)
         values = {
@@ -322,37 +328,39 @@ class Checkpoints:
             "steps_per_epoch": run.steps_per_epoch,
             "text": run.data.sha256,
             "threads": torch.get_num_threads(),
-            "versions": versions(),
+            "versions": software_versions(),
             "plan": dataclasses.asdict(self._journal.plan),
             "config": to_toml(config),
-            "weights": weights.write(entries, folder),
+            "weights": weights.write_entries(entries, folder),
             "pipeline": run.pipeline.checkpoint(folder, references),
-            "journal": self._journal.state(),
+            "journal": self._journal.state_dict(),
             **run.replicas.save(folder),
         }
         if run.slices is not None:
-            values["slices"] = run.slices.state()
+            values["slices"] = run.slices.save_counters()
         return values
 
 
-def _interval_of(run: Run, done: int) -> Interval | None:
+def _create_save_timer(run: Run, done: int) -> SaveTimer | None:
     """Return the timer of a run that saves by time."""
     minutes = run.config.checkpoint.minutes
     averages = run.replicas.averages
     # Each elastic replica goes by its own clock, which it can't if all must average to save.
-    needs_others = run.place.hub is not None and averages is not None and not averages.agrees
-    return None if minutes is None or needs_others else Interval(60 * minutes, done)
+    needs_others = (
+        run.place.coordinator is not None and averages is not None and not averages.agrees
+    )
+    return None if minutes is None or needs_others else SaveTimer(60 * minutes, done)
 
 
-def _complete(parts: Iterable[tuple[int, Key]]) -> list[Key]:
-    """Return the complete checkpoints; ``parts``: rank and key of each shard."""
+def _find_complete_keys(shards: Iterable[tuple[int, Key]]) -> list[Key]:
+    """Return the complete checkpoints; ``shards``: rank and key of each shard."""
     writers: dict[Key, set[int]] = {}
-    for writer, key in parts:
+    for writer, key in shards:
         writers.setdefault(key, set()).add(writer)
-    return [key for key, ranks_with_part in writers.items() if len(ranks_with_part) == key.parts]
+    return [key for key, holders in writers.items() if len(holders) == key.num_shards]
 
 
-def _clear(folder: Path) -> None:
+def _delete_if_unlocked(folder: Path) -> None:
     """Delete an unused folder of a rank, unless another run has locked it."""
     with contextlib.suppress(OSError, FolderInUseError):
         lock = FolderLock(folder)

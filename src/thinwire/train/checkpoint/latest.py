@@ -16,8 +16,8 @@ from thinwire.config.config import ConfigError
 from thinwire.config.spelling import from_toml
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import Content
-from thinwire.train.checkpoint.checkpoints import Key, key_of
-from thinwire.train.checkpoint.run_folder import RunFolder, note, read
+from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
+from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info, update_run_info
 from thinwire.utils.json_checks import list_of, text
 
 Fits = Callable[[Mapping[str, Any]], bool]
@@ -27,45 +27,45 @@ Fits = Callable[[Mapping[str, Any]], bool]
 class LatestCheckpoint:
     """A complete checkpoint, and the shards of it that this rank can read.
 
-    ``same``: every rank has its own shard, with the stages that it has now; ``parts`` then has only
-    that shard. Otherwise ``parts`` has all intact shards on this machine, by the rank that wrote
-    them. ``first``: the first rank of the first replica of which all shards are there.
+    ``has_same_layout``: every rank has its own shard, with the stages that it has now; ``shards`` then has only
+    that shard. Otherwise ``shards`` has all intact shards on this machine, by the rank that wrote
+    them. ``first_rank``: the first rank of the first replica of which all shards are there.
     """
 
     key: Key
-    same: bool
-    parts: dict[int, checkpoint_part.CheckpointPart]
-    first: int = 0
+    has_same_layout: bool
+    shards: dict[int, checkpoint_part.Shard]
+    first_rank: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
 class _VisibleShards:
     """The checkpoints on a rank's machine, each with its shards, and errors of damaged shards."""
 
-    parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]]
+    shards: dict[Key, dict[int, checkpoint_part.Shard]]
     damaged: list[str]
 
-    def holding(self, content: Content) -> _VisibleShards:
+    def filter_by_content(self, content: Content) -> _VisibleShards:
         """Return this view without the copies that hold less than ``content``."""
-        parts = {
-            key: {writer: part for writer, part in by_writer.items() if part.content >= content}
-            for key, by_writer in self.parts.items()
+        shards = {
+            key: {writer: shard for writer, shard in by_writer.items() if shard.content >= content}
+            for key, by_writer in self.shards.items()
         }
-        return _VisibleShards(parts, self.damaged)
+        return _VisibleShards(shards, self.damaged)
 
-    def as_json(self, rank: int, fits: Fits) -> dict[str, Any]:
+    def to_json(self, rank: int, fits: Fits) -> dict[str, Any]:
         """Return this view as JSON values: for each checkpoint the ranks whose shards are present,
         and whether this rank's own shard fits."""
         return {
             "seen": [
                 [key, sorted(by_writer), rank in by_writer and fits(by_writer[rank].manifest)]
-                for key, by_writer in self.parts.items()
+                for key, by_writer in self.shards.items()
             ],
             "damaged": self.damaged,
         }
 
 
-def choose(
+def find_checkpoint(
     run_folder: RunFolder, rank: int, world_size: int, fits: Fits | None = None
 ) -> tuple[LatestCheckpoint | None, list[str]]:
     """Return the newest complete checkpoint, and notes on newer incomplete ones (collective).
@@ -75,19 +75,19 @@ def choose(
     checkpoint; raises ConfigError if it did, but none is complete, or if training would have to go
     back behind a result of which only the weights are here.
     """
-    everything = look(run_folder)
-    facts = read(run_folder.folder)
-    own_view = everything.holding(Content.TRAINING) if fits else everything
-    results = [key for key, parts in everything.parts.items() if parts != own_view.parts[key]]
-    own_report = own_view.as_json(rank, fits or (lambda manifest: False)) | {
-        "committed": facts.get("committed", 0),
-        "best": None if fits else facts.get("best"),
+    visible = scan_shards(run_folder)
+    run_info = read_run_info(run_folder.folder)
+    usable = visible.filter_by_content(Content.TRAINING) if fits else visible
+    results = [key for key, shards in visible.shards.items() if shards != usable.shards[key]]
+    report = usable.to_json(rank, fits or (lambda manifest: False)) | {
+        "committed": run_info.get("committed", 0),
+        "best": None if fits else run_info.get("best"),
         "results": results,
-        "diverged": _diverged(facts),
+        "diverged": diverged_names(run_info),
     }
-    views = ranks.gather_json(own_report)
-    diverged = _leave_out_diverged(views)
-    lines = [f"{line}, so it is skipped" for line in _damage_reports(views)]
+    views = ranks.gather_json(report)
+    diverged = _drop_diverged(views)
+    lines = [f"{line}, so it is skipped" for line in _merge_damage_reports(views)]
     lines += [f"step {step} is skipped: the run was not finite after it" for step in diverged]
     writers, fitting = _merge_views(views)
     # Training from before a result would replace it.
@@ -97,23 +97,25 @@ def choose(
     # Take the first checkpoint whose shards are all intact: the best if wanted, then the newest.
     missing = ""
     for key in sorted(keys, key=lambda k: (k.step == views[0]["best"], k), reverse=True):
-        if len(writers[key]) < key.parts:
+        if len(writers[key]) < key.num_shards:
             lacking = sorted(set(range(key.world_size)) - writers[key])
             missing = ", ".join(f"rank-{writer}" for writer in lacking)
             lines.append(f"step {key.step} is skipped: there is no shard of {missing}")
             continue
-        same = key.world_size == world_size and fitting[key] == world_size
-        parts, is_complete, damaged = _verify_shards(own_view.parts.get(key, {}), key, rank, same)
+        same_layout = key.world_size == world_size and fitting[key] == world_size
+        shards, is_complete, damaged = _verify_shards(
+            usable.shards.get(key, {}), key, rank, same_layout
+        )
         lines += [f"{line}, so it is skipped" for line in damaged]
         if is_complete:
-            return LatestCheckpoint(key, same, parts, min(writers[key])), lines
+            return LatestCheckpoint(key, same_layout, shards, min(writers[key])), lines
 
     # Failing that, the shards of a single replica are enough for the model.
     committed = max(view["committed"] for view in views)
     if committed:
-        models = own_view.holding(Content.WEIGHTS).parts
+        models = usable.filter_by_content(Content.WEIGHTS).shards
         for key in sorted(keys, reverse=True):
-            choice = _of_one_replica(models.get(key, {}), key, rank)
+            choice = _find_intact_replica(models.get(key, {}), key, rank)
             if choice is not None:
                 return choice
 
@@ -150,111 +152,117 @@ def _merge_views(views: list[dict[str, Any]]) -> tuple[dict[Key, set[int]], Coun
     return writers, fitting
 
 
-def _diverged(facts: Mapping[str, Any]) -> list[str]:
+def diverged_names(run_info: Mapping[str, Any]) -> list[str]:
     """Return the names of the checkpoints that must not be used, from ``run.json``."""
-    names: Any = facts.get("diverged")
+    names: Any = run_info.get("diverged")
     return names if list_of(text)(names) else []
 
 
-def _name_of(key: Key) -> str:
+def checkpoint_name(key: Key) -> str:
     return f"{key.attempt}-{key.step}"
 
 
-def _mark_diverged(run_folder: RunFolder, sound: int) -> int:
-    """Keep the checkpoints after step ``sound`` from being used again.
+def mark_diverged(run_folder: RunFolder, good_step: int) -> int:
+    """Keep the checkpoints after step ``good_step`` from being used again.
 
     They are named instead of deleted, so that this holds for their copies on other machines too.
 
     Returns:
         The step of the newest checkpoint that is left on this machine, or 0.
     """
-    keys = look(run_folder).parts
-    names = {_name_of(key) for key in keys if key.step > sound}
-    names.update(_diverged(read(run_folder.folder)))
+    keys = scan_shards(run_folder).shards
+    names = {checkpoint_name(key) for key in keys if key.step > good_step}
+    names.update(diverged_names(read_run_info(run_folder.folder)))
     # Without a committed step, no launcher recommends resuming with the same settings.
-    note(run_folder.folder, diverged=sorted(names), committed=0)
-    return max((key.step for key in keys if _name_of(key) not in names), default=0)
+    update_run_info(run_folder.folder, diverged=sorted(names), committed=0)
+    return max((key.step for key in keys if checkpoint_name(key) not in names), default=0)
 
 
-def _leave_out_diverged(views: list[dict[str, Any]]) -> list[int]:
+def _drop_diverged(views: list[dict[str, Any]]) -> list[int]:
     """Remove the checkpoints that any rank has marked from all ``views``; returns their steps."""
     names = {name for view in views for name in view["diverged"]}
     keys = {Key(*key) for view in views for key, *_ in view["seen"]}
-    steps = {key.step for key in keys if _name_of(key) in names}
+    steps = {key.step for key in keys if checkpoint_name(key) in names}
     for view in views:
-        view["seen"] = [seen for seen in view["seen"] if _name_of(Key(*seen[0])) not in names]
+        view["seen"] = [
+            seen for seen in view["seen"] if checkpoint_name(Key(*seen[0])) not in names
+        ]
         if view["committed"] in steps:  # This machine has not heard why the run ended.
             view["committed"] = 0
     return sorted(steps)
 
 
-def _of_one_replica(
-    seen: dict[int, checkpoint_part.CheckpointPart], key: Key, rank: int
+def _find_intact_replica(
+    visible: dict[int, checkpoint_part.Shard], key: Key, rank: int
 ) -> tuple[LatestCheckpoint, list[str]] | None:
     """Return a checkpoint that was complete once, if a replica still has all its shards."""
-    parts, _, _ = _verify_shards(seen, key, rank, same=False)
-    sizes = ranks.gather_json([[writer, replica_size(part)] for writer, part in parts.items()])
-    size_of = {writer: size for of_rank in sizes for writer, size in of_rank}
-    for first, size in sorted(size_of.items()):
-        if first % size == 0 and size_of.keys() >= {*range(first, first + size)}:
+    shards, _, _ = _verify_shards(visible, key, rank, same_layout=False)
+    sizes = ranks.gather_json(
+        [[writer, shards_per_replica(shard)] for writer, shard in shards.items()]
+    )
+    by_writer = {writer: size for pairs in sizes for writer, size in pairs}
+    for first, size in sorted(by_writer.items()):
+        if first % size == 0 and by_writer.keys() >= {*range(first, first + size)}:
             line = f"step {key.step} lacks shards; replica {first // size} has the model"
-            return LatestCheckpoint(key, False, parts, first), [line]
+            return LatestCheckpoint(key, False, shards, first), [line]
     return None
 
 
-def replica_size(part: checkpoint_part.CheckpointPart) -> int:
+def shards_per_replica(shard: checkpoint_part.Shard) -> int:
     """Return how many shards of a checkpoint make one model."""
-    values = from_toml(part.manifest["config"], part.folder)
+    values = from_toml(shard.manifest["config"], shard.folder)
     replicas = 1 if values.get("parallel.elastic") else values.get("parallel.data", 1)
-    return max(1, int(part.manifest["world_size"] // replicas))
+    return max(1, int(shard.manifest["world_size"] // replicas))
 
 
-def look(run_folder: RunFolder) -> _VisibleShards:
+def scan_shards(run_folder: RunFolder) -> _VisibleShards:
     """List the shards of this run on this machine, by their manifests alone; of two copies of
     a shard, the fuller one."""
-    parts: dict[Key, dict[int, checkpoint_part.CheckpointPart]] = {}
+    shards: dict[Key, dict[int, checkpoint_part.Shard]] = {}
     damaged = []
-    for folder in _step_folders([run_folder.parts / checkpoint_part.COPY, *run_folder.all_parts()]):
+    for folder in _iter_step_folders(
+        [run_folder.shard_root / checkpoint_part.COPY, *run_folder.all_shard_roots()]
+    ):
         try:
-            part = checkpoint_part.read(folder)
+            shard = checkpoint_part.read_shard(folder)
         except checkpoint_part.DamagedError as error:
             damaged.append(f"{folder.parent.name}/{folder.name}: {error}")
             continue
-        if part.manifest["run"] == run_folder.run:
-            by_writer = parts.setdefault(key_of(part), {})
-            writer = part.manifest["rank"]
-            if part.content >= by_writer.get(writer, part).content:
-                by_writer[writer] = part
-    return _VisibleShards(parts, damaged)
+        if shard.manifest["run"] == run_folder.run:
+            by_writer = shards.setdefault(checkpoint_key(shard), {})
+            writer = shard.manifest["rank"]
+            if shard.content >= by_writer.get(writer, shard).content:
+                by_writer[writer] = shard
+    return _VisibleShards(shards, damaged)
 
 
-def _step_folders(parents: list[Path]) -> Iterator[Path]:
+def _iter_step_folders(parents: list[Path]) -> Iterator[Path]:
     for parent in parents:
         for rank_path in checkpoint_part.rank_folders(parent).values():
             yield from checkpoint_part.step_folders(rank_path).values()
 
 
 def _verify_shards(
-    seen: dict[int, checkpoint_part.CheckpointPart], key: Key, rank: int, same: bool
-) -> tuple[dict[int, checkpoint_part.CheckpointPart], bool, list[str]]:
+    shards: dict[int, checkpoint_part.Shard], key: Key, rank: int, same_layout: bool
+) -> tuple[dict[int, checkpoint_part.Shard], bool, list[str]]:
     """Verify the shards on this machine; returns the intact ones, whether the ranks together have
     all, and notes on damaged ones."""
     intact = {}
     damaged = []
-    for writer, part in seen.items():
-        if same and writer != rank:
+    for writer, shard in shards.items():
+        if same_layout and writer != rank:
             continue  # its own rank reads it
         try:
-            checkpoint_part.verify(part)
-            intact[writer] = part
+            checkpoint_part.verify_files(shard)
+            intact[writer] = shard
         except checkpoint_part.DamagedError as error:
-            damaged.append(f"{part.folder.parent.name}/{part.folder.name}: {error}")
+            damaged.append(f"{shard.folder.parent.name}/{shard.folder.name}: {error}")
     results = ranks.gather_json({"intact": sorted(intact), "damaged": damaged})
     writers = {writer for result in results for writer in result["intact"]}
-    return intact, len(writers) == key.parts, _damage_reports(results)
+    return intact, len(writers) == key.num_shards, _merge_damage_reports(results)
 
 
-def _damage_reports(results: list[dict[str, Any]]) -> list[str]:
+def _merge_damage_reports(results: list[dict[str, Any]]) -> list[str]:
     """Return the lines of all ranks without duplicates, since ranks of one machine see the same
     files."""
     return list(dict.fromkeys(line for result in results for line in result["damaged"]))

@@ -24,7 +24,7 @@ from thinwire.utils.json_checks import (
 )
 
 
-def versions() -> dict[str, str]:
+def software_versions() -> dict[str, str]:
     """Return the current versions of torch, Python and thinwire."""
     return {
         "torch": torch.__version__,
@@ -33,7 +33,7 @@ def versions() -> dict[str, str]:
     }
 
 
-def fault(manifest: Mapping[str, Any]) -> str | None:
+def find_manifest_fault(manifest: Mapping[str, Any]) -> str | None:
     """Return what is wrong with a manifest of the current format; None if it is valid."""
     wrong = json_checks.fault(manifest, _MANIFEST)
     if wrong is None and manifest["rank"] >= manifest["world_size"]:
@@ -41,17 +41,17 @@ def fault(manifest: Mapping[str, Any]) -> str | None:
     return None if wrong is None else f"its {wrong} is not what thinwire writes"
 
 
-def _processes(value: Any) -> bool:
+def _is_process_count(value: Any) -> bool:
     return type(value) is int and 0 < value <= 1 << 16
 
 
-def _files(value: Any) -> bool:
+def _is_file_listing(value: Any) -> bool:
     """Return whether these are files inside the folder, each with a size and a digest."""
-    described = values_of(record({"bytes": whole, "xxh3": text}))
-    return described(value) and all(_is_inside(name) for name in value)
+    is_listing = values_of(record({"bytes": whole, "xxh3": text}))
+    return is_listing(value) and all(_is_safe_relative_path(name) for name in value)
 
 
-def _is_inside(name: str) -> bool:
+def _is_safe_relative_path(name: str) -> bool:
     path = PurePosixPath(name)
     return not path.is_absolute() and ".." not in path.parts and "\0" not in name
 
@@ -62,8 +62,8 @@ _MANIFEST: dict[str, Any] = {
     "run": text,
     "attempt": text,
     "rank": whole,
-    "world_size": _processes,
-    "num_stages": _processes,
+    "world_size": _is_process_count,
+    "num_stages": _is_process_count,
     "stages": list_of(whole),
     "steps": whole,
     "steps_per_epoch": whole,
@@ -88,5 +88,5 @@ _MANIFEST: dict[str, Any] = {
     "exchange": Sometimes(counters),  # of several replicas
     "slices": Sometimes(list_of(counters)),  # of tensor parallelism
     "lost": Sometimes(list_of(whole)),
-    "files": _files,
+    "files": _is_file_listing,
 }

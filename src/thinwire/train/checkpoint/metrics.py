@@ -21,7 +21,7 @@ METRICS = "metrics.jsonl"
 SUMMARY = "summary.json"
 
 
-def create_folder(config: Config, label: str = "") -> Path:
+def create_run_folder(config: Config, label: str = "") -> Path:
     """Make the run folder and write the settings there, which claims it for this run.
 
     Without ``--out`` it is a new one under ``runs/``, named by the time and the ``label`` or the
@@ -29,7 +29,7 @@ def create_folder(config: Config, label: str = "") -> Path:
     """
     if config.out is not None:
         folder = Path(config.out)
-        if not _claimed(folder, config):
+        if not _try_claim_folder(folder, config):
             raise ConfigError(f"--out {folder} is in use by another run; name a new folder")
         return folder
     chosen = "auto" if config.plan.auto else f"{config.plan.forward} {config.plan.backward}"
@@ -38,13 +38,13 @@ def create_folder(config: Config, label: str = "") -> Path:
     name = f"{now}-{plan[:40]}"
     folder = Path("runs") / name
     attempt = 1
-    while folder.exists() or not _claimed(folder, config):
+    while folder.exists() or not _try_claim_folder(folder, config):
         attempt += 1
         folder = Path("runs") / f"{name}-{attempt}"
     return folder
 
 
-def _claimed(folder: Path, config: Config) -> bool:
+def _try_claim_folder(folder: Path, config: Config) -> bool:
     """Claim the folder by creating its settings file; returns False if another run was first."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -91,13 +91,13 @@ def write_config(folder: Path, config: Config) -> None:
         mix=mix if data.mix else (),
         validation=files.absolute(held_out, rules) if held_out else data.validation,
     )
-    model = dataclasses.replace(config.model, path=_absolute(config.model.path))
-    lora = dataclasses.replace(config.lora, adapter=_absolute(config.lora.adapter))
+    model = dataclasses.replace(config.model, path=_absolute_if_exists(config.model.path))
+    lora = dataclasses.replace(config.lora, adapter=_absolute_if_exists(config.lora.adapter))
     stored = dataclasses.replace(config.draft(), data=data, model=model, lora=lora, verbose=False)
     write_atomically(folder / CONFIG_FILE, to_toml(stored))
 
 
-def _absolute(path: str | None) -> str | None:
+def _absolute_if_exists(path: str | None) -> str | None:
     """Make an existing path absolute; the id of a model on a hub is returned unchanged."""
     return path if path is None or not Path(path).exists() else str(Path(path).absolute())
 
@@ -110,12 +110,12 @@ class MetricsWriter:
 
     def __init__(self, folder: Path, done: int = 0, name: str = METRICS) -> None:
         path = folder / name
-        kept = [record for record in read_metrics(folder, name) if record["step"] <= done]
-        write_atomically(path, "".join(json.dumps(record) + "\n" for record in kept))
+        records = [record for record in read_metrics(folder, name) if record["step"] <= done]
+        write_atomically(path, "".join(json.dumps(record) + "\n" for record in records))
         self._file = path.open("a", encoding="utf-8")
 
     def write(self, record: dict[str, Any]) -> None:
-        self._file.write(json.dumps(_finite_or_none(record), allow_nan=False) + "\n")
+        self._file.write(json.dumps(replace_non_finite(record), allow_nan=False) + "\n")
         self._file.flush()
 
     def sync(self) -> None:
@@ -126,12 +126,12 @@ class MetricsWriter:
         self._file.close()
 
 
-def _finite_or_none(value: Any) -> Any:
+def replace_non_finite(value: Any) -> Any:
     """Replace NaN and infinities by None, since JSON has neither."""
     if isinstance(value, dict):
-        return {key: _finite_or_none(inner) for key, inner in value.items()}
+        return {key: replace_non_finite(inner) for key, inner in value.items()}
     if isinstance(value, list):
-        return [_finite_or_none(inner) for inner in value]
+        return [replace_non_finite(inner) for inner in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
@@ -145,10 +145,10 @@ def read_metrics(folder: Path, name: str = METRICS) -> list[dict[str, Any]]:
     for line in text.split("\n"):
         with contextlib.suppress(ValueError, RecursionError):  # The process ended while writing it.
             records.append(json.loads(line))
-    return [record for record in records if _is_sound(record)]
+    return [record for record in records if _is_valid_record(record)]
 
 
-def _is_sound(record: Any) -> bool:
+def _is_valid_record(record: Any) -> bool:
     """Return whether a record has the fields that are read."""
     if not isinstance(record, dict) or type(record.get("step")) is not int:
         return False

@@ -12,12 +12,12 @@ from pathlib import Path
 from safetensors import SafetensorError
 
 from thinwire.config.config import ConfigError
-from thinwire.utils.console.errors import _NoSpace
+from thinwire.utils.console.errors import NoSpaceError
 from thinwire.utils.console.words import FULL_DISK
 from thinwire.utils.disk import patiently
 
 
-def unused(out: str | None, default: Path) -> Path:
+def require_new_path(out: str | None, default: Path) -> Path:
     """Return the path that ``--out`` names; raises ConfigError if something is there."""
     path = default if out is None else Path(out)
     if os.path.lexists(path):
@@ -29,17 +29,17 @@ def unused(out: str | None, default: Path) -> Path:
     return path
 
 
-def discard(out: Path) -> None:
+def discard_temporary(out: Path) -> None:
     """Delete the temporary folder that a killed process has left for ``out``."""
-    shutil.rmtree(_temporary(out), ignore_errors=True)
+    shutil.rmtree(_temporary_path(out), ignore_errors=True)
 
 
-def _temporary(out: Path) -> Path:
+def _temporary_path(out: Path) -> Path:
     return out.with_name(f".{out.name}.part")
 
 
 @contextlib.contextmanager
-def writing(out: Path, is_outdated: Callable[[str], bool] | None = None) -> Iterator[Path]:
+def atomic_folder(out: Path, is_outdated: Callable[[str], bool] | None = None) -> Iterator[Path]:
     """Yield a folder that is renamed to ``out`` if the block succeeds. Raises ConfigError.
 
     With ``is_outdated``, an existing ``out`` is replaced. Its files that are neither written anew
@@ -47,7 +47,7 @@ def writing(out: Path, is_outdated: Callable[[str], bool] | None = None) -> Iter
     """
     if is_outdated is not None and out.is_symlink():
         out = out.resolve()  # The link stays, and leads to the new files.
-    temporary = _temporary(out)
+    temporary = _temporary_path(out)
     try:
         shutil.rmtree(temporary, ignore_errors=True)
         temporary.mkdir(parents=True)
@@ -56,13 +56,13 @@ def writing(out: Path, is_outdated: Callable[[str], bool] | None = None) -> Iter
             with contextlib.suppress(OSError):
                 file.chmod(temporary.stat().st_mode & 0o666)
         if is_outdated is not None and out.exists():
-            _replace(out, temporary, is_outdated)
+            _replace_folder(out, temporary, is_outdated)
         else:
             patiently(temporary.rename, out)
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or str(error)
         if _is_disk_full(reason):
-            raise _NoSpace(f"--out {out}: {reason}") from None
+            raise NoSpaceError(f"--out {out}: {reason}") from None
         raise ConfigError(f"--out {out}: {reason}") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
@@ -73,7 +73,7 @@ def _is_disk_full(reason: str) -> bool:
     return any(os.strerror(number) in reason for number in FULL_DISK)
 
 
-def _replace(out: Path, new: Path, is_outdated: Callable[[str], bool]) -> None:
+def _replace_folder(out: Path, new: Path, is_outdated: Callable[[str], bool]) -> None:
     """Swap whole folders, so that ``out`` never has files of both."""
     old = Path(tempfile.mkdtemp(prefix=f".{out.name}.", dir=out.parent), out.name)
     patiently(out.rename, old)

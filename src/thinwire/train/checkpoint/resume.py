@@ -30,18 +30,18 @@ from thinwire.models.files import open_any_size
 from thinwire.pipeline.expectations import DroppedPredictions
 from thinwire.pipeline.state import DroppedReferences, fresh
 from thinwire.planning.estimate import storage
-from thinwire.planning.resolve.replication import expanded
+from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.train.checkpoint import checkpoint_part, metrics, weights
 from thinwire.train.checkpoint.checkpoint_part import Content
 from thinwire.train.checkpoint.checkpoints import PROGRESS_FILE
-from thinwire.train.checkpoint.latest import LatestCheckpoint, choose, replica_size
-from thinwire.train.checkpoint.manifest import versions
+from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint, shards_per_replica
+from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.errors import RunCompleteError
-from thinwire.utils.console.screen import _log, say
+from thinwire.utils.console.screen import say, say_detail
 from thinwire.utils.console.words import counted
 from thinwire.utils.devices import set_generator_states
-from thinwire.utils.spec import _respelled
+from thinwire.utils.spec import respell_spec
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
@@ -53,193 +53,203 @@ class ResumedProgress:
     """The progress of a resumed run: its last step, and the saved state of the journal."""
 
     step: int = 0
-    noted: Mapping[str, Any] | None = None
+    journal_state: Mapping[str, Any] | None = None
     steps_ms: tuple[float, ...] = ()
 
-    def restore(self, journal: Journal) -> None:
+    def restore_journal(self, journal: Journal) -> None:
         """Restore the journal."""
-        if self.noted is not None:
-            journal.restore(self.noted, self.steps_ms)
+        if self.journal_state is not None:
+            journal.load_state_dict(self.journal_state, self.steps_ms)
 
 
-_SHARED = ("text", "config", "steps", "steps_per_epoch", "threads", "versions", "journal")
+_SHARED_FIELDS = ("text", "config", "steps", "steps_per_epoch", "threads", "versions", "journal")
 
 
-def resume(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
+def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
     """Restore this rank from the run's newest complete checkpoint (collective).
 
     Raises ConfigError on all ranks if the run is complete, or its data or settings have changed.
     """
     place = run.place
     try:
-        fits = functools.partial(_has_our_stages, run, run_folder)
-        choice, lines = choose(run_folder, place.rank, place.world_size, fits)
+        fits = functools.partial(_has_same_stages, run, run_folder)
+        checkpoint, lines = find_checkpoint(run_folder, place.rank, place.world_size, fits)
     except ConfigError:
-        if not place.follows:
+        if not place.is_follower:
             raise
         # One of this replica's machines is new, and the other replicas have the model.
-        choice = None
+        checkpoint = None
         lines = []
     for line in lines:
-        _say(screen, line)
-    if choice is None:
-        unless = "" if place.hub is None else ", unless another replica has one"
+        _print_resume_line(screen, line)
+    if checkpoint is None:
+        unless = "" if place.coordinator is None else ", unless another replica has one"
         line = f"there is no complete checkpoint yet: the run starts from scratch{unless}"
-        _log(screen, f"resume: {line}")
+        say_detail(screen, f"resume: {line}")
         return ResumedProgress()
-    facts = _facts(choice, run_folder, place.rank)
-    before = settings_of(facts, run_folder.folder)
+    metadata = _gather_metadata(checkpoint, run_folder, place.rank)
+    before = read_saved_config(metadata, run_folder.folder)
     # Earlier releases stored local steps as they were typed. If the stored exchange is unknown
     # today, the run has been given another one, and the comparison below resets its state.
     with contextlib.suppress(ConfigError):
-        before = expanded(before)
-    facts["replicas"] = before.parallel.data
-    _check(run, run_folder, facts, before, choice.key.step)
-    for line in _notes(run, facts):
-        _say(screen, line)
-    if choice.same and _can_use_own_shards(before, run.config):
-        progress, lines = _restore_own_shard(run, run_folder, choice, before)
+        before = expand_local_steps(before)
+    metadata["replicas"] = before.parallel.data
+    _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
+    for line in _describe_differences(run, metadata):
+        _print_resume_line(screen, line)
+    if checkpoint.has_same_layout and _can_use_own_shards(before, run.config):
+        progress, lines = _restore_own_shard(run, run_folder, checkpoint, before)
     else:
-        progress, lines = _restore_by_name(run, run_folder, choice, facts)
+        progress, lines = _restore_by_name(run, run_folder, checkpoint, metadata)
     for line in lines:
-        _say(screen, line)
+        _print_resume_line(screen, line)
     # Machines of two kinds may round differently.
-    if not all(ranks.gather_json(run.replicas.compare())):
-        fetch_weights(run, run_folder, choice)
-        run.replicas.restart(progress.step)
-        _say(screen, "the replicas' weights differ: all go on with those of the first one")
-    _log(screen, f"resume: goes on after step {progress.step} of {run.steps}")
+    if not all(ranks.gather_json(run.replicas.are_weights_in_sync())):
+        load_weights(run, run_folder, checkpoint)
+        run.replicas.reset_exchange(progress.step)
+        _print_resume_line(
+            screen, "the replicas' weights differ: all go on with those of the first one"
+        )
+    say_detail(screen, f"resume: goes on after step {progress.step} of {run.steps}")
     return progress
 
 
-def settings_of(manifest: Mapping[str, Any], folder: Path) -> Config:
+def read_saved_config(manifest: Mapping[str, Any], folder: Path) -> Config:
     """Return the settings with which a shard was written."""
     return by_name.build(resumed_settings.begun(spelling.from_toml(manifest["config"], folder)))
 
 
-def _has_our_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
+def _has_same_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any]) -> bool:
     """Return whether a shard has the stages that this rank has now, cut at the same places."""
     if manifest["stages"] != [stage.stage_index for stage in run.stages]:
         return False
-    return run.task.cut_at(settings_of(manifest, run_folder.folder)) == run.task.cut_at(run.config)
+    return run.task.partition_key(
+        read_saved_config(manifest, run_folder.folder)
+    ) == run.task.partition_key(run.config)
 
 
-def _say(screen: Console, line: str) -> None:
+def _print_resume_line(screen: Console, line: str) -> None:
     say(screen, f"resume: {line}")
 
 
-def _facts(choice: LatestCheckpoint, run_folder: RunFolder, rank: int) -> dict[str, Any]:
+def _gather_metadata(
+    checkpoint: LatestCheckpoint, run_folder: RunFolder, rank: int
+) -> dict[str, Any]:
     """Return the facts that all manifests share, from the first rank that has one (collective)."""
-    facts_of_rank: dict[str, Any] = {
+    local: dict[str, Any] = {
         "complete": (run_folder.folder / metrics.SUMMARY).exists() and rank == 0
     }
-    if choice.parts:
-        manifest = choice.parts[min(choice.parts)].manifest
-        facts_of_rank |= {name: manifest[name] for name in _SHARED}
-        facts_of_rank["pipeline_step"] = manifest["pipeline"]["step"]
-        facts_of_rank["were"] = [manifest["num_stages"], manifest["world_size"]]
-    all_facts = ranks.gather_json(facts_of_rank)
-    shared: dict[str, Any] = next(facts for facts in all_facts if "text" in facts)
-    return shared | {"complete": all_facts[0]["complete"]}
+    if checkpoint.shards:
+        manifest = checkpoint.shards[min(checkpoint.shards)].manifest
+        local |= {name: manifest[name] for name in _SHARED_FIELDS}
+        local["pipeline_step"] = manifest["pipeline"]["step"]
+        local["were"] = [manifest["num_stages"], manifest["world_size"]]
+    gathered = ranks.gather_json(local)
+    shared: dict[str, Any] = next(fields for fields in gathered if "text" in fields)
+    return shared | {"complete": gathered[0]["complete"]}
 
 
-def _check(
-    run: Run, run_folder: RunFolder, facts: Mapping[str, Any], before: Config, step: int
+def _check_resumable(
+    run: Run, run_folder: RunFolder, metadata: Mapping[str, Any], old_config: Config, step: int
 ) -> None:
     """Raise ConfigError if the data or settings have changed, or no steps are left."""
     prefix = f"--resume {run_folder.folder}"
-    if facts["text"] != run.data.sha256:
-        raise ConfigError(f"{prefix}: {run.task.other_data}")
-    for entry in resumed_settings.changed(before, run.config):
+    if metadata["text"] != run.data.sha256:
+        raise ConfigError(f"{prefix}: {run.task.mismatch_message}")
+    for entry in resumed_settings.changed(old_config, run.config):
         raise ConfigError(f"{prefix}: {entry.name} is not what the run was trained with")
-    if facts["steps_per_epoch"] != run.steps_per_epoch:
+    if metadata["steps_per_epoch"] != run.steps_per_epoch:
         raise ConfigError(
             f"{prefix}: with {run.config.pipeline.microbatches} micro-batches and "
             f"parallel.data {run.config.parallel.data} an epoch has {run.steps_per_epoch} steps, "
-            f"it had {facts['steps_per_epoch']}; leave both as they were"
+            f"it had {metadata['steps_per_epoch']}; leave both as they were"
         )
-    if run.place.follows:
+    if run.place.is_follower:
         return
-    if run.steps < facts["steps"]:
+    if run.steps < metadata["steps"]:
         raise ConfigError(
-            f"{prefix}: {run.steps} steps are fewer than its {facts['steps']}; a resumed run can "
+            f"{prefix}: {run.steps} steps are fewer than its {metadata['steps']}; a resumed run can "
             "only train longer"
         )
-    if facts["complete"] and step == run.steps:
+    if metadata["complete"] and step == run.steps:
         raise RunCompleteError(
             f"{prefix} is complete: all {step} steps are done; raise --train.epochs or "
             "--train.steps to train longer"
         )
-    stale = facts["journal"].get("best", {}).get("stale", 0)
-    if facts["complete"] and stale >= (run.config.train.early_stopping_patience or math.inf):
+    stale = metadata["journal"].get("best", {}).get("stale", 0)
+    if metadata["complete"] and stale >= (run.config.train.early_stopping_patience or math.inf):
         raise RunCompleteError(
             f"{prefix} has stopped early, after step {step}; raise "
             f"--train.early-stopping-patience above {stale} to train longer"
         )
 
 
-def _notes(run: Run, facts: Mapping[str, Any]) -> list[str]:
+def _describe_differences(run: Run, metadata: Mapping[str, Any]) -> list[str]:
     """Return notes on changes that make the results differ from those of an uninterrupted run."""
     lines = []
-    if run.steps > facts["steps"]:
+    if run.steps > metadata["steps"]:
         lines.append(
-            f"note: {run.steps} steps instead of {facts['steps']}: from here on the learning rate "
+            f"note: {run.steps} steps instead of {metadata['steps']}: from here on the learning rate "
             "follows the longer schedule"
         )
     threads = torch.get_num_threads()
-    if threads != facts["threads"]:
+    if threads != metadata["threads"]:
         lines.append(
-            f"note: {threads} torch threads instead of {facts['threads']}: losses may differ in "
+            f"note: {threads} torch threads instead of {metadata['threads']}: losses may differ in "
             "their last digits"
         )
-    for name, version in versions().items():
-        if version != facts["versions"][name]:
-            lines.append(f"note: {name} {version} instead of {facts['versions'][name]}")
+    for name, version in software_versions().items():
+        if version != metadata["versions"][name]:
+            lines.append(f"note: {name} {version} instead of {metadata['versions'][name]}")
     return lines
 
 
 def _restore_own_shard(
-    run: Run, run_folder: RunFolder, choice: LatestCheckpoint, before: Config
+    run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint, old_config: Config
 ) -> tuple[ResumedProgress, list[str]]:
-    """Restore everything from this rank's own shard; ``before``: the settings that wrote it."""
-    part = choice.parts[run.place.rank]
+    """Restore everything from this rank's own shard; ``old_config``: the settings that wrote it."""
+    shard = checkpoint.shards[run.place.rank]
     tensors = run.model.named_tensors(run.stages)
-    with _reporting_damage(part):
-        run.adopt(weights.read(part.folder, part.manifest["weights"], tensors))
+    with _reraise_as_damaged(shard):
+        run.load_state(weights.read_entries(shard.folder, shard.manifest["weights"], tensors))
         if run.slices is not None:
-            run.slices.load(part.manifest["slices"])
-        progress = load_file(part.folder / PROGRESS_FILE)
+            run.slices.load_counters(shard.manifest["slices"])
+        progress = load_file(shard.folder / PROGRESS_FILE)
         set_generator_states(progress, run.place.device)
         steps_ms = tuple(map(float, progress["steps_ms"].tolist()))
         if "loss_scale" in progress:  # absent in checkpoints of earlier versions
-            run.scale.load(progress["loss_scale"])
-        is_same_exchange = _exchange_settings(before) == _exchange_settings(run.config)
+            run.scale.load_state(progress["loss_scale"])
+        is_same_exchange = _exchange_settings(old_config) == _exchange_settings(run.config)
         if is_same_exchange:
-            run.replicas.load(part.folder, part.manifest)
-    rank_folder = checkpoint_part.rank_folder(run_folder.parts, run.place.rank)
-    _copy_references(part.folder.parent, rank_folder)
-    links = part.manifest["pipeline"]
-    if before.train.precision != run.config.train.precision:
+            run.replicas.load(shard.folder, shard.manifest)
+    rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, run.place.rank)
+    _copy_references(shard.folder.parent, rank_folder)
+    links = shard.manifest["pipeline"]
+    if old_config.train.precision != run.config.train.precision:
         # Frozen stages run again, or the links would keep their outputs in the old precision.
         links = links | {"frozen": links["frozen"] | {"inputs": 0}}
-    lines = run.pipeline.restore(part.folder, links)
-    if any(ranks.gather_json(part.content < Content.WHOLE)):
+    lines = run.pipeline.restore(shard.folder, links)
+    if any(ranks.gather_json(shard.content < Content.WHOLE)):
         lines.append(
             "note: a copy without references stands in for a lost checkpoint, so the run no longer "
             "equals an undisturbed one to the bit; --checkpoint.copy-references always avoids that"
         )
     if not is_same_exchange:
-        run.replicas.restart(choice.key.step)
+        run.replicas.reset_exchange(checkpoint.key.step)
         lines.append("the exchange between replicas has changed, so its state is reset")
-    _protect_checkpoints(run, run_folder, part.folder)
-    noted = dict(part.manifest["journal"])
-    was_stopped = part.manifest["attempt"] != run_folder.attempt  # else the same process continues
-    has_steps_left = choice.key.step < run.steps
-    if was_stopped and has_steps_left and _timing_settings(before) != _timing_settings(run.config):
+    _hold_saved_references(run, run_folder, shard.folder)
+    state = dict(shard.manifest["journal"])
+    was_stopped = shard.manifest["attempt"] != run_folder.attempt  # else the same process continues
+    has_steps_left = checkpoint.key.step < run.steps
+    if (
+        was_stopped
+        and has_steps_left
+        and _timing_settings(old_config) != _timing_settings(run.config)
+    ):
         # An average of the times with both settings would describe neither.
-        noted["clock"] = {}
+        state["clock"] = {}
         steps_ms = ()
-    return ResumedProgress(choice.key.step, noted, steps_ms), lines
+    return ResumedProgress(checkpoint.key.step, state, steps_ms), lines
 
 
 def _exchange_settings(config: Config) -> tuple[str, bool] | None:
@@ -247,15 +257,15 @@ def _exchange_settings(config: Config) -> tuple[str, bool] | None:
     single replica."""
     if config.parallel.data == 1:
         return None
-    return _respelled(config.plan.gradients, exchange), config.parallel.sync_every is None
+    return respell_spec(config.plan.gradients, exchange), config.parallel.sync_every is None
 
 
-def _can_use_own_shards(before: Config, now: Config) -> bool:
+def _can_use_own_shards(old_config: Config, config: Config) -> bool:
     """Return whether each replica can continue from its own shard: after local steps, or an
     exchange without agreement, their optimizers differ."""
-    if before.parallel.tensor != now.parallel.tensor:
+    if old_config.parallel.tensor != config.parallel.tensor:
         return False
-    return not _has_own_optimizers(before) or _has_own_optimizers(now)
+    return not _has_own_optimizers(old_config) or _has_own_optimizers(config)
 
 
 def _has_own_optimizers(config: Config) -> bool:
@@ -277,30 +287,30 @@ def _timing_settings(config: Config) -> tuple[Any, ...]:
     )
 
 
-def _protect_checkpoints(
+def _hold_saved_references(
     run: Run, run_folder: RunFolder, except_folder: Path | None = None
 ) -> None:
     """Keep the references that this rank's other checkpoints need until those are deleted, since
     the run may still be resumed from one of them."""
-    for parts in run_folder.all_parts():
-        for part in checkpoint_part.parts(checkpoint_part.rank_folder(parts, run.place.rank)):
-            if part.folder != except_folder and part.manifest["run"] == run_folder.run:
-                run.pipeline.hold(part.folder, part.manifest["pipeline"])
+    for root in run_folder.all_shard_roots():
+        for shard in checkpoint_part.iter_shards(checkpoint_part.rank_folder(root, run.place.rank)):
+            if shard.folder != except_folder and shard.manifest["run"] == run_folder.run:
+                run.pipeline.hold(shard.folder, shard.manifest["pipeline"])
 
 
-def _copy_references(before: Path, rank_folder: Path) -> None:
-    """Copy the stored references from ``before``, if this rank's folder has moved."""
-    source = before / checkpoint_part.REFERENCES
+def _copy_references(old_folder: Path, rank_folder: Path) -> None:
+    """Copy the stored references from ``old_folder``, if this rank's folder has moved."""
+    source = old_folder / checkpoint_part.REFERENCES
     target = rank_folder / checkpoint_part.REFERENCES
-    if before.resolve() == rank_folder.resolve() or not source.is_dir():
+    if old_folder.resolve() == rank_folder.resolve() or not source.is_dir():
         return
     target.mkdir(exist_ok=True)
-    for rows in storage.row_files(source):
+    for rows in storage.list_row_files(source):
         shutil.copyfile(rows, target / rows.name)
 
 
 @contextlib.contextmanager
-def _reporting_damage(part: checkpoint_part.CheckpointPart) -> Iterator[None]:
+def _reraise_as_damaged(shard: checkpoint_part.Shard) -> Iterator[None]:
     """Raise errors inside as DamagedError with the name of the shard: even files with correct
     digests may have unexpected content."""
     try:
@@ -308,95 +318,95 @@ def _reporting_damage(part: checkpoint_part.CheckpointPart) -> Iterator[None]:
     except (SafetensorError, LookupError, TypeError, ValueError, RuntimeError) as error:
         reason = " ".join(str(error).split())
         raise checkpoint_part.DamagedError(
-            f"{part.folder} is not a checkpoint shard of this run: {reason}"
+            f"{shard.folder} is not a checkpoint shard of this run: {reason}"
         ) from error
 
 
 def _restore_by_name(
-    run: Run, run_folder: RunFolder, choice: LatestCheckpoint, facts: Mapping[str, Any]
+    run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint, metadata: Mapping[str, Any]
 ) -> tuple[ResumedProgress, list[str]]:
     """Restore weights and optimizer state by name; all state of the old processes is reset."""
-    step = choice.key.step
-    fetch_weights(run, run_folder, choice)
-    run.replicas.restart(step)
+    step = checkpoint.key.step
+    load_weights(run, run_folder, checkpoint)
+    run.replicas.reset_exchange(step)
     # The generators' states can't be carried over, so this seeds a stream that no new run uses.
     digest = hashlib.sha256(f"resumed:{run.config.train.seed}:{step}".encode()).digest()
     torch.manual_seed(int.from_bytes(digest[:7], "little"))
-    stages, processes = facts["were"]
+    stages, processes = metadata["were"]
     effects = "the links' counters are reset"
-    dropped = run.pipeline.restore(Path(), fresh(facts["pipeline_step"]))
+    dropped = run.pipeline.restore(Path(), fresh(metadata["pipeline_step"]))
     if any(isinstance(line, DroppedReferences) for line in dropped):
         effects += " and their references are dropped: samples are sent as first visits"
     if any(isinstance(line, DroppedPredictions) for line in dropped):
         effects += "; the links' predictors are trained from scratch"
-    if run.replicas.several:
+    if run.replicas.has_peers:
         effects += "; replicas drop their state from earlier gradients"
-    _protect_checkpoints(run, run_folder)
-    before = facts["replicas"]
+    _hold_saved_references(run, run_folder)
+    before = metadata["replicas"]
     now = run.place.replicas
     replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
     line = (
         f"written by {counted(stages, 'stage')} on {counted(processes, 'process')}, now "
         f"{run.config.num_stages} on {run.place.world_size}{replicas}: {effects}"
     )
-    noted = dict(facts["journal"])
+    state = dict(metadata["journal"])
     if step < run.steps:  # its times were measured on other processes
-        noted["clock"] = {}
-    return ResumedProgress(step, noted), [line]
+        state["clock"] = {}
+    return ResumedProgress(step, state), [line]
 
 
-def fetch_weights(run: Run, run_folder: RunFolder, choice: LatestCheckpoint) -> None:
+def load_weights(run: Run, run_folder: RunFolder, checkpoint: LatestCheckpoint) -> None:
     """Load the weights and optimizer state of this rank's stages from the checkpoint's first
     replica, whose shards may be on any machine (collective)."""
     tensors = run.model.named_tensors(run.stages)
-    run.adopt(fetched(tensors, first_replica(choice), run.place.rank))
+    run.load_state(fetch_entries(tensors, first_replica_shards(checkpoint), run.place.rank))
 
 
-def first_replica(choice: LatestCheckpoint) -> dict[int, checkpoint_part.CheckpointPart]:
+def first_replica_shards(checkpoint: LatestCheckpoint) -> dict[int, checkpoint_part.Shard]:
     """Return the shards of a checkpoint's first replica that this rank can read."""
     return {
-        writer: part
-        for writer, part in choice.parts.items()
-        if 0 <= writer - choice.first < replica_size(part)
+        writer: shard
+        for writer, shard in checkpoint.shards.items()
+        if 0 <= writer - checkpoint.first_rank < shards_per_replica(shard)
     }
 
 
-def fetched(
+def fetch_entries(
     tensors: Mapping[str, torch.Tensor],
-    parts: Mapping[int, checkpoint_part.CheckpointPart],
+    shards: Mapping[int, checkpoint_part.Shard],
     rank: int,
 ) -> dict[str, weights.Entry]:
     """Return the entries of ``tensors``, read from local shards or received from the first rank
     that has them (collective). All ranks send and receive in the same order, by receiver and
     name."""
-    has = {name: p for p in parts.values() for name in p.manifest["weights"]["names"]}
-    lacking = sorted(set(tensors) - set(has))
-    tensors_of_ranks = ranks.gather_json({"has": sorted(has), "lacking": lacking})
+    local = {name: p for p in shards.values() for name in p.manifest["weights"]["names"]}
+    lacking = sorted(set(tensors) - set(local))
+    inventories = ranks.gather_json({"has": sorted(local), "lacking": lacking})
     owners: dict[str, int] = {}
-    for holder, held in enumerate(tensors_of_ranks):
+    for holder, held in enumerate(inventories):
         for name in held["has"]:
             owners.setdefault(name, holder)
     entries: dict[str, weights.Entry] = {}
-    for part in parts.values():
-        names = [n for n in tensors if has.get(n) is part]
-        entries |= _entries(part, names)
-    for receiver, held in enumerate(tensors_of_ranks):
+    for shard in shards.values():
+        names = [n for n in tensors if local.get(n) is shard]
+        entries |= _read_entries(shard, names)
+    for receiver, held in enumerate(inventories):
         for name in held["lacking"]:
             if name not in owners:
                 raise ConfigError(f"--resume: no shard of the checkpoint holds {name}")
             if rank == owners[name]:
-                ranks.send_bytes(weights.to_bytes(_entries(has[name], [name])[name]), receiver)
+                ranks.send_bytes(
+                    weights.serialize_entry(_read_entries(local[name], [name])[name]), receiver
+                )
             elif rank == receiver:
-                entries[name] = weights.from_bytes(ranks.receive_bytes(owners[name]))
+                entries[name] = weights.deserialize_entry(ranks.receive_bytes(owners[name]))
     return entries
 
 
-def _entries(
-    part: checkpoint_part.CheckpointPart, names: Iterable[str]
-) -> dict[str, weights.Entry]:
+def _read_entries(shard: checkpoint_part.Shard, names: Iterable[str]) -> dict[str, weights.Entry]:
     """Read entries from a shard, with their optimizer state if the shard has any."""
-    with _reporting_damage(part):
-        if part.content >= Content.TRAINING:
-            return weights.read(part.folder, part.manifest["weights"], names)
-        with open_any_size(part.folder / weights.MODEL_FILE) as file:
+    with _reraise_as_damaged(shard):
+        if shard.content >= Content.TRAINING:
+            return weights.read_entries(shard.folder, shard.manifest["weights"], names)
+        with open_any_size(shard.folder / weights.MODEL_FILE) as file:
             return {name: weights.Entry(file.get_tensor(name), {}) for name in names}

@@ -26,21 +26,21 @@ from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.utils.disk import patiently
 
 _RUN = "run.json"
-_LOG = "coordinator.log"
-_TOKEN = "relay-token"
+LOG_FILE = "coordinator.log"
+TOKEN_FILE = "relay-token"
 
 
 @dataclasses.dataclass
 class RunFolder:
     """The location of a run's files on this machine.
 
-    ``parts`` contains the folders ``rank-<r>`` with this machine's checkpoint shards. ``run``
+    ``shard_root`` contains the folders ``rank-<r>`` with this machine's checkpoint shards. ``run``
     identifies the run, and ``attempt`` one start of its processes; shards of two attempts never
     form one checkpoint.
     """
 
     folder: Path
-    parts: Path
+    shard_root: Path
     run: str
     attempt: str
     local_rank: int
@@ -48,12 +48,12 @@ class RunFolder:
     #: Whether this rank keeps the records in place of a lost replica.
     has_taken_over: bool = False
 
-    def note(self, **values: Any) -> None:
+    def update_info(self, **values: Any) -> None:
         """Update ``run.json`` on this machine."""
         if self.local_rank == 0 or self.has_taken_over:
-            note(self.folder, **values)
+            update_run_info(self.folder, **values)
 
-    def keep(self, config: Config, steps: int, plan: PlanConfig) -> None:
+    def record_settings(self, config: Config, steps: int, plan: PlanConfig) -> None:
         """Record the settings, the number of steps, the plan and the location of the shards.
 
         If a complete run is extended, its earlier summary is renamed.
@@ -61,29 +61,31 @@ class RunFolder:
         if self.local_rank != 0:
             return
         metrics.write_config(self.folder, config)
-        elsewhere = [str(path) for path in self.all_parts() if path != self.folder]
-        self.note(steps=steps, parts=elsewhere, plan=dataclasses.asdict(plan), result_on=None)
-        self.note(export_to=_portable(config.export_to, self.folder))
+        elsewhere = [str(path) for path in self.all_shard_roots() if path != self.folder]
+        self.update_info(
+            steps=steps, parts=elsewhere, plan=dataclasses.asdict(plan), result_on=None
+        )
+        self.update_info(export_to=_relative_if_inside(config.export_to, self.folder))
         summary = self.folder / metrics.SUMMARY
         if summary.exists():
             summary.replace(self.folder / f"summary-before-{steps}-steps.json")
 
     @property
-    def gradients(self) -> str | None:
+    def saved_exchange(self) -> str | None:
         """The exchange that replicas used when the run was last started, if it is recorded."""
-        plan = read(self.folder).get("plan")
+        plan = read_run_info(self.folder).get("plan")
         return plan.get("gradients") if isinstance(plan, dict) else None
 
     @contextlib.contextmanager
-    def locked(self, rank: int) -> Iterator[None]:
+    def lock(self, rank: int) -> Iterator[None]:
         """Lock the run, so that no other process can resume it (collective).
 
         Raises the same ConfigError on all ranks if another process has locked it.
         """
         with contextlib.ExitStack() as locks:
 
-            def take() -> None:
-                folders = [checkpoint_part.rank_folder(self.parts, rank)]
+            def acquire_locks() -> None:
+                folders = [checkpoint_part.rank_folder(self.shard_root, rank)]
                 if rank == 0:  # Several machines may share this folder.
                     folders.append(self.folder)
                 try:
@@ -96,16 +98,16 @@ class RunFolder:
                 except OSError as error:
                     raise ConfigError(f"can't lock {folder}: {error.strerror}") from None
 
-            _on_all_ranks(rank, take)
+            _call_and_share_error(rank, acquire_locks)
             yield
 
-    def all_parts(self) -> list[Path]:
+    def all_shard_roots(self) -> list[Path]:
         """List all folders on this machine that may have checkpoint shards of the run."""
-        earlier = [Path(path) for path in read(self.folder).get("parts", [])]
-        return list(dict.fromkeys([self.folder, *earlier, self.parts]))
+        earlier = [Path(path) for path in read_run_info(self.folder).get("parts", [])]
+        return list(dict.fromkeys([self.folder, *earlier, self.shard_root]))
 
 
-def _portable(out: str | None, folder: Path) -> str | None:
+def _relative_if_inside(out: str | None, folder: Path) -> str | None:
     """Return a path relative to ``folder`` if it is inside, so that it moves with the run."""
     if out is None:
         return None
@@ -114,11 +116,11 @@ def _portable(out: str | None, folder: Path) -> str | None:
     return path.relative_to(folder).as_posix() if path.is_relative_to(folder) else str(path)
 
 
-def read(folder: Path) -> dict[str, Any]:
+def read_run_info(folder: Path) -> dict[str, Any]:
     """Return the content of ``run.json``. Raises ConfigError if ``folder`` is no run folder."""
     try:
         content: dict[str, Any] = json.loads(patiently((folder / _RUN).read_bytes))
-        if not _is_sound(content):
+        if not _is_valid_run_info(content):
             raise ValueError
         return content
     except FileNotFoundError:
@@ -129,24 +131,24 @@ def read(folder: Path) -> dict[str, Any]:
         raise ConfigError(f"{folder / _RUN} is damaged") from None
 
 
-def note(folder: Path, **values: Any) -> None:
+def update_run_info(folder: Path, **values: Any) -> None:
     """Update values in the ``run.json`` of ``folder``."""
-    metrics.write_json(folder / _RUN, read(folder) | values)
+    metrics.write_json(folder / _RUN, read_run_info(folder) | values)
 
 
-def note_start(folder: Path, **values: Any) -> None:
+def record_launch(folder: Path, **values: Any) -> None:
     """Record how a run is started, if that has changed. Raises ConfigError."""
-    facts = read(folder)
+    run_info = read_run_info(folder)
     # The run is not locked yet, so another process may be writing this file.
-    if all(facts.get(name) == value for name, value in values.items()):
+    if all(run_info.get(name) == value for name, value in values.items()):
         return
     try:
-        note(folder, **values)
+        update_run_info(folder, **values)
     except OSError as error:
         raise ConfigError(f"can't write {folder / _RUN}: {error.strerror}") from None
 
 
-def _is_sound(content: Any) -> bool:
+def _is_valid_run_info(content: Any) -> bool:
     """Return whether the values of ``run.json`` have the expected types."""
     return (
         isinstance(content, dict)
@@ -171,22 +173,22 @@ def _is_pair_of_ints(value: Any) -> bool:
     return isinstance(value, list) and [type(item) for item in value] == [int, int]
 
 
-def create(config: Config) -> Path:
+def create_new(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
-    folder = metrics.create_folder(config)
+    folder = metrics.create_run_folder(config)
     try:
-        write_id(folder)
+        write_run_id(folder)
     except OSError as error:
-        discard_unbegun(folder)
+        clear_if_unstarted(folder)
         raise ConfigError(f"can't make the run folder {folder}: {error.strerror}") from None
     return folder
 
 
-def discard_unbegun(folder: Path) -> None:
+def clear_if_unstarted(folder: Path) -> None:
     """Empty the folder of a run that has ended before its first step, so that the same command can
     be typed again."""
     paths = [*folder.iterdir()]
-    if {path.name for path in paths} <= {_RUN, _LOG, CONFIG_FILE, KEPT, "key", _TOKEN}:
+    if {path.name for path in paths} <= {_RUN, LOG_FILE, CONFIG_FILE, KEPT, "key", TOKEN_FILE}:
         for path in paths:
             if path.is_dir():
                 shutil.rmtree(path)
@@ -194,122 +196,122 @@ def discard_unbegun(folder: Path) -> None:
                 path.unlink()
 
 
-def write_id(folder: Path, run: str | None = None) -> None:
-    """Write ``run.json`` with this run id, or a new one, to ``folder``."""
-    metrics.write_json(folder / _RUN, {"run": run or secrets.token_hex(8), "parts": []})
+def write_run_id(folder: Path, run_id: str | None = None) -> None:
+    """Write ``run_id.json`` with this run id, or a new one, to ``folder``."""
+    metrics.write_json(folder / _RUN, {"run": run_id or secrets.token_hex(8), "parts": []})
 
 
-def sub_folder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
+def create_subfolder(run_folder: RunFolder, name: str, config: Config, rank: int) -> RunFolder:
     """Create the subfolder for one of several runs that are compared (collective)."""
     folder = run_folder.folder / name
     if rank == 0:
         folder.mkdir()
         metrics.write_config(folder, config)
-        write_id(folder)
-    return begin(config, folder, rank, run_folder.local_rank)
+        write_run_id(folder)
+    return open_new(config, folder, rank, run_folder.local_rank)
 
 
-def begin(config: Config, folder: Path | None, rank: int, local_rank: int) -> RunFolder:
+def open_new(config: Config, folder: Path | None, rank: int, local_rank: int) -> RunFolder:
     """Open the folder of a new run (collective).
 
     Rank 0 has created ``folder``; other ranks may pass None. Raises the same ConfigError on all
     ranks if a machine has other files at that path.
     """
-    identity_of_run = None
+    local = None
     if rank == 0:
         assert folder is not None
-        identity_of_run = {
+        local = {
             "folder": str(folder),
-            "run": read(folder)["run"],
+            "run": read_run_info(folder)["run"],
             "attempt": secrets.token_hex(8),
         }
-    identity = ranks.gather_json(identity_of_run)[0]
-    run_folder = _opened(
+    identity = ranks.gather_json(local)[0]
+    run_folder = _build_run_folder(
         config, Path(identity["folder"]), identity["run"], identity["attempt"], local_rank, False
     )
-    _on_all_ranks(rank, lambda: _join(config, run_folder))
+    _call_and_share_error(rank, lambda: _create_local_folder(config, run_folder))
     if not config.compare:  # each run that is compared has a folder of its own
-        _on_all_ranks(rank, lambda: _prepare_rank_folder(run_folder, rank))
+        _call_and_share_error(rank, lambda: _prepare_rank_folder(run_folder, rank))
     return run_folder
 
 
-def resume(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
+def open_to_resume(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
     """Open the folder of a run in order to resume it (collective).
 
     Raises the same ConfigError on all ranks if ``folder`` is missing on a machine, or belongs to
     another run.
     """
-    run_folder = visit(config, folder, rank, local_rank)
-    if "compensated" in read(folder):
+    run_folder = open_read_only(config, folder, rank, local_rank)
+    if "compensated" in read_run_info(folder):
         raise ConfigError(f"{folder} is compensated for use; resume the run that it was made from")
-    _on_all_ranks(rank, lambda: _prepare_rank_folder(run_folder, rank))
+    _call_and_share_error(rank, lambda: _prepare_rank_folder(run_folder, rank))
     return run_folder
 
 
-def visit(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
-    """Open the folder of a run like ``resume``, but without changing it."""
-    facts: dict[str, Any] = {"attempt": secrets.token_hex(8)}
+def open_read_only(config: Config, folder: Path, rank: int, local_rank: int) -> RunFolder:
+    """Open the folder of a run like ``open_to_resume``, but without changing it."""
+    local: dict[str, Any] = {"attempt": secrets.token_hex(8)}
     try:
-        facts["run"] = read(folder)["run"]
+        local["run"] = read_run_info(folder)["run"]
     except ConfigError as error:
-        facts["error"] = f"rank {rank}: {error}"
-    facts_of_ranks = ranks.gather_json(facts)
-    _raise_first([facts_of_rank.get("error") for facts_of_rank in facts_of_ranks])
-    for other, facts_of_rank in enumerate(facts_of_ranks):
-        if facts_of_rank["run"] != facts_of_ranks[0]["run"]:
+        local["error"] = f"rank {rank}: {error}"
+    reports = ranks.gather_json(local)
+    _raise_first_error([report.get("error") for report in reports])
+    for other, report in enumerate(reports):
+        if report["run"] != reports[0]["run"]:
             raise ConfigError(f"--resume {folder} is another run on rank {other} than on rank 0")
-    return _opened(
-        config, folder, facts_of_ranks[0]["run"], facts_of_ranks[0]["attempt"], local_rank, True
+    return _build_run_folder(
+        config, folder, reports[0]["run"], reports[0]["attempt"], local_rank, True
     )
 
 
-def _opened(
-    config: Config, folder: Path, run: str, attempt: str, local_rank: int, resumed: bool
+def _build_run_folder(
+    config: Config, folder: Path, run_id: str, attempt: str, local_rank: int, resumed: bool
 ) -> RunFolder:
-    parts = Path(config.checkpoint.dir) if config.checkpoint.dir else folder
-    return RunFolder(folder, parts, run, attempt, local_rank, resumed)
+    shard_root = Path(config.checkpoint.dir) if config.checkpoint.dir else folder
+    return RunFolder(folder, shard_root, run_id, attempt, local_rank, resumed)
 
 
-def _join(config: Config, run_folder: RunFolder) -> None:
+def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
     """Make the run's folder on this machine, unless rank 0 has made it here."""
     if run_folder.local_rank != 0:
         return
     try:
-        if read(run_folder.folder)["run"] == run_folder.run:
+        if read_run_info(run_folder.folder)["run"] == run_folder.run:
             return
     except ConfigError:
         pass
     config = dataclasses.replace(config.draft(), out=str(run_folder.folder))
-    consistency.check_out(config)
-    metrics.create_folder(config)
-    write_id(run_folder.folder, run_folder.run)
+    consistency.check_out_folder(config)
+    metrics.create_run_folder(config)
+    write_run_id(run_folder.folder, run_folder.run)
 
 
 def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:
     """Make this rank's folder, unless another run has it."""
-    rank_folder = checkpoint_part.rank_folder(run_folder.parts, rank)
+    rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, rank)
     if not run_folder.resumed and checkpoint_part.step_folders(rank_folder):
         raise ConfigError(
-            f"--checkpoint.dir {run_folder.parts} holds checkpoints of another run in "
+            f"--checkpoint.dir {run_folder.shard_root} holds checkpoints of another run in "
             f"{rank_folder.name}; name a new folder"
         )
     try:
-        checkpoint_part.prepare(rank_folder)
+        checkpoint_part.create_rank_folder(rank_folder)
     except OSError as error:
         raise ConfigError(f"can't keep checkpoints in {rank_folder}: {error.strerror}") from None
 
 
-def _on_all_ranks(rank: int, do: Callable[[], None]) -> None:
-    """Call ``do``, and raise the first ConfigError of any rank on all ranks (collective)."""
+def _call_and_share_error(rank: int, action: Callable[[], None]) -> None:
+    """Call ``action``, and raise the first ConfigError of any rank on all ranks (collective)."""
     problem = None
     try:
-        do()
+        action()
     except ConfigError as error:
         problem = f"rank {rank}: {error}"
-    _raise_first(ranks.gather_json(problem))
+    _raise_first_error(ranks.gather_json(problem))
 
 
-def _raise_first(problems: list[str | None]) -> None:
+def _raise_first_error(problems: list[str | None]) -> None:
     problem = next((p for p in problems if p), None)
     if problem:
         raise ConfigError(problem)

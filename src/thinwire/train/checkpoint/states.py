@@ -9,42 +9,42 @@ from typing import Any
 from thinwire.train.checkpoint import checkpoint_part
 
 
-def _rank_folders(parents: Iterable[Path]) -> list[tuple[int, Path]]:
+def list_rank_folders(parents: Iterable[Path]) -> list[tuple[int, Path]]:
     """List the ranks' folders in all of ``parents``, each with its rank."""
     return [item for parent in parents for item in checkpoint_part.rank_folders(parent).items()]
 
 
-def _parts(
-    folders: Iterable[Path], run: str
-) -> tuple[list[dict[str, Any]], list[checkpoint_part.CheckpointPart]]:
+def verify_local_shards(
+    folders: Iterable[Path], run_id: str
+) -> tuple[list[dict[str, Any]], list[checkpoint_part.Shard]]:
     """Return the state of every checkpoint shard on this machine, and the intact shards."""
     states: list[dict[str, Any]] = []
-    intact: list[checkpoint_part.CheckpointPart] = []
-    for rank, rank_folder in _rank_folders(folders):
+    intact: list[checkpoint_part.Shard] = []
+    for rank, rank_folder in list_rank_folders(folders):
         for step, path in checkpoint_part.step_folders(rank_folder).items():
-            state = _state(path, run, intact)
+            state = _classify_shard(path, run_id, intact)
             if path.exists():  # A run in progress may just have deleted it.
                 states.append({"rank": rank, "step": step, **state})
         states += [
             {"rank": rank, "step": None, "state": "partial", "why": unfinished.name}
-            for unfinished in checkpoint_part.unfinished(rank_folder)
+            for unfinished in checkpoint_part.list_unfinished(rank_folder)
         ]
     return states, intact
 
 
-def _state(path: Path, run: str, intact: list[checkpoint_part.CheckpointPart]) -> dict[str, Any]:
+def _classify_shard(path: Path, run_id: str, intact: list[checkpoint_part.Shard]) -> dict[str, Any]:
     """Verify a shard and return its state; an intact one is added to ``intact``."""
     try:
-        part = checkpoint_part.read(path)
-        checkpoint_part.verify(part)
+        shard = checkpoint_part.read_shard(path)
+        checkpoint_part.verify_files(shard)
     except checkpoint_part.DamagedError as error:
         return {"state": "damaged", "why": str(error)}
-    if part.manifest["run"] != run:
+    if shard.manifest["run"] != run_id:
         return {"state": "damaged", "why": "it is another run's"}
-    intact.append(part)
+    intact.append(shard)
     return {
         "state": "complete",
-        "bytes": part.nbytes,
-        "processes": part.manifest["world_size"],
-        "references": sum(store["keys"] for store in part.manifest["pipeline"]["references"]),
+        "bytes": shard.nbytes,
+        "processes": shard.manifest["world_size"],
+        "references": sum(store["keys"] for store in shard.manifest["pipeline"]["references"]),
     }

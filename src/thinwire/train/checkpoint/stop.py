@@ -15,7 +15,7 @@ from pathlib import Path
 from types import FrameType
 
 import thinwire as tw
-from thinwire.utils.signals import heeded
+from thinwire.utils.signals import active_signals
 
 _SAME_S = 2.0  # torchrun passes on to its workers what the terminal has sent them already
 
@@ -32,34 +32,34 @@ class Stopped(Exception):
 class Stop:
     """Tracks whether this process has been asked to stop.
 
-    ``note`` is called with the phase and the run folder when a run reaches ``"training"``,
-    ``"closing"`` (its last step is saved) or ``"complete"``. If ``speaks`` is true, this process
+    ``on_phase`` is called with the phase and the run folder when a run reaches ``"training"``,
+    ``"closing"`` (its last step is saved) or ``"complete"``. If ``reports_stop`` is true, this process
     reports the stop to the user.
     """
 
     def __init__(
-        self, note: Callable[[str, Path], None] | None = None, speaks: bool = True
+        self, on_phase: Callable[[str, Path], None] | None = None, reports_stop: bool = True
     ) -> None:
-        self.speaks = speaks
-        self.number: int | None = None  # the signal that requested the stop
+        self.reports_stop = reports_stop
+        self.signum: int | None = None  # the signal that requested the stop
         self.folder: Path | None = None  # the folder of the current or last run
         self.phase: str | None = None  # the phase that this run has reached
-        self._note = note
+        self._on_phase = on_phase
         self._pipeline: tw.Pipeline | None = None
-        self._first: float | None = None
+        self._signalled_at: float | None = None
 
-    def ask(self, number: int) -> None:
+    def request(self, signum: int) -> None:
         """Stop the run after its current step. Any thread or signal handler may call this."""
-        self.number = self.number or number
+        self.signum = self.signum or signum
         if self._pipeline is not None:
             self._pipeline.ask_to_stop()
 
     @contextlib.contextmanager
-    def training(self, pipeline: tw.Pipeline, folder: Path) -> Iterator[None]:
+    def track_training(self, pipeline: tw.Pipeline, folder: Path) -> Iterator[None]:
         """Inside this context, a request to stop sets ``StepResult.stop``."""
         self._pipeline = pipeline
         self._enter_phase("training", folder)
-        if self.number is not None:
+        if self.signum is not None:
             pipeline.ask_to_stop()
         try:
             yield
@@ -67,37 +67,37 @@ class Stop:
             self._pipeline = None
         self._enter_phase("closing", folder)
 
-    def complete(self, folder: Path) -> None:
+    def mark_complete(self, folder: Path) -> None:
         """Record that the run has its summary, so that there is nothing to resume."""
         self._enter_phase("complete", folder)
 
     def _enter_phase(self, phase: str, folder: Path) -> None:
         self.phase = phase
         self.folder = folder
-        if self._note is not None:
-            self._note(phase, folder)
+        if self._on_phase is not None:
+            self._on_phase(phase, folder)
 
-    def watch(self) -> None:
+    def install_handlers(self) -> None:
         """Install signal handlers: the first signal requests a stop, a second ends the process."""
-        for number in heeded():
-            signal.signal(number, self._on_signal)
+        for signum in active_signals():
+            signal.signal(signum, self._handle_signal)
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if self._first is None and self._pipeline is not None:
-            self._first = now
-            self.ask(number)
+        if self._signalled_at is None and self._pipeline is not None:
+            self._signalled_at = now
+            self.request(signum)
             return
-        if self._first is not None and now - self._first < _SAME_S:
+        if self._signalled_at is not None and now - self._signalled_at < _SAME_S:
             return
-        if number == signal.SIGINT:
+        if signum == signal.SIGINT:
             raise KeyboardInterrupt
-        signal.signal(number, signal.SIG_DFL)  # torchrun says itself whom it stopped
-        os.kill(os.getpid(), number)
+        signal.signal(signum, signal.SIG_DFL)  # torchrun says itself whom it stopped
+        os.kill(os.getpid(), signum)
 
 
 @contextlib.contextmanager
-def held() -> Iterator[None]:
+def block_signals() -> Iterator[None]:
     """Block the terminal's signals inside this context.
 
     Processes and threads that are started inside never receive them; this process receives them

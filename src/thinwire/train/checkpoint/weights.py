@@ -26,13 +26,15 @@ _NUMBERS = "numbers"  # in the metadata of an entry's bytes
 
 @dataclasses.dataclass(frozen=True)
 class Entry:
-    """A parameter or buffer; ``kept``: its optimizer state, tensors and numbers by key."""
+    """A parameter or buffer; ``state``: its optimizer state, tensors and numbers by key."""
 
     value: Tensor
-    kept: dict[str, Any]
+    state: dict[str, Any]
 
 
-def collect(tensors: Mapping[str, Tensor], optimizer: torch.optim.Optimizer) -> dict[str, Entry]:
+def collect_entries(
+    tensors: Mapping[str, Tensor], optimizer: torch.optim.Optimizer
+) -> dict[str, Entry]:
     """Return the entries of named parameters and buffers, which share the tensors' memory."""
     return {
         name: Entry(tensor.detach(), dict(optimizer.state.get(tensor, {})))
@@ -40,7 +42,7 @@ def collect(tensors: Mapping[str, Tensor], optimizer: torch.optim.Optimizer) -> 
     }
 
 
-def apply(
+def load_entries(
     entries: Mapping[str, Entry],
     tensors: Mapping[str, Tensor],
     optimizer: torch.optim.Optimizer,
@@ -49,26 +51,26 @@ def apply(
 
     Raises ValueError if an entry doesn't fit; nothing is copied then.
     """
-    fill(entries, tensors)
-    name_of = {id(tensor): name for name, tensor in tensors.items()}
+    copy_values(entries, tensors)
+    names = {id(tensor): name for name, tensor in tensors.items()}
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    optimizer_states = {index: entries[name_of[id(p)]].kept for index, p in enumerate(parameters)}
+    optimizer_states = {index: entries[names[id(p)]].state for index, p in enumerate(parameters)}
     state = optimizer.state_dict() | {"state": {i: k for i, k in optimizer_states.items() if k}}
     optimizer.load_state_dict(state)  # moves each tensor to the right device and dtype
 
 
-def fill(entries: Mapping[str, Entry], tensors: Mapping[str, Tensor]) -> None:
+def copy_values(entries: Mapping[str, Entry], tensors: Mapping[str, Tensor]) -> None:
     """Copy only the values; raises ValueError if an entry doesn't fit, with nothing copied."""
     for name, tensor in tensors.items():
-        _check(name, entries[name], tensor)
+        _check_entry_fits(name, entries[name], tensor)
     with torch.no_grad():
         for name, tensor in tensors.items():
             tensor.copy_(entries[name].value)
 
 
-def _check(name: str, entry: Entry, tensor: Tensor) -> None:
+def _check_entry_fits(name: str, entry: Entry, tensor: Tensor) -> None:
     """Raise ValueError unless an entry's value and optimizer state fit ``tensor``."""
-    states = {f"/{key}": x for key, x in entry.kept.items() if isinstance(x, Tensor)}
+    states = {f"/{key}": x for key, x in entry.state.items() if isinstance(x, Tensor)}
     tensors = {"": entry.value} | states
     for key, value in tensors.items():
         fits = value.shape == tensor.shape or (key and value.dim() == 0)
@@ -80,59 +82,59 @@ def _check(name: str, entry: Entry, tensor: Tensor) -> None:
             )
 
 
-def write(entries: Mapping[str, Entry], folder: Path) -> dict[str, Any]:
+def write_entries(entries: Mapping[str, Entry], folder: Path) -> dict[str, Any]:
     """Write the entries to two files in ``folder``; returns their section of the manifest."""
     optimizer_tensors = {}
     numbers = {}
     for name, entry in entries.items():
-        for key, value in entry.kept.items():
+        for key, value in entry.state.items():
             if isinstance(value, Tensor):
-                optimizer_tensors[f"{name}/{key}"] = _on_cpu(value)
+                optimizer_tensors[f"{name}/{key}"] = _to_cpu(value)
             else:
                 numbers[f"{name}/{key}"] = value
-    save_file({name: _on_cpu(e.value) for name, e in entries.items()}, folder / MODEL_FILE)
+    save_file({name: _to_cpu(e.value) for name, e in entries.items()}, folder / MODEL_FILE)
     save_file(optimizer_tensors, folder / OPTIMIZER_FILE)
     return {"names": sorted(entries), "numbers": numbers}
 
 
-def read(folder: Path, written: Mapping[str, Any], names: Iterable[str]) -> dict[str, Entry]:
-    """Read the entries of ``names`` from ``folder``; ``written``: the result of ``write``."""
+def read_entries(folder: Path, index: Mapping[str, Any], names: Iterable[str]) -> dict[str, Entry]:
+    """Read the entries of ``names`` from ``folder``; ``index``: the result of ``write_entries``."""
     entries = {}
     with (
         open_any_size(folder / MODEL_FILE) as values,
         open_any_size(folder / OPTIMIZER_FILE) as states,
     ):
-        keys_of: dict[str, list[str]] = {}
+        state_keys: dict[str, list[str]] = {}
         for key in states.keys():  # noqa: SIM118  no mapping: it can't be iterated over
-            keys_of.setdefault(key.rpartition("/")[0], []).append(key)
+            state_keys.setdefault(key.rpartition("/")[0], []).append(key)
         for name in names:
             # an optimizer keeps its tensors, and Windows deletes no file that they still map
             optimizer_state = {
-                k.rpartition("/")[2]: states.get_tensor(k).clone() for k in keys_of.get(name, [])
+                k.rpartition("/")[2]: states.get_tensor(k).clone() for k in state_keys.get(name, [])
             }
             entries[name] = Entry(values.get_tensor(name), optimizer_state)
-    for key, number in written["numbers"].items():
+    for key, number in index["numbers"].items():
         name, _, kind = key.rpartition("/")
         if name in entries:
-            entries[name].kept[kind] = number
+            entries[name].state[kind] = number
     return entries
 
 
-def to_bytes(entry: Entry) -> bytes:
+def serialize_entry(entry: Entry) -> bytes:
     """Serialize an entry as a safetensors document."""
-    tensors = {f"kept/{k}": _on_cpu(v) for k, v in entry.kept.items() if isinstance(v, Tensor)}
-    numbers = {k: v for k, v in entry.kept.items() if not isinstance(v, Tensor)}
-    tensors["value"] = _on_cpu(entry.value)
+    tensors = {f"kept/{k}": _to_cpu(v) for k, v in entry.state.items() if isinstance(v, Tensor)}
+    numbers = {k: v for k, v in entry.state.items() if not isinstance(v, Tensor)}
+    tensors["value"] = _to_cpu(entry.value)
     return save(tensors, metadata={_NUMBERS: json.dumps(numbers)})
 
 
-def from_bytes(data: bytes) -> Entry:
-    """Deserialize the result of ``to_bytes``."""
+def deserialize_entry(data: bytes) -> Entry:
+    """Deserialize the result of ``serialize_entry``."""
     tensors = load(data)
     numbers = noted(data, _NUMBERS)
     optimizer_tensors = {k.removeprefix("kept/"): t for k, t in tensors.items() if k != "value"}
     return Entry(tensors["value"], optimizer_tensors | numbers)
 
 
-def _on_cpu(tensor: Tensor) -> Tensor:
+def _to_cpu(tensor: Tensor) -> Tensor:
     return tensor.detach().cpu().contiguous()

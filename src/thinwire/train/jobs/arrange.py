@@ -12,17 +12,17 @@ from thinwire.config.config import BY_MODEL, BY_REPLICAS, Config, Typed
 from thinwire.config.requests import ArrangeRequest
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning.arrange import fitting, report
-from thinwire.planning.arrange.candidates import OFF, Candidate, Fixed
+from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.estimate.storage import _Room
+from thinwire.planning.estimate.storage import FreeSpace
 from thinwire.planning.measure import survey
-from thinwire.planning.resolve.replication import expanded
+from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
 from thinwire.train.place import RankPlace
 from thinwire.train.report.opening import show_preset
 from thinwire.utils.console import status_line
-from thinwire.utils.console.screen import _log, say, waiting
+from thinwire.utils.console.screen import say, say_detail, waiting
 from thinwire.utils.console.words import listed
 
 #: A checkpoint that takes longer than this to copy makes a run adapt fewer layers, if it may.
@@ -50,108 +50,116 @@ def choose_arrangement(
         ConfigError: The run does not fit.
     """
     # The rate has been resolved already, and must not be left out a second time.
-    given = request.values | {"link.rate": Typed(config.link.rate)}
+    explicit = request.values | {"link.rate": Typed(config.link.rate)}
     model = {"model.kind": config.model.kind, "model.path": config.model.path}
-    asked = expanded(by_name.build(given | model))
-    fixed = Fixed.by(given | {"parallel.sync_every": asked.parallel.sync_every}, starter=True)
+    requested = expand_local_steps(by_name.build(explicit | model))
+    fixed = Constraints.from_settings(
+        explicit | {"parallel.sync_every": requested.parallel.sync_every}, starter=True
+    )
     show_preset(screen, request.lines)
     with waiting(screen, "measuring the machines …"):
-        sites, ram = survey.machines(config)
-        config, why = _with_first_dtype(config, request, sites)
-        found, sites = _fitted(config, data, sites, fixed, request, place.rank, screen)
-        sites = survey.with_times(sites, found, place.rank)
-        sites = fitting.for_precision(sites, found.config)
+        sites, ram = survey.gather_devices(config)
+        config, reason = _choose_initial_dtype(config, request, sites)
+        fit, sites = _fit_to_machines(config, data, sites, fixed, request, place.rank, screen)
+        sites = survey.time_devices(sites, fit, place.rank)
+        sites = fitting.set_autocast(sites, fit.config)
     with own_group() as group:
-        is_fixed = bool({"plan.forward", "plan.backward"} & given.keys())
-        plans = [] if place.rank else fitting.plans_of(config, data, found.work, ram, is_fixed)
+        is_fixed = bool({"plan.forward", "plan.backward"} & explicit.keys())
+        plans = [] if place.rank else fitting.list_plans(config, data, fit.work, ram, is_fixed)
         if not is_fixed:  # torch's own operations pad every batch.
             plans = [plan for plan in plans if plan != OFF]
-            room = _Room(ram, survey._least_disk(config, place.rank))
-            plans = fitting._with_caching(plans, found, data, sites, room)
+            room = FreeSpace(ram, survey.gather_min_disk(config, place.rank))
+            plans = fitting.add_caching_plans(plans, fit, data, sites, room)
         with waiting(screen, "timing the codecs …"):
-            costs = survey.coding_costs(found.work, sites, plans, fixed, group)
+            costs = survey.measure_codecs(fit.work, sites, plans, fixed, group)
         if place.rank:
             return None
-        gradients = None if asked.plan.gradients == BY_REPLICAS else asked.plan.gradients
-        search = Search(found.work, sites, plans, gradients, fixed, costs)
-        candidates = search.ways()
-        best = search.chosen(candidates)
+        gradients = None if requested.plan.gradients == BY_REPLICAS else requested.plan.gradients
+        search = Search(fit.work, sites, plans, gradients, fixed, costs)
+        candidates = search.find_candidates()
+        best = search.choose_simplest(candidates)
         note = None
         if len(sites.machines) > 1:
             free = fixed._replace(starter=False)
-            note = report.better_start(
-                Search(found.work, sites, plans, gradients, free, costs), best
+            note = report.suggest_first_host(
+                Search(fit.work, sites, plans, gradients, free, costs), best
             )
-    lines = report.choices(search, candidates, best, _weights(config, found, why))
-    _log(screen, "\n".join(lines), _left_out(sites, best))
+    lines = report.explain_choices(search, candidates, best, _describe_dtype(config, fit, reason))
+    say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
         say(screen, note)
-    changes = fitting.changes_of(config, found, given)
+    changes = fitting.changed_settings(config, fit, explicit)
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
     return Arrangement(
-        _settings(best, given, changes), best.machines(sites), min(rates, default=None)
+        _merge_settings(best, explicit, changes),
+        best.count_processes(sites),
+        min(rates, default=None),
     )
 
 
-def _weights(config: Config, found: fitting.Fitted, why: str) -> str:
-    """Name the dtype of the weights; ``why`` is the reason for the one that was tried first."""
-    dtype = found.config.model.dtype
+def _describe_dtype(config: Config, fit: fitting.Fit, reason: str) -> str:
+    """Name the dtype of the weights; ``reason`` is the reason for the one that was tried first."""
+    dtype = fit.config.model.dtype
     if dtype != config.model.dtype:
-        why = "nothing wider fits"
-    return f"{dtype} weights ({why})" if why else f"{dtype} weights"
+        reason = "nothing wider fits"
+    return f"{dtype} weights ({reason})" if reason else f"{dtype} weights"
 
 
-def _left_out(sites: Sites, best: Candidate) -> str:
+def _describe_idle_sites(sites: Sites, best: Candidate) -> str:
     idle = [site.name for k, site in enumerate(sites.sites) if k not in best.layout.order]
     return f"note: the run would be no faster with {listed(idle)}" if idle else ""
 
 
-def _fitted(
+def _fit_to_machines(
     config: Config,
     data: Data,
     sites: Sites,
-    fixed: Fixed,
+    fixed: Constraints,
     request: ArrangeRequest,
     rank: int,
     screen: Console,
-) -> tuple[fitting.Fitted, Sites]:
+) -> tuple[fitting.Fit, Sites]:
     """Return the run as it fits the machines and their links, and the sites with those links."""
-    is_open = "model.dtype" not in request.values
+    any_dtype = "model.dtype" not in request.values
     with status_line.doing("estimating the memory …"):
-        found = fitting.fitted(config, data, sites, fixed, is_open, request.fewer_targets)
-    _say_if_fewer(screen, config, found, "would not fit")
+        fit = fitting.fit_to_memory(config, data, sites, fixed, any_dtype, request.fewer_targets)
+    _warn_fewer_targets(screen, config, fit, "would not fit")
     if len(sites.sites) > 1:  # Measuring them takes a while.
         verdict = "verdict: the run fits"
-        _log(screen, f"{verdict}, with {found.config.model.dtype} weights", verdict)
-    sites = survey.with_links(sites, config, rank)
-    seconds = _copy_seconds(found, sites)
-    if request.fewer_targets and found.config.lora == config.lora and seconds > _COPY_S:
-        fewer = fitting.with_targets(config, request.fewer_targets)
-        found = fitting.fitted(fewer, data, sites, fixed, is_open)
-        _say_if_fewer(screen, config, found, f"would take {report.duration(seconds)} to copy")
-    return found, sites
+        say_detail(screen, f"{verdict}, with {fit.config.model.dtype} weights", verdict)
+    sites = survey.measure_links(sites, config, rank)
+    seconds = _estimate_copy_time(fit, sites)
+    if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:
+        fewer = fitting.replace_targets(config, request.fewer_targets)
+        fit = fitting.fit_to_memory(fewer, data, sites, fixed, any_dtype)
+        _warn_fewer_targets(
+            screen, config, fit, f"would take {report.format_duration(seconds)} to copy"
+        )
+    return fit, sites
 
 
-def _copy_seconds(found: fitting.Fitted, sites: Sites) -> float:
+def _estimate_copy_time(fit: fitting.Fit, sites: Sites) -> float:
     """Return how long the other machines' part of a checkpoint would take to reach the first."""
     machines = len(sites.machines)
-    if machines == 1 or not found.config.checkpoint.copy:
+    if machines == 1 or not fit.config.checkpoint.copy:
         return 0.0
-    nbytes = (4 + found.work.state) * found.work.parameters * (machines - 1) / machines
+    nbytes = (4 + fit.work.state) * fit.work.parameters * (machines - 1) / machines
     return 8 * nbytes / min(rate for (_, target), rate in sites.rates.items() if target == 0)
 
 
-def _say_if_fewer(screen: Console, config: Config, found: fitting.Fitted, why: str) -> None:
-    targets = found.config.lora.targets
+def _warn_fewer_targets(screen: Console, config: Config, fit: fitting.Fit, reason: str) -> None:
+    targets = fit.config.lora.targets
     if targets != config.lora.targets:
-        say(screen, f"adapters: only on {targets}, since those of the experts {why}")
+        say(screen, f"adapters: only on {targets}, since those of the experts {reason}")
 
 
-def _settings(best: Candidate, given: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
-    """Return the ``given`` settings with those of a candidate, which only fill the gaps."""
+def _merge_settings(
+    best: Candidate, explicit: dict[str, Any], changes: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the ``explicit`` settings with those of a candidate, which only fill the gaps."""
     values = {by_name.ALIASES.get(name, name): value for name, value in best.settings.items()}
     values.pop("parallel.sync_every", None)  # The user has given it, in one of two ways.
-    values |= given
+    values |= explicit
     values |= changes
     # The search has taken what was given for these, and has made it suit the schedule.
     values["pipeline.ahead"] = best.ahead
@@ -162,11 +170,13 @@ def _settings(best: Candidate, given: dict[str, Any], changes: dict[str, Any]) -
     return values
 
 
-def _with_first_dtype(config: Config, request: ArrangeRequest, sites: Sites) -> tuple[Config, str]:
+def _choose_initial_dtype(
+    config: Config, request: ArrangeRequest, sites: Sites
+) -> tuple[Config, str]:
     """Return the settings with the dtype to try first, and the reason unless it is the default."""
     accelerators = [site for site in sites.sites if site.device != "cpu"]
-    is_open = request.prefers_bf16 and config.lora.rank and "model.dtype" not in request.values
-    if not (is_open and accelerators and all(site.has_bf16 for site in accelerators)):
+    allows_bf16 = request.prefers_bf16 and config.lora.rank and "model.dtype" not in request.values
+    if not (allows_bf16 and accelerators and all(site.has_bf16 for site in accelerators)):
         return config, ""
     model = dataclasses.replace(config.model, dtype="bfloat16")
     return dataclasses.replace(config.draft(), model=model), "the GPUs support it"

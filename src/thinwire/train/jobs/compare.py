@@ -22,18 +22,18 @@ from thinwire.utils.console.bar import clock_text
 from thinwire.utils.console.screen import say, small_table
 from thinwire.utils.console.words import counted
 
-OTHERS = {"fp32": PlanConfig("raw", "raw", "raw"), "bf16": PlanConfig("bf16", "bf16", "bf16")}
-_NAMES = {"fp32": "uncompressed (fp32)"}
+BASELINES = {"fp32": PlanConfig("raw", "raw", "raw"), "bf16": PlanConfig("bf16", "bf16", "bf16")}
+_LABELS = {"fp32": "uncompressed (fp32)"}
 #: The entries of a summary that are compared, if it has them.
-_NUMBERS = [
-    f"{part}_{what}{codec}"
-    for part in ("val", "test")
-    for what in ("loss", "accuracy")
+_METRICS = [
+    f"{split}_{metric}{codec}"
+    for split in ("val", "test")
+    for metric in ("loss", "accuracy")
     for codec in ("", "_codec")
 ]
 
 
-def compare(
+def run_comparison(
     config: ResolvedConfig,
     data: Data,
     place: RankPlace,
@@ -43,29 +43,36 @@ def compare(
 ) -> dict[str, Any]:
     """Train as configured, then uncompressed and in bf16, each in its own folder."""
     runs: dict[str, dict[str, Any]] = {}
-    parts = config.checkpoint.dir
-    for name, plan in {"compressed": config.plan, **OTHERS}.items():
+    shard_dir = config.checkpoint.dir
+    for name, plan in {"compressed": config.plan, **BASELINES}.items():
         run_config = ResolvedConfig.of(
             config,
             plan=plan,
-            traffic=Config.traffic if name in OTHERS else config.traffic,
+            traffic=Config.traffic if name in BASELINES else config.traffic,
             compare=False,
             checkpoint=CheckpointConfig(
                 config.checkpoint.every,
-                None if parts is None else str(Path(parts) / name),
+                None if shard_dir is None else str(Path(shard_dir) / name),
                 minutes=config.checkpoint.minutes,
             ),
         )
-        sub_folder = run_folder.sub_folder(stored, name, run_config, place.rank)
+        sub_folder = run_folder.create_subfolder(stored, name, run_config, place.rank)
         if runs:
-            say(screen, f"\nThe same steps {_NAMES.get(name, f'in {name}')}:")
+            say(screen, f"\nThe same steps {_LABELS.get(name, f'in {name}')}:")
         runs[name] = train(
-            run_config, data, place, sub_folder, screen, stop, opens=not runs, closes=False
+            run_config,
+            data,
+            place,
+            sub_folder,
+            screen,
+            stop,
+            show_overview=not runs,
+            show_results=False,
         )
-    document = {"runs": runs, "comparison": compared(runs)}
+    document = {"runs": runs, "comparison": compare_summaries(runs)}
     screen.print()
-    say(screen, sentence(runs).replace("; ", ";\n"))
-    screen.print(table(runs))
+    say(screen, format_comparison(runs).replace("; ", ";\n"))
+    screen.print(build_table(runs))
     say(screen, f"run folders: {stored.folder}")
     if place.rank == 0:
         metrics.write_json(stored.folder / "comparison.json", document["comparison"])
@@ -73,19 +80,19 @@ def compare(
     return document
 
 
-def compared(runs: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+def compare_summaries(runs: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
     """Compare speed, traffic and loss of ``compressed`` with ``fp32`` and ``bf16``."""
     ours = runs["compressed"]
     return {
         f"against_{name}": {
-            "speedup_step": other["step_ms_median"] / ours["step_ms_median"],
-            "speedup_run": other["train_s"] / ours["train_s"],
+            "speedup_step": baseline["step_ms_median"] / ours["step_ms_median"],
+            "speedup_run": baseline["train_s"] / ours["train_s"],
             "traffic_ratio": (
-                _training_bytes(other) / _training_bytes(ours) if _training_bytes(ours) else None
+                _training_bytes(baseline) / _training_bytes(ours) if _training_bytes(ours) else None
             ),
-            **{f"{n}_difference": ours[n] - other[n] for n in _NUMBERS if n in ours},
+            **{f"{n}_difference": ours[n] - baseline[n] for n in _METRICS if n in ours},
         }
-        for name, other in runs.items()
+        for name, baseline in runs.items()
         if name != "compressed"
     }
 
@@ -96,12 +103,12 @@ def _training_bytes(run: Mapping[str, Any]) -> int:
     return sum(sent["sent_bytes"] for sent in kinds if sent["kind"] != EVALUATION)
 
 
-def sentence(runs: Mapping[str, dict[str, Any]]) -> str:
+def format_comparison(runs: Mapping[str, dict[str, Any]]) -> str:
     """Summarize the comparison: training times, losses and accuracies."""
     ours = runs["compressed"]
     fp32 = runs["fp32"]
     bf16 = runs["bf16"]
-    times = [_time(run, ours) for run in (ours, fp32, bf16)]
+    times = [_format_time(run, ours) for run in (ours, fp32, bf16)]
     text = (
         f"The same {counted(ours['steps'], 'step')}: {times[0]} instead of {times[1]} uncompressed "
         f"and {times[2]} in bf16; validation loss {ours['val_loss']:.4f} instead of "
@@ -113,7 +120,7 @@ def sentence(runs: Mapping[str, dict[str, Any]]) -> str:
     return f"{text}."
 
 
-def _time(run: Mapping[str, Any], shortest: Mapping[str, Any]) -> str:
+def _format_time(run: Mapping[str, Any], shortest: Mapping[str, Any]) -> str:
     """Format the time of a run, with a digit more if the shortest one took under 10 s."""
     seconds = run["train_s"]
     if min(seconds, shortest["train_s"]) < 10:
@@ -121,7 +128,7 @@ def _time(run: Mapping[str, Any], shortest: Mapping[str, Any]) -> str:
     return f"{seconds:.0f} s" if seconds < 600 else clock_text(seconds)
 
 
-def table(runs: Mapping[str, dict[str, Any]]) -> Table:
+def build_table(runs: Mapping[str, dict[str, Any]]) -> Table:
     """Build a table with a row per run: time, speed-up over fp32, traffic, loss and accuracy."""
     steps = counted(runs["compressed"]["steps"], "step")
     accuracies = "val_accuracy" in runs["fp32"]
@@ -131,8 +138,8 @@ def table(runs: Mapping[str, dict[str, Any]]) -> Table:
     comparison = small_table(f"The same {steps}", *headings)
     for name, run in runs.items():
         cells = [
-            f"  {_NAMES.get(name, name)}",
-            _time(run, run),
+            f"  {_LABELS.get(name, name)}",
+            _format_time(run, run),
             f"{run['step_ms_median']:.0f} ms",
             f"{runs['fp32']['train_s'] / run['train_s']:.2f}x",
             f"{run['traffic']['sent_bytes'] / 1e6:,.1f} MB",

@@ -33,19 +33,19 @@ from thinwire.pipeline.single_process import process_group
 from thinwire.planning.resolve import device, spec_checks
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.planning.widening import widening
+from thinwire.planning.widening import upcast_if_slow
 from thinwire.schemes.base import Visit
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory, statistics
-from thinwire.train.build import Run, build
+from thinwire.train.build import Run, build_run
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.checkpoints import Checkpoints
-from thinwire.train.checkpoint.new_folder import writing
-from thinwire.train.checkpoint.resume import fetched
+from thinwire.train.checkpoint.new_folder import atomic_folder
+from thinwire.train.checkpoint.resume import fetch_entries
 from thinwire.train.evaluation import evaluate
 from thinwire.train.jobs import export
-from thinwire.train.jobs.evaluate import evaluation_plan
+from thinwire.train.jobs.evaluate import build_eval_plan
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices
@@ -56,55 +56,68 @@ from thinwire.utils.console.words import one_line
 _SAMPLES = 2048  # for running statistics
 
 
-def compensate(config: Config, folder: Path, options: Namespace) -> int:
+def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
     """Write the repaired run into ``options.out``; returns the exit code. Raises ConfigError."""
     config = resolve(config)
     check_machine(config)
     spec_checks.check_codecs([] if options.to == OFF else [options.to], config, "--to")
-    trained = evaluation_plan(config.plan, AS_TRAINED)
-    used = evaluation_plan(config.plan, options.to)
+    trained = build_eval_plan(config.plan, AS_TRAINED)
+    used = build_eval_plan(config.plan, options.to)
     if trained == used or config.num_stages == 1:
         how = f"with {forward_text(used)}" if config.num_stages > 1 else "without links"
         raise ConfigError(f"{folder} was trained {how}: there is nothing to compensate")
     torch.set_num_threads(config.threads or torch.get_num_threads())
     screen = console(config.json)
-    parts = export.first_replica(folder)
+    shards = export.find_result_shards(folder)
     scores = {}
     with waiting(screen, "reading the data …"):
-        data = task_of(config).load(config)
-    place = RankPlace(0, 1, devices.activate(device.chosen(config.device)))
+        data = task_of(config).load_data(config)
+    place = RankPlace(0, 1, devices.activate(device.select_device(config.device)))
 
     @waiting(screen, "building the model …")
-    def loaded(plan: PlanConfig) -> Run:
-        run = build(ResolvedConfig.of(config, plan=plan, ref=Config.ref), data, place, temporary)
-        run.adopt(fetched(run.model.named_tensors(run.stages), dict(enumerate(parts)), 0))
+    def load_run(plan: PlanConfig) -> Run:
+        run = build_run(
+            ResolvedConfig.of(config, plan=plan, ref=Config.ref), data, place, temporary
+        )
+        run.load_state(
+            fetch_entries(run.model.named_tensors(run.stages), dict(enumerate(shards)), 0)
+        )
         return run
 
-    def score(name: str, run: Run) -> None:
-        if options.split not in run.samples.parts:
+    def record_score(name: str, run: Run) -> None:
+        if options.split not in run.samples.eval_splits:
             raise ConfigError(f"the data have no {options.split} split; leave --split out")
         with waiting(screen, "validating …"):
-            result = evaluate(run, run.samples.parts[options.split], codec=True)
-        scores[name] = result.numbers
+            result = evaluate(run, run.samples.eval_splits[options.split], codec=True)
+        scores[name] = result.scores
         say(screen, f"{options.split} loss with {forward_text(run.config.plan)}, {name}: {result}")
 
-    no_room = out_of_memory.refused("all stages are in this process; try --device cpu")
-    with writing(options.out) as temporary, process_group(), widening(config), no_room:
-        score("as trained", loaded(trained))
-        run = loaded(used)
-        score("bare", run)
+    oom_guard = out_of_memory.oom_as_config_error(
+        "all stages are in this process; try --device cpu"
+    )
+    with (
+        atomic_folder(options.out) as temporary,
+        process_group(),
+        upcast_if_slow(config),
+        oom_guard,
+    ):
+        record_score("as trained", load_run(trained))
+        run = load_run(used)
+        record_score("bare", run)
         try:
-            _distil(run, trained, options, screen)
+            _train_corrections(run, trained, options, screen)
         except (ValueError, tw.NonFiniteError) as error:
             raise ConfigError(f"{folder} can't be compensated: {one_line(error)}") from None
-        score("compensated", run)
-        stored = _save(run, temporary, parts[0].manifest, screen)
-        stored.note(compensated=forward_text(trained), scores=scores)
-    _show(scores, options, screen, config.json)
+        record_score("compensated", run)
+        stored = _save_run(run, temporary, shards[0].manifest, screen)
+        stored.update_info(compensated=forward_text(trained), scores=scores)
+    _print_result(scores, options, screen, config.json)
     return 0
 
 
-def _show(scores: dict[str, Any], options: Namespace, screen: Console, as_json: bool) -> None:
+def _print_result(
+    scores: dict[str, Any], options: Namespace, screen: Console, as_json: bool
+) -> None:
     """Say where the repaired run is, and warn if the corrections have made it worse."""
     if scores["compensated"]["loss"] > scores["bare"]["loss"]:
         say(screen, "note: the bare model has the lower loss; keep it, or try another --lr")
@@ -114,7 +127,7 @@ def _show(scores: dict[str, Any], options: Namespace, screen: Console, as_json: 
         print(json.dumps(document, indent=2))
 
 
-def _distil(run: Run, trained: PlanConfig, options: Namespace, screen: Console) -> None:
+def _train_corrections(run: Run, trained: PlanConfig, options: Namespace, screen: Console) -> None:
     """Correct the saved layers after the first link, and re-estimate running statistics."""
     plans = {"trained": trained, "used": run.config.plan}
     stages = nn.ModuleList(run.stages)
@@ -123,13 +136,13 @@ def _distil(run: Run, trained: PlanConfig, options: Namespace, screen: Console) 
     # Each plan has running statistics of its own, which are copied in before its forward pass.
     values = {"trained": [tensor.clone() for tensor in running]}
     if running:
-        statistics.estimate(run, True, _SAMPLES)
+        statistics.recompute_running_stats(run, True, _SAMPLES)
     values["used"] = [tensor.clone() for tensor in running]
 
-    def logits(batch: Batch, degree: str) -> Tensor:
-        for tensor, value in zip(running, values[degree], strict=True):
+    def compute_logits(batch: Batch, plan_name: str) -> Tensor:
+        for tensor, value in zip(running, values[plan_name], strict=True):
             tensor.copy_(value)
-        return _forward(run, batch, plans[degree])[batch.target != IGNORED]
+        return _run_stages(run, batch, plans[plan_name])[batch.target != IGNORED]
 
     saved = set(tensors.values())
     layers = [
@@ -140,26 +153,28 @@ def _distil(run: Run, trained: PlanConfig, options: Namespace, screen: Console) 
     if not layers:
         raise ValueError("it has trained no layer behind a link")
     compensator = Compensator(stages, [*plans], layers, options.rank, run.config.train.seed)
-    batches = (run.samples.training.batch(p.numbers, p.epoch) for p in run.upcoming() if p.targets)
+    batches = (
+        run.samples.training.get_batch(p.indices, p.epoch) for p in run.iter_batches() if p.targets
+    )
     lr = options.lr or (1e-3 if KINDS[run.config.model.kind] in PRETRAINED else 3e-3)
-    shown = tracked("learning", batches, options.steps, screen)
-    compensator.fit(logits, shown, options.steps, "trained", lr)
+    progress = tracked("learning", batches, options.steps, screen)
+    compensator.fit(compute_logits, progress, options.steps, "trained", lr)
     compensator.set("trained", "used")
     compensator.merge()
 
 
-def _forward(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
+def _run_stages(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
     """Run all stages on a batch, with the plan's codecs between them."""
-    values = batch.entering(run.place.device)
+    values = batch.model_inputs(run.place.device)
     links = plan_of(plan)
     lengths = None if batch.lengths is None else batch.lengths.to(run.place.device)
     for stage in run.pipeline.stages:
         module = stage.submod
         if isinstance(module, tw.ModelStage):
             module.merge_tokens(plan.merge)
-        named = {"lengths": lengths} if getattr(module, "takes_lengths", False) else {}
+        kwargs = {"lengths": lengths} if getattr(module, "takes_lengths", False) else {}
         with torch.set_grad_enabled(torch.is_grad_enabled() and not stage.is_first):
-            output = module(*values, **named)
+            output = module(*values, **kwargs)
         values = output if isinstance(output, tuple) else (output,)
         if stage.is_last:
             continue
@@ -171,13 +186,13 @@ def _forward(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
             if boundary.coded:
                 scheme = schemes[0].stateless()
                 rows = row_lengths(lengths) if boundary.sequence and lengths is not None else None
-                x = _received(x, scheme, rows)
+                x = _simulate_link(x, scheme, rows)
             received.append(x)
         values = tuple(received)
     return values[0]
 
 
-def _received(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
+def _simulate_link(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
     """Return ``x`` as a link's receiver decodes it; gradients pass through unchanged."""
     counts = [x[0].numel()] * len(x) if lengths is None else (lengths * x[0, 0].numel()).tolist()
     visit = Visit(None, tuple(counts), torch.arange(len(x)), min(counts) < x[0].numel())
@@ -189,18 +204,18 @@ def _received(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
     return y + (x - x.detach())
 
 
-def _save(
+def _save_run(
     run: Run, folder: Path, manifest: dict[str, Any], screen: Console
 ) -> run_folder.RunFolder:
     """Save the run in ``folder``, with a checkpoint at the step of ``manifest``."""
     run = dataclasses.replace(
         run, config=ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
     )
-    run_folder.write_id(folder)
-    stored = run_folder.begin(run.config, folder, 0, 0)
-    stored.keep(run.config, manifest["step"], run.config.plan)
-    run.task.keep(run.config, run.data, folder)
+    run_folder.write_run_id(folder)
+    stored = run_folder.open_new(run.config, folder, 0, 0)
+    stored.record_settings(run.config, manifest["step"], run.config.plan)
+    run.task.save_base_files(run.config, run.data, folder)
     with Journal(run, stored, screen) as journal:
-        journal.restore(manifest["journal"] | {"best": {}}, ())
+        journal.load_state_dict(manifest["journal"] | {"best": {}}, ())
         Checkpoints(run, stored, journal, 0).save(manifest["step"], references=False)
     return stored

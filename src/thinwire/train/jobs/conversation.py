@@ -28,7 +28,7 @@ Show = Callable[[str], bool]
 Answer = Callable[[Tensor, Show], dict[str, Any]]
 
 _QUOTES = '"""'
-_SHOWN = 200  # characters of the system prompt
+_SHOWN_CHARS = 200  # characters of the system prompt
 _HELP = f"""/base, /tuned   let the base model answer, or the fine-tuned one
 /again          answer the last message again
 /system TEXT    set the system prompt; without TEXT, use none
@@ -37,7 +37,7 @@ _HELP = f"""/base, /tuned   let the base model answer, or the fine-tuned one
 {_QUOTES}             begin and end a message of several lines"""
 
 
-class Model(NamedTuple):
+class ChatModel(NamedTuple):
     """The functions of a loaded model; ``switch`` is told whether the base is to answer."""
 
     encode: Callable[[Sequence[dict[str, str]]], Tensor]
@@ -45,7 +45,7 @@ class Model(NamedTuple):
     switch: Callable[[bool], None]
 
 
-def messages(system: str | None, texts: Sequence[str]) -> list[dict[str, str]]:
+def build_messages(system: str | None, texts: Sequence[str]) -> list[dict[str, str]]:
     """Return a chat in which the user and the assistant say ``texts`` in turn."""
     turns = [*zip(itertools.cycle((USER, ASSISTANT)), texts)]
     if system:
@@ -54,7 +54,7 @@ def messages(system: str | None, texts: Sequence[str]) -> list[dict[str, str]]:
 
 
 @contextlib.contextmanager
-def _without_echo() -> Iterator[None]:
+def _disable_echo() -> Iterator[None]:
     """Keep keys that are pressed inside this context out of the answer, until the next prompt."""
     if sys.platform == "win32" or not sys.stdin.isatty():  # Windows echoes only while it reads.
         yield
@@ -79,28 +79,28 @@ class Conversation:
         config: The settings with which the model was loaded.
         request: The options of the command.
         model: The model.
-        mark: A file that exists during an answer. The starting process deletes it on Ctrl-C.
+        marker: A file that exists during an answer. The starting process deletes it on Ctrl-C.
     """
 
     def __init__(
-        self, config: Config, request: GenerateRequest, model: Model, mark: Path | None
+        self, config: Config, request: GenerateRequest, model: ChatModel, marker: Path | None
     ) -> None:
         self._config = config
         self._model = model
-        self._is_typed = sys.stdin.isatty()
-        self._mark = mark if self._is_typed else None
+        self._is_tty = sys.stdin.isatty()
+        self._marker = marker if self._is_tty else None
         self._screen = console(to_stderr=True)
         self._system = request.system
         self._is_base = request.base
-        self._most_tokens = request.tokens
+        self._max_tokens = request.tokens
         self._texts: list[str] = []
         self._turns: list[dict[str, Any]] = []
 
-    def hold(self, folder: Path) -> dict[str, Any]:
+    def run_loop(self, folder: Path) -> dict[str, Any]:
         """Converse with the run in ``folder`` until the input ends; returns all turns."""
         if self._system is None:
-            self._system = self._trained_system(folder)
-        if self._is_typed:
+            self._system = self._load_system_prompt(folder)
+        if self._is_tty:
             with contextlib.suppress(ImportError):  # It lets ``input`` edit and recall lines.
                 readline = importlib.import_module("readline")
                 readline.parse_and_bind("set enable-bracketed-paste on")  # A paste is one message.
@@ -108,116 +108,116 @@ class Conversation:
         with contextlib.suppress(EOFError):
             while True:
                 try:
-                    self._take(self._line("base> " if self._is_base else ">>> "))
+                    self._handle_line(self._read_line("base> " if self._is_base else ">>> "))
                 except BrokenPipeError:  # as behind "| head"
                     drop(sys.stdout)
                     break
                 except ConfigError as error:
-                    if not self._is_typed:  # Nobody is there to correct it.
+                    if not self._is_tty:  # Nobody is there to correct it.
                         raise
                     say(self._screen, str(error))
         return {"system": self._system, "turns": self._turns}
 
-    def _trained_system(self, folder: Path) -> str:
+    def _load_system_prompt(self, folder: Path) -> str:
         """Return the system prompt that the training chats share, and show it."""
         from thinwire.tasks.pretrained import texts
 
-        system: str | None = run_folder.read(folder).get("system")
+        system: str | None = run_folder.read_run_info(folder).get("system")
         if system is None:  # Earlier releases did not record it.
             try:
-                system = texts._shared_system(texts.read(self._config).train)
+                system = texts.common_system_prompt(texts.read_records(self._config).train)
             except ConfigError:
                 say(self._screen, "note: the run's data is gone, so no system prompt is known")
                 return ""
         if system:
             text = printable(" ".join(system.split()))
-            if len(text) > _SHOWN:
-                text = f"{text[:_SHOWN]} …"
+            if len(text) > _SHOWN_CHARS:
+                text = f"{text[:_SHOWN_CHARS]} …"
             say(self._screen, f"system prompt, as in the training chats: {text}")
         return system
 
-    def _line(self, prompt: str) -> str:
+    def _read_line(self, prompt: str) -> str:
         """Read a line; raises EOFError."""
-        if self._is_typed and not sys.stdout.isatty():
+        if self._is_tty and not sys.stdout.isatty():
             print(prompt, end="", file=sys.stderr, flush=True)
         try:
-            line = input(prompt if self._is_typed and sys.stdout.isatty() else "")
+            line = input(prompt if self._is_tty and sys.stdout.isatty() else "")
             line.encode()  # Some locales turn bytes that are no text into surrogates.
         except UnicodeError:
             raise ConfigError("the message is not UTF-8 text") from None
         except EOFError:
-            if self._is_typed:
+            if self._is_tty:
                 self._screen.print()
             raise
         status_line.STATE.is_in_line = False  # The user has ended the line.
         return line.removeprefix("\ufeff").removesuffix("\r")
 
-    def _take(self, line: str) -> None:
+    def _handle_line(self, line: str) -> None:
         command = re.fullmatch(r"/([a-zA-Z?]+)(?:\s+(.*))?", line.strip(), re.DOTALL)
         if command:
-            self._obey(command[1].lower(), command[2] or "")
+            self._run_command(command[1].lower(), command[2] or "")
         elif line.startswith(_QUOTES):
-            self._ask([*self._texts, self._quoted(line.removeprefix(_QUOTES))])
+            self._stream_answer([*self._texts, self._read_multiline(line.removeprefix(_QUOTES))])
         elif line.strip():
-            self._ask([*self._texts, line])
+            self._stream_answer([*self._texts, line])
 
-    def _quoted(self, first: str) -> str:
-        lines = [first]
+    def _read_multiline(self, first_line: str) -> str:
+        lines = [first_line]
         try:
             while not lines[-1].rstrip().endswith(_QUOTES):
-                lines.append(self._line("... "))
+                lines.append(self._read_line("... "))
         except EOFError:
             raise ConfigError(f"the last message lacks its closing {_QUOTES}") from None
         return "\n".join(lines).rstrip().removesuffix(_QUOTES).strip("\n")
 
-    def _obey(self, command: str, rest: str) -> None:
+    def _run_command(self, command: str, text: str) -> None:
         if command == "system":
-            if rest.startswith(_QUOTES):
-                rest = self._quoted(rest.removeprefix(_QUOTES))
-            self._model.encode(messages(rest, ["Hello"]))  # Some templates refuse it.
-            self._system = rest
-            say(self._screen, "The system prompt is set." if rest else "There is no system prompt.")
-        elif rest:
+            if text.startswith(_QUOTES):
+                text = self._read_multiline(text.removeprefix(_QUOTES))
+            self._model.encode(build_messages(text, ["Hello"]))  # Some templates refuse it.
+            self._system = text
+            say(self._screen, "The system prompt is set." if text else "There is no system prompt.")
+        elif text:
             raise ConfigError(f"/{command} takes no text; to send this line, put it in {_QUOTES}")
         elif command in ("bye", "exit", "quit"):
             raise EOFError
         elif command in ("base", "tuned"):
-            self._switch(command == "base")
+            self._switch_model(command == "base")
         elif command == "clear":
             self._texts = []
             say(self._screen, "A new conversation begins.")
         elif command == "again":
             if not self._texts:
                 raise ConfigError("there is no message to answer again")
-            self._ask(self._texts[:-1])
+            self._stream_answer(self._texts[:-1])
         elif command in ("help", "?"):
             say(self._screen, _HELP)
         else:
             raise ConfigError(f"there is no command /{command}; /help lists them")
 
-    def _switch(self, is_base: bool) -> None:
+    def _switch_model(self, is_base: bool) -> None:
         if is_base and self._config.lora.rank is None:
             raise ConfigError("this run has trained all weights, so its base model is not loaded")
         if is_base != self._is_base:
             self._model.switch(is_base)
             self._is_base = is_base
 
-    def _ask(self, texts: list[str]) -> None:
+    def _stream_answer(self, texts: list[str]) -> None:
         """Answer the last of ``texts``, which become the conversation if that succeeds."""
-        prompt = self._model.encode(messages(self._system, texts))
+        prompt = self._model.encode(build_messages(self._system, texts))
         stream = wrapping.Stream(sys.stderr if self._config.json else sys.stdout)
-        mark = self._mark
+        marker = self._marker
 
-        def show(piece: str) -> bool:
+        def print_piece(piece: str) -> bool:
             stream.write(piece)
-            return mark is None or mark.exists()
+            return marker is None or marker.exists()
 
         try:
-            if mark is not None:
-                mark.touch()
-            with _without_echo():
-                turn = self._model.answer(prompt, show)
-            was_stopped = not show("\n\n" if self._is_typed else "\n")
+            if marker is not None:
+                marker.touch()
+            with _disable_echo():
+                turn = self._model.answer(prompt, print_piece)
+            was_stopped = not print_piece("\n\n" if self._is_tty else "\n")
         except ConfigError as error:  # The conversation has outgrown the model.
             raise ConfigError(f"{error}; /clear begins a new conversation") from None
         except OSError as error:
@@ -226,14 +226,14 @@ class Conversation:
             drop(sys.stdout)  # Otherwise the report of the error would fail too.
             raise ConfigError(f"can't write the answer: {error.strerror}") from None
         finally:
-            if mark is not None:
-                mark.unlink(missing_ok=True)
+            if marker is not None:
+                marker.unlink(missing_ok=True)
         if not (turn["has_ended"] or was_stopped):
             length = counted(turn["tokens"], "token")
-            is_full = turn["tokens"] < self._most_tokens
-            why = (
+            is_full = turn["tokens"] < self._max_tokens
+            hint = (
                 "the model's context is full, and /clear empties it" if is_full else "see --tokens"
             )
-            say(self._screen, f"note: the answer was cut off after {length}; {why}")
+            say(self._screen, f"note: the answer was cut off after {length}; {hint}")
         self._texts = [*texts, turn["text"]]
         self._turns.append({"prompt": texts[-1], "base": self._is_base, **turn})

@@ -25,38 +25,38 @@ from thinwire.network.tls.group import SealedGroup, transport_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
 from thinwire.tasks.base import Data, Model
-from thinwire.tasks.microbatches import extent_of, typical
+from thinwire.tasks.microbatches import make_timing_setup, measure_run_extent
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
-from thinwire.train.timing import _edge_costs, links_in_turn, stage_times
+from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
 
 _ALL_PAIRS = 6  # up to this many ranks, all pairs are measured, not only those that communicate
 _LANES = 4
 
 
-def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> dict[str, Any]:
+def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) -> dict[str, Any]:
     """Measure and print the results (collective); returns them as JSON values on all ranks."""
-    facts = measure.machine(Path(config.checkpoint.dir or "."))
+    facts = measure.describe_machine(Path(config.checkpoint.dir or "."))
     world = dist.group.WORLD
     if isinstance(world, SealedGroup):  # Its address counts, and not where gloo would listen.
         facts |= dict.fromkeys(("address", "named"), world.transport.node.card.host)
-        own = world.transport.node.links.values()
-        used = [link.connection.congestion for link in own if link.connection]
-        facts["tcp"]["congestion"] = next(filter(None, used), None)
+        tls_links = world.transport.node.links.values()
+        algorithms = [link.connection.congestion for link in tls_links if link.connection]
+        facts["tcp"]["congestion"] = next(filter(None, algorithms), None)
     ranks.barrier()
     facts |= {"time": time.time(), "thinwire": tw.__version__}
-    pairs = _pairs(config, place.world_size)
+    pairs = _select_rank_pairs(config, place.world_size)
     transport = transport_of()
     peers = [sum(pair) - place.rank for pair in pairs if place.rank in pair]
-    facts["tcp"]["loss"] = measure.packet_loss(transport, peers)
+    facts["tcp"]["loss"] = measure.measure_packet_loss(transport, peers)
     transport.close()
     links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
     task = task_of(config)
-    extent = extent_of(config, task.split(config, data).training)
-    config, model = typical(config, task.model(config, data), extent)
+    extent = measure_run_extent(config, task.build_splits(config, data).training)
+    config, model = make_timing_setup(config, task.build_model(config, data), extent)
     stages = _measure_stages(config, model, place, extent.trained)
-    facts |= {"speed": measure.speed(place.device), "stages": stages}
+    facts |= {"speed": measure.measure_flops(place.device), "stages": stages}
     facts_of_ranks = ranks.gather_json(facts)
     first = facts_of_ranks[0]["time"]
     for rank_facts in facts_of_ranks:
@@ -69,13 +69,13 @@ def examine(config: Config, data: Data, place: RankPlace, screen: Console) -> di
         "ranks": facts_of_ranks,
         "links": links,
         "coding": coding,
-        "findings": measure.findings(facts_of_ranks, links),
+        "findings": measure.list_problems(facts_of_ranks, links),
     }
-    _show(screen, document)
+    _print_report(screen, document)
     return document
 
 
-def _pairs(config: Config, world_size: int) -> Iterator[tuple[int, int]]:
+def _select_rank_pairs(config: Config, world_size: int) -> Iterator[tuple[int, int]]:
     """Yield the pairs of ranks whose links are measured."""
     if world_size <= _ALL_PAIRS:
         yield from itertools.combinations(range(world_size), 2)
@@ -97,16 +97,18 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
     ]
     if rate is not None:
         transports = [tw.EmulatedTransport(transports[0], rate, latency)]
-    pairs = list(_pairs(config, place.world_size))
+    pairs = list(_select_rank_pairs(config, place.world_size))
 
-    def say(number: int, first: int, second: int) -> None:
+    def print_progress(number: int, first: int, second: int) -> None:
         screen.print(f"link {number} of {len(pairs)}: ranks {first} and {second}", markup=False)
 
     links_from_here = [
         {"from": first, "to": second, "emulated": rate is not None}
         | dataclasses.asdict(link)
-        | {"ways": link.ways}
-        for (first, second), link in links_in_turn(transports, pairs, say).items()
+        | {"ways": link.effective_rates}
+        for (first, second), link in measure_links_in_turn(
+            transports, pairs, print_progress
+        ).items()
     ]
     for transport in transports:
         transport.close()
@@ -114,7 +116,7 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
 
 
 def _measure_stages(
-    config: Config, model: Model, place: RankPlace, trained: float
+    config: Config, model: Model, place: RankPlace, target_share: float
 ) -> list[dict[str, Any]]:
     """Time this rank's stages for one micro-batch."""
     return [
@@ -125,7 +127,7 @@ def _measure_stages(
             "parameters": parameters_of(stage),
             "rows": config.microbatch_rows,
         }
-        for stage, (forward, backward) in stage_times(config, model, place, trained)
+        for stage, (forward, backward) in time_stages(config, model, place, target_share)
     ]
 
 
@@ -137,7 +139,7 @@ def _measure_coding(
         return []
     plan = config.plan.forward, config.plan.backward
     rows = []
-    for edge, cost in enumerate(_edge_costs(config, model, plan, group)):
+    for edge, cost in enumerate(measure_edge_costs(config, model, plan, group)):
         for direction, spec, message in (
             ("forward", config.plan.forward, cost.edge.forward),
             ("backward", config.plan.backward, cost.edge.backward),
@@ -148,19 +150,19 @@ def _measure_coding(
     return rows
 
 
-def _show(screen: Console, document: dict[str, Any]) -> None:
+def _print_report(screen: Console, document: dict[str, Any]) -> None:
     screen.print()
-    _show_machines(screen, document["ranks"])
+    _print_machines(screen, document["ranks"])
     if document["links"]:
-        screen.print(_links_table(document["links"]))
+        screen.print(_build_links_table(document["links"]))
     if document["coding"]:
-        screen.print(_coding_table(document["coding"]))
+        screen.print(_build_coding_table(document["coding"]))
     for line in document["findings"] or ["the measurements show no problems"]:
         screen.print(line, soft_wrap=True, markup=False)
 
 
-def _show_machines(screen: Console, rank_rows: list[dict[str, Any]]) -> None:
-    machines = _table(
+def _print_machines(screen: Console, rank_rows: list[dict[str, Any]]) -> None:
+    machines = _new_table(
         "rank", "host", "cores", "threads", "kernels", "disk MB/s", "ms a micro-batch"
     )
     for number, row in enumerate(rank_rows):
@@ -172,7 +174,7 @@ def _show_machines(screen: Console, rank_rows: list[dict[str, Any]]) -> None:
         cells = number, row["host"], row["cores"], row["threads"], row["kernels"], disk, stages
         machines.add_row(*map(str, cells))
     screen.print(machines)
-    for line in dict.fromkeys(f"{r['host']}: {one}" for r in rank_rows for one in r["addresses"]):
+    for line in dict.fromkeys(f"{r['host']}: {ip}" for r in rank_rows for ip in r["addresses"]):
         screen.print(line, soft_wrap=True, markup=False)
     for row in {row["host"]: row for row in rank_rows}.values():
         congestion = row["tcp"]["congestion"] or "unknown"
@@ -183,8 +185,10 @@ def _show_machines(screen: Console, rank_rows: list[dict[str, Any]]) -> None:
         )
 
 
-def _links_table(links: list[dict[str, Any]]) -> Table:
-    table = _table("link", "latency", "jitter", "Mbit/s there", "back", "both at once", "a message")
+def _build_links_table(links: list[dict[str, Any]]) -> Table:
+    table = _new_table(
+        "link", "latency", "jitter", "Mbit/s there", "back", "both at once", "a message"
+    )
     for link in links:
         duplex_rates = link["rate_out_both"], link["rate_in_both"]
         table.add_row(
@@ -199,8 +203,8 @@ def _links_table(links: list[dict[str, Any]]) -> Table:
     return table
 
 
-def _coding_table(rows: list[dict[str, Any]]) -> Table:
-    table = _table("edge", "direction", "codec", "kB a micro-batch", "encode", "decode")
+def _build_coding_table(rows: list[dict[str, Any]]) -> Table:
+    table = _new_table("edge", "direction", "codec", "kB a micro-batch", "encode", "decode")
     for row in rows:
         table.add_row(
             str(row["edge"]),
@@ -213,7 +217,7 @@ def _coding_table(rows: list[dict[str, Any]]) -> Table:
     return table
 
 
-def _table(*columns: str) -> Table:
+def _new_table(*columns: str) -> Table:
     table = Table(box=box.SIMPLE)
     for name in columns:
         table.add_column(name, no_wrap=True)

@@ -16,106 +16,109 @@ from thinwire.planning import threads
 from thinwire.train.checkpoint import base_model, run_folder
 from thinwire.train.checkpoint.stop import Stopped
 from thinwire.train.jobs import compare, export
-from thinwire.train.jobs.doctor import examine
-from thinwire.train.jobs.evaluate import score
-from thinwire.train.jobs.generate import generate
-from thinwire.train.jobs.start import _Process
+from thinwire.train.jobs.doctor import run_doctor
+from thinwire.train.jobs.evaluate import evaluate_run
+from thinwire.train.jobs.generate import run_generation
+from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.loop import train
 from thinwire.train.place import RankPlace
-from thinwire.train.waiting import for_each_other
-from thinwire.utils.console.screen import _log, console, waiting
+from thinwire.train.waiting import wait_for_all_ranks
+from thinwire.utils.console.screen import console, say_detail, waiting
 
 
-def execute(
+def execute_job(
     config: ResolvedConfig,
     data: Any,
     place: RankPlace,
     folder: Path | None,
     resumed: bool,
-    start: _Process,
+    process: ProcessInfo,
     request: Request,
 ) -> dict[str, Any] | None:
     """Do the job (collective); returns its result as JSON values on the rank that shows output."""
-    mirrors = start.mirrors and request is None and not config.compare
-    screen = console(to_stderr=config.json, quiet=start.rank != 0 and not mirrors)
+    mirrors = process.mirrors and request is None and not config.compare
+    screen = console(to_stderr=config.json, quiet=process.rank != 0 and not mirrors)
     if request is None:
-        stored = _folder(config, folder, resumed, start, screen)
-        result = _train(config, data, place, stored, start, screen)
+        stored = _open_run_folder(config, folder, resumed, process, screen)
+        result = _train_and_export(config, data, place, stored, process, screen)
     elif isinstance(request, DoctorRequest):
-        result = examine(config, data, place, screen)
+        result = run_doctor(config, data, place, screen)
     else:
         assert folder is not None
         assert not isinstance(request, ArrangeRequest)
-        stored = run_folder.visit(config, folder, start.rank, start.local_rank)
-        if start.local_rank == 0:
-            base_model.check(config, folder)
+        stored = run_folder.open_read_only(config, folder, process.rank, process.local_rank)
+        if process.local_rank == 0:
+            base_model.check_unchanged(config, folder)
         if isinstance(request, GenerateRequest):
-            result = generate(config, place, stored, request, start)
+            result = run_generation(config, place, stored, request, process)
         else:
-            result = score(config, data, place, stored, request, screen)
-    return None if screen.quiet or start.leaves_summary or mirrors else result
+            result = evaluate_run(config, data, place, stored, request, screen)
+    return None if screen.quiet or process.leaves_summary or mirrors else result
 
 
-def _folder(
-    config: Config, folder: Path | None, resumed: bool, start: _Process, screen: Console
+def _open_run_folder(
+    config: Config, folder: Path | None, resumed: bool, process: ProcessInfo, screen: Console
 ) -> run_folder.RunFolder:
-    deadline = config.pipeline.first_deadline
-    if start.rank == 0:
-        export.check_targets(config, folder)
+    timeout = config.pipeline.first_deadline
+    if process.rank == 0:
+        export.check_destinations(config, folder)
     if resumed:
         assert folder is not None
-        stored = run_folder.resume(config, folder, start.rank, start.local_rank)
-        stored.resumed = not start.is_new
+        stored = run_folder.open_to_resume(config, folder, process.rank, process.local_rank)
+        stored.resumed = not process.is_new
     else:
-        stored = run_folder.begin(config, folder, start.rank, start.local_rank)
+        stored = run_folder.open_new(config, folder, process.rank, process.local_rank)
     if config.model.path is not None and not config.compare:
         # The digest of a large folder takes minutes.
-        with waiting(screen, "checking the base model …"), for_each_other(deadline):
-            if start.local_rank == 0:
-                base_model.record(config, stored.folder)
+        with waiting(screen, "checking the base model …"), wait_for_all_ranks(timeout):
+            if process.local_rank == 0:
+                base_model.record_or_check(config, stored.folder)
     return stored
 
 
-def _train(
+def _train_and_export(
     config: ResolvedConfig,
     data: Any,
     place: RankPlace,
     stored: run_folder.RunFolder,
-    start: _Process,
+    process: ProcessInfo,
     screen: Console,
 ) -> dict[str, Any]:
-    _settle_threads(config, stored, start, screen)
+    _limit_threads(config, stored, process, screen)
     try:
-        closes = not (start.leaves_summary or start.mirrors)
-        given = config, data, place, stored, screen, start.stop
+        show_results = not (process.leaves_summary or process.mirrors)
+        args = config, data, place, stored, screen, process.stop
         if config.compare:
-            summary = compare.compare(*given)
+            summary = compare.run_comparison(*args)
         else:
-            summary = train(*given, start.opens, closes, start.interruption)
+            summary = train(*args, process.opens, show_results, process.interruption)
     except Stopped:
         dist.destroy_process_group()
         raise
-    if config.export_to is None or (config.checkpoint.copy and not closes):
+    if config.export_to is None or (config.checkpoint.copy and not show_results):
         return summary  # If there is an export, the starting process writes it from its copy.
     if not summary.get("lost_replicas"):
-        export.export_at_end(config, place, stored)
-    elif start.rank == 0 or stored.has_taken_over:  # The ranks can no longer act together.
-        export.export_copy(config, stored.folder)
+        export.gather_and_export(config, place, stored)
+    elif process.rank == 0 or stored.has_taken_over:  # The ranks can no longer act together.
+        export.export_local_copy(config, stored.folder)
     return summary
 
 
-def _settle_threads(
-    config: Config, folder: run_folder.RunFolder, start: _Process, screen: Console
+def _limit_threads(
+    config: Config, folder: run_folder.RunFolder, process: ProcessInfo, screen: Console
 ) -> None:
     """Leave the cores to other work that uses them (collective). A resumed run keeps its threads,
     on which the last digits of its losses depend."""
-    most, count = torch.get_num_threads(), threads.beside_other_work(config, start.local_world_size)
-    count = ranks.gather_json(count)[start.rank - start.local_rank]  # alike on a machine
-    if threads.requested(config, start.local_world_size):
+    limit, count = (
+        torch.get_num_threads(),
+        threads.share_idle_cores(config, process.local_world_size),
+    )
+    count = ranks.gather_json(count)[process.rank - process.local_rank]  # alike on a machine
+    if threads.requested_threads(config, process.local_world_size):
         return
     if folder.resumed:
-        count = run_folder.read(folder.folder).get("threads", most)
-    if count < most:
+        count = run_folder.read_run_info(folder.folder).get("threads", limit)
+    if count < limit:
         torch.set_num_threads(count)
-        folder.note(threads=count)
-        _log(screen, f"threads {count} instead of {most}, since the cores have other work")
+        folder.update_info(threads=count)
+        say_detail(screen, f"threads {count} instead of {limit}, since the cores have other work")

@@ -22,27 +22,27 @@ from thinwire.config.plans import OFF, forward_text
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import TensorFiles, check_space, layout_of, write_tensors
 from thinwire.tasks.pretrained import exporting, gguf, provenance
-from thinwire.tasks.pretrained.base_files import is_among
+from thinwire.tasks.pretrained.base_files import matches_any
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
-from thinwire.train.checkpoint.latest import choose
-from thinwire.train.checkpoint.new_folder import writing
+from thinwire.train.checkpoint.latest import find_checkpoint
+from thinwire.train.checkpoint.new_folder import atomic_folder
 from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.checkpoint.run_folder import read as read_facts
+from thinwire.train.checkpoint.run_folder import read_run_info as read_facts
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.train.jobs import publish, result
 from thinwire.train.place import RankPlace
 from thinwire.train.report import loggers
 from thinwire.utils.console.bar import Bar
-from thinwire.utils.console.errors import _NoSpace
-from thinwire.utils.console.screen import _log, console, say, waiting
+from thinwire.utils.console.errors import NoSpaceError
+from thinwire.utils.console.screen import console, say, say_detail, waiting
 from thinwire.utils.console.words import shell_line
 from thinwire.utils.signals import clean_up_on_signal
 
 _CHUNK_BYTES = 2**23  # of a file that one rank sends to another
 
 
-def export(
+def export_run(
     config: Config,
     folder: Path,
     form: str,
@@ -60,9 +60,11 @@ def export(
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
         exporting.check_gguf(config, form, folder, dtype)
-    parts = result.shards(folder, step)
-    check_targets(config)
-    _write(config, folder, lambda _: read(parts), parts[0].manifest["step"], form, out, dtype)
+    shards = result.find_shards(folder, step)
+    check_destinations(config)
+    _write_export(
+        config, folder, lambda _: open_weights(shards), shards[0].manifest["step"], form, out, dtype
+    )
     return 0
 
 
@@ -70,24 +72,24 @@ def _check_dtype(dtype: str, form: str) -> None:
     """Raise ConfigError unless an export to ``form`` can have weights of ``dtype``."""
     if form not in ("hf", *gguf.FORMS):
         raise ConfigError(f"--to {form} writes the weights as they were trained; leave --dtype out")
-    if form == "hf" and dtype in ("q8_0", *gguf._BELOW_8_BITS):
+    if form == "hf" and dtype in ("q8_0", *gguf.BELOW_8_BITS):
         raise ConfigError(f"--dtype {dtype} is a type of GGUF; add --to gguf")
-    if form == gguf.ADAPTER and dtype in gguf._BELOW_8_BITS:
+    if form == gguf.ADAPTER and dtype in gguf.BELOW_8_BITS:
         raise ConfigError(
             f"--dtype {dtype} is for a whole model; use --to gguf, or leave --dtype out, since an "
             f"adapter in f16 also runs on a base in {dtype}"
         )
 
 
-def check_targets(config: Config, folder: Path | None = None) -> None:
+def check_destinations(config: Config, folder: Path | None = None) -> None:
     """Raise ConfigError if ``--log``, ``--export-to`` or ``--push`` would fail later in a run.
 
     The run in ``folder`` may replace its own earlier export.
     """
-    loggers.requested(config)
+    loggers.parse_logger_names(config)
     if config.export_to is not None:
         out = Path(config.export_to).absolute()
-        is_taken = os.path.lexists(out) and not (folder and _is_own(out, folder))
+        is_taken = os.path.lexists(out) and not (folder and _is_export_of_run(out, folder))
         if is_taken or Path(config.out or "runs").absolute().is_relative_to(out):
             raise ConfigError(
                 f"--export-to {config.export_to} is taken; name a new folder, or none"
@@ -96,95 +98,98 @@ def check_targets(config: Config, folder: Path | None = None) -> None:
         if not parent.is_dir() or not os.access(parent, os.W_OK):
             raise ConfigError(f"--export-to {config.export_to}: can't make a folder in {parent}")
     if config.push is not None:
-        publish.check_push(config.push)
+        publish.check_push_access(config.push)
 
 
-def _is_own(out: Path, folder: Path) -> bool:
+def _is_export_of_run(out: Path, folder: Path) -> bool:
     """Return whether ``out`` is an export of the run in ``folder``."""
     if not out.is_dir():
         return False
-    if resumed_settings._is_early_export(out):
+    if resumed_settings.is_early_export(out):
         return out.resolve().parent == folder.resolve()
-    return bool(provenance.of_export(out).get("run") == read_facts(folder)["run"])
+    return bool(provenance.read_card_metadata(out).get("run") == read_facts(folder)["run"])
 
 
-def _is_current(config: Config, folder: Path) -> bool:
+def is_export_current(config: Config, folder: Path) -> bool:
     """Return whether ``export_to`` has the result of the run in ``folder``."""
     out = Path(str(config.export_to))
-    if not (_is_own(out, folder) and any(out.glob("*.safetensors"))):
+    if not (_is_export_of_run(out, folder) and any(out.glob("*.safetensors"))):
         return False
-    return provenance.of_export(out).get("step") == result.result_step(folder)
+    return provenance.read_card_metadata(out).get("step") == result.result_step(folder)
 
 
-def export_at_end(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
+def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
     """Bring the model of a complete run to rank 0, which writes it to ``export_to``
     (collective)."""
-    choice, _ = choose(run_folder, place.rank, place.world_size)
-    assert choice is not None
+    latest, _ = find_checkpoint(run_folder, place.rank, place.world_size)
+    assert latest is not None
     if place.rank == 0:
         step = result.result_step(run_folder.folder)
-        if choice.key.step != step:
+        if latest.key.step != step:
             raise ConfigError(f"step {step} of {run_folder.folder}, its result, is damaged")
 
     # Each shard that rank 0 can't read is sent by the first rank that can.
-    own = {shard: part.folder / MODEL_FILE for shard, part in resume.first_replica(choice).items()}
-    held = ranks.gather_json([[shard, path.stat().st_size] for shard, path in own.items()])
+    files = {
+        shard: part.folder / MODEL_FILE
+        for shard, part in resume.first_replica_shards(latest).items()
+    }
+    held = ranks.gather_json([[shard, path.stat().st_size] for shard, path in files.items()])
     senders: dict[int, tuple[int, int]] = {}
     for rank, shards in enumerate(held):
         for shard, size in shards:
             senders.setdefault(shard, (rank, size))
-    lacking = {shard: senders[shard] for shard in sorted(senders) if senders[shard][0] != 0}
-    for shard, (sender, _) in lacking.items():
+    remote = {shard: senders[shard] for shard in sorted(senders) if senders[shard][0] != 0}
+    for shard, (sender, _) in remote.items():
         if sender == place.rank:
-            _send(own[shard])
+            _send_file(files[shard])
 
-    def collected(scratch: Path) -> Mapping[str, Tensor]:
-        return TensorFiles([*own.values(), *_receive([*lacking.values()], scratch)])
+    def collect_weights(scratch: Path) -> Mapping[str, Tensor]:
+        return TensorFiles([*files.values(), *_receive_files([*remote.values()], scratch)])
 
     if place.rank == 0:
-        _write_as_asked(config, run_folder.folder, collected, choice.key.step)
+        _write_final_export(config, run_folder.folder, collect_weights, latest.key.step)
     elif run_folder.local_rank == 0:
-        _forget_export(config, run_folder.folder)
+        _mark_export_done(config, run_folder.folder)
 
 
-def export_copy(config: Config, folder: Path) -> None:
+def export_local_copy(config: Config, folder: Path) -> None:
     """Write the model of a complete run to ``export_to``, from the shards on this machine."""
-    parts = first_replica(folder)
-    _write_as_asked(config, folder, lambda _: read(parts), parts[0].manifest["step"])
+    shards = find_result_shards(folder)
+    _write_final_export(config, folder, lambda _: open_weights(shards), shards[0].manifest["step"])
 
 
-def _write_as_asked(
+def _write_final_export(
     config: Config, folder: Path, fetch: Callable[[Path], Mapping[str, Tensor]], step: int
 ) -> None:
-    whole = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
-    form = "adapter" if config.lora.rank else whole
+    full_form = "safetensors" if KINDS[config.model.kind] == VISION else "hf"
+    form = "adapter" if config.lora.rank else full_form
     out = Path(str(config.export_to))
-    alone = resumed_settings.evaluated(folder, {"push": config.push, "json": config.json})
-    if os.path.lexists(out) and not _is_own(out, folder):  # It was made during the run.
+    local_config = resumed_settings.evaluated(folder, {"push": config.push, "json": config.json})
+    if os.path.lexists(out) and not _is_export_of_run(out, folder):  # It was made during the run.
         raise ConfigError(f"--export-to {out} is taken; move that folder away")
     try:
-        _write(alone, folder, fetch, step, form, out)
-    except _NoSpace:
+        _write_export(local_config, folder, fetch, step, form, out)
+    except NoSpaceError:
         command = shell_line("thinwire", "export", str(folder), "--to", form, "--out", "FOLDER")
         raise ConfigError(
             f"the disk of {out} has no room for the export; free some space, or write it to "
             f"another disk with: {command}"
         ) from None
-    _forget_export(config, folder)
+    _mark_export_done(config, folder)
 
 
-def _forget_export(config: Config, folder: Path) -> None:
+def _mark_export_done(config: Config, folder: Path) -> None:
     """Note that the export is done: repeating or extending the run must not upload again."""
     metrics.write_config(folder, dataclasses.replace(config.draft(), export_to=None, push=None))
 
 
-def _send(path: Path) -> None:
+def _send_file(path: Path) -> None:
     with path.open("rb") as file:
         while chunk := file.read(_CHUNK_BYTES):
             ranks.send_bytes(chunk, 0)
 
 
-def _receive(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
+def _receive_files(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
     """Store files in ``folder`` as they arrive; each is given by its sender and its size."""
     total = sum(size for _, size in files)
     check_space(folder, total)
@@ -197,7 +202,7 @@ def _receive(files: Sequence[tuple[int, int]], folder: Path) -> list[Path]:
     return paths
 
 
-def _write(
+def _write_export(
     config: Config,
     folder: Path,
     fetch: Callable[[Path], Mapping[str, Tensor]],
@@ -210,10 +215,10 @@ def _write(
     screen = console(config.json)
     facts = read_facts(folder)
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_has_base(config)):
-        base_model.check(config, folder)
-    replaces = functools.partial(is_among, patterns=publish._OF_MODELS)
+        base_model.check_unchanged(config, folder)
+    replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
     with (
-        writing(out, replaces if _is_own(out, folder) else None) as temporary,
+        atomic_folder(out, replaces if _is_export_of_run(out, folder) else None) as temporary,
         clean_up_on_signal(lambda: shutil.rmtree(temporary, ignore_errors=True)),
         waiting(screen, "writing the model …"),
     ):
@@ -224,21 +229,23 @@ def _write(
         if form == "safetensors":
             write_tensors(layout, weights.items(), temporary / MODEL_FILE)
         elif form in gguf.FORMS:
-            short = next((own for own, long in gguf.DTYPES.items() if dtype == long), dtype)
+            short = next((alias for alias, long in gguf.DTYPES.items() if dtype == long), dtype)
             exporting.export_gguf(config, weights, form, folder, temporary, short or "f16")
         else:
             stored_as = getattr(torch, gguf.DTYPES.get(dtype, dtype)) if dtype else None
             task_of(config).export(config, weights, form, folder, temporary, stored_as)
-            publish.move_base(temporary, out)
+            publish.update_base_path(temporary, out)
         shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-        recorded = provenance.metadata(facts["run"], step, facts.get("base", {}))
-        publish.write_card(as_trained, form, step, temporary, recorded)
+        recorded = provenance.make_card_metadata(facts["run"], step, facts.get("base", {}))
+        publish.write_model_card(as_trained, form, step, temporary, recorded)
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     content = f"{values:,} values in {len(weights)} tensors{merged}"
     kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
-    _log(screen, f"step {step} of {folder}: {content}, in {out}", f"{kind} of step {step}: {out}")
+    say_detail(
+        screen, f"step {step} of {folder}: {content}, in {out}", f"{kind} of step {step}: {out}"
+    )
     plan = config.plan
     if config.num_stages > 1 and (
         plan.merge or (plan.forward != OFF and tw.scheme(plan.forward).sparse)
@@ -249,9 +256,9 @@ def _write(
             "thinwire compensate",
         )
     if config.push is not None:
-        say(screen, f"uploaded to {publish.push(out, config.push)}")
+        say(screen, f"uploaded to {publish.push_to_hub(out, config.push)}")
     if form in gguf.FORMS:
-        say(screen, _for_ollama(form, folder, out))
+        say(screen, _format_ollama_hint(form, folder, out))
 
 
 def _adapter_has_base(config: Config) -> bool:
@@ -260,10 +267,10 @@ def _adapter_has_base(config: Config) -> bool:
         return True
     # A classifier's folder may hold its base, unless that is gone.
     is_classifier = config.model.kind.endswith("classifier")
-    return is_classifier and exporting._is_readable(Files(config.model.source))
+    return is_classifier and exporting.is_base_readable(Files(config.model.source))
 
 
-def _for_ollama(form: str, folder: Path, out: Path) -> str:
+def _format_ollama_hint(form: str, folder: Path, out: Path) -> str:
     """Return how to import a GGUF export into Ollama, under the name of its run."""
     if form == gguf.ADAPTER:
         return (
@@ -275,11 +282,11 @@ def _for_ollama(form: str, folder: Path, out: Path) -> str:
     return f"for Ollama, run: {command}"
 
 
-def read(parts: list[checkpoint_part.CheckpointPart]) -> Mapping[str, Tensor]:
+def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:
     """Return the weights of a checkpoint by name; each is read when it is asked for."""
-    return TensorFiles(part.folder / MODEL_FILE for part in parts)
+    return TensorFiles(shard.folder / MODEL_FILE for shard in shards)
 
 
-def first_replica(folder: Path) -> list[checkpoint_part.CheckpointPart]:
+def find_result_shards(folder: Path) -> list[checkpoint_part.Shard]:
     """Return the shards that make up the run's result. Raises ConfigError unless all are here."""
-    return result.shards(folder)
+    return result.find_shards(folder)

@@ -21,38 +21,40 @@ from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.build import build_transports
 from thinwire.train.checkpoint import weights
-from thinwire.train.checkpoint.latest import choose
-from thinwire.train.checkpoint.resume import fetched, first_replica
+from thinwire.train.checkpoint.latest import find_checkpoint
+from thinwire.train.checkpoint.resume import fetch_entries, first_replica_shards
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.jobs import conversation
-from thinwire.train.jobs.start import _Process
+from thinwire.train.jobs.start import ProcessInfo
 from thinwire.train.place import RankPlace
-from thinwire.train.waiting import for_each_other
+from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils.console import status_line
-from thinwire.utils.console.screen import _log, console, say, waiting
+from thinwire.utils.console.screen import console, say, say_detail, waiting
 from thinwire.utils.console.words import counted
 
 
-def generate(
+def run_generation(
     config: Config,
     place: RankPlace,
     run_folder: RunFolder,
     request: GenerateRequest,
-    start: _Process | None = None,
+    process: ProcessInfo | None = None,
 ) -> dict[str, Any]:
     """Answer the prompt, or the messages on stdin, as a stream; returns the results on rank 0.
 
     Raises ConfigError if the run has no complete checkpoint, or its model can't generate text.
     """
-    generation = _generation(config, run_folder.folder, request)
+    generation = prepare_generation(config, run_folder.folder, request)
     screen = console(to_stderr=True, quiet=run_folder.local_rank != 0)
     pulse = contextlib.nullcontext() if screen.quiet else status_line.pulsing(screen)
     with pulse, waiting(screen, "loading the model …"):
-        module, take_variant = _loaded(config, place, run_folder, generation, request)
+        module, switch_weights = _load_stage(config, place, run_folder, generation, request)
     transport, _, _ = build_transports(config, place)
     forward = config.plan.forward
-    codec = request.codec or _codec_for(forward, request.converses)
-    local_generator = generation.generator(request.temperature, request.top_p, request.seed)
+    codec = request.codec or _choose_codec(forward, request.converses)
+    local_generator = generation.make_local_generator(
+        request.temperature, request.top_p, request.seed
+    )
     generator = local_generator or TextGenerator(
         module,
         transport,
@@ -64,43 +66,45 @@ def generate(
         processor_for=generation.processor_for,
     )
     if request.base:
-        take_variant(True)
+        switch_weights(True)
     if request.converses:
-        generator._converse(take_variant)
+        generator.keep_caches(switch_weights)
 
-    def answer(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
-        found = _generate_answer(generator, generation, request, prompt, show)
-        return _facts(found, generator, config, codec)
+    def answer_prompt(prompt: Tensor, show: conversation.Show) -> dict[str, Any]:
+        result = _generate_answer(generator, generation, request, prompt, show)
+        return _summarize_answer(result, generator, config, codec)
 
     document: dict[str, Any] = {}
     if place.rank:
-        _log(screen, "", "the model is loaded, and answers on the first machine")
+        say_detail(screen, "", "the model is loaded, and answers on the first machine")
         generator.serve()
     else:
         for note in generation.notes:
             say(screen, f"note: {note}")
         if request.converses:
-            model = conversation.Model(generation._encode_chat, answer, generator._switch)
-            mark = start.answering if start else None
-            document = conversation.Conversation(config, request, model, mark).hold(
+            model = conversation.ChatModel(
+                generation.encode_chat, answer_prompt, generator.switch_weights
+            )
+            marker = process.answering if process else None
+            document = conversation.Conversation(config, request, model, marker).run_loop(
                 run_folder.folder
             )
         else:
-            document = _continue(generation, request, answer, config.json)
+            document = _answer_single_prompt(generation, request, answer_prompt, config.json)
     generator.close()
     transport.close()
     return document
 
 
-def _generation(config: Config, folder: Path, request: GenerateRequest) -> Generation:
+def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -> Generation:
     """Return a run's model without its weights. Raises ConfigError if it can't be asked so."""
-    generation = task_of(config).generation(config, folder)
+    generation = task_of(config).build_generation(config, folder)
     if request.converses or request.system:
-        generation._encode_chat(conversation.messages(request.system, ["Hello"]))
+        generation.encode_chat(conversation.build_messages(request.system, ["Hello"]))
     return generation
 
 
-def _loaded(
+def _load_stage(
     config: Config,
     place: RankPlace,
     run_folder: RunFolder,
@@ -112,53 +116,58 @@ def _loaded(
     Returns:
         The stage, and a function that gives it the base's weights for 1, and the trained for 0.
     """
-    choice, skipped = choose(run_folder, place.rank, place.world_size)
-    if choice is None:
+    latest, skipped = find_checkpoint(run_folder, place.rank, place.world_size)
+    if latest is None:
         raise ConfigError(f"{run_folder.folder} has no complete checkpoint to generate with")
     if skipped and place.rank == 0:
-        line = f"note: the model is that of step {choice.key.step}, since {'; '.join(skipped)}"
+        line = f"note: the model is that of step {latest.key.step}, since {'; '.join(skipped)}"
         say(console(to_stderr=True), line)
-    with for_each_other(config.pipeline.first_deadline), out_of_memory.accounted(place.device):
-        (stage,) = generation.model.stages_on([place.rank], place.device)
+    with (
+        wait_for_all_ranks(config.pipeline.first_deadline),
+        out_of_memory.annotate_oom(place.device),
+    ):
+        (stage,) = generation.model.build_stages_on([place.rank], place.device)
     tensors = generation.model.named_tensors([stage])
     # Without adapters, the copies would be a second model.
     may_switch = config.lora.rank is not None and (request.base or request.converses)
 
-    def copies() -> dict[str, weights.Entry]:
+    def copy_weights() -> dict[str, weights.Entry]:
         if not may_switch:
             return {}
         return {n: weights.Entry(x.detach().to("cpu", copy=True), {}) for n, x in tensors.items()}
 
-    base = copies()  # Adapters begin with values that change nothing.
-    weights.fill(fetched(tensors, first_replica(choice), place.rank), tensors)
-    tuned = copies()
-    return stage.eval(), lambda is_base: weights.fill(base if is_base else tuned, tensors)
+    base = copy_weights()  # Adapters begin with values that change nothing.
+    weights.copy_values(fetch_entries(tensors, first_replica_shards(latest), place.rank), tensors)
+    tuned = copy_weights()
+    return stage.eval(), lambda is_base: weights.copy_values(base if is_base else tuned, tensors)
 
 
-def _continue(
+def _answer_single_prompt(
     generation: Generation, request: GenerateRequest, answer: conversation.Answer, quiet: bool
 ) -> dict[str, Any]:
     """Answer the one prompt of ``thinwire generate``."""
     if request.system:
-        prompt = generation._encode_chat(conversation.messages(request.system, [request.prompt]))
+        prompt = generation.encode_chat(
+            conversation.build_messages(request.system, [request.prompt])
+        )
     else:
         prompt = generation.encode(request.prompt, request.chat)
     unprinted = request.prompt if generation.continues and not request.chat else ""
 
-    def show(piece: str) -> bool:
+    def print_piece(piece: str) -> bool:
         nonlocal unprinted
         if not quiet:
             print(unprinted + piece, end="", flush=True)
         unprinted = ""
         return True
 
-    document = answer(prompt, show) | {"prompt": request.prompt}
+    document = answer(prompt, print_piece) | {"prompt": request.prompt}
     if not quiet:
-        say(console(to_stderr=False), f"\n\n{_sentence(document)}")
+        say(console(to_stderr=False), f"\n\n{_format_timing(document)}")
     return document
 
 
-def _codec_for(forward: str, is_exact: bool = False) -> str:
+def _choose_codec(forward: str, is_exact: bool = False) -> str:
     """Return the codec for the hidden states of a run that was trained with this scheme.
 
     With ``is_exact`` they are sent as they are, unless the scheme has become a part of the model.
@@ -177,7 +186,7 @@ class _Answer:
     def __init__(self, generation: Generation, prompt: Tensor) -> None:
         self._generation = generation
         self._prompt = prompt.tolist()
-        self._begins = len(generation.decode(self._prompt))
+        self._prompt_chars = len(generation.decode(self._prompt))
         self.tokens: list[Token] = []
         self.prompt_tokens = 0
         self.has_ended = False
@@ -187,7 +196,7 @@ class _Answer:
     def text(self) -> str:
         """The text after the prompt."""
         whole = self._generation.decode(self._prompt + [token.id for token in self.tokens])
-        return whole[self._begins :]
+        return whole[self._prompt_chars :]
 
 
 def _generate_answer(
@@ -198,18 +207,18 @@ def _generate_answer(
     show: conversation.Show,
 ) -> _Answer:
     """Generate the answer; text is shown once later tokens can't change it."""
-    room = generation.limit - len(prompt)
+    room = generation.max_length - len(prompt)
     if room < 1 or not len(prompt):
         raise ConfigError(
             f"the prompt has {len(prompt)} tokens, but the model takes 1 to "
-            f"{generation.limit - 1}, "
+            f"{generation.max_length - 1}, "
             "to leave room for the answer"
         )
     # A message is decoded alone, as a chat program does it before it sends the message back.
     is_joined = generation.continues and not request.converses
     answer = _Answer(generation, prompt if is_joined else prompt[:0])
     answer.prompt_tokens = len(prompt)
-    ends = generation.ends(request.chat)
+    ends = generation.stop_tokens(request.chat)
     generator.sent_bytes = 0
     shown = 0  # characters
     with contextlib.closing(generator.tokens(prompt, min(request.tokens, room), ends)) as tokens:
@@ -225,7 +234,9 @@ def _generate_answer(
     return answer
 
 
-def _facts(answer: _Answer, generator: TextGenerator, config: Config, code: str) -> dict[str, Any]:
+def _summarize_answer(
+    answer: _Answer, generator: TextGenerator, config: Config, codec: str
+) -> dict[str, Any]:
     tokens = answer.tokens
     later = tokens
     sent = generator.sent_bytes
@@ -237,10 +248,10 @@ def _facts(answer: _Answer, generator: TextGenerator, config: Config, code: str)
         "tokens": len(tokens),
         "has_ended": answer.has_ended,
         "prompt_tokens": answer.prompt_tokens,
-        "reused_tokens": generator._kept if isinstance(generator, TextGenerator) else 0,
+        "reused_tokens": generator.cached_positions if isinstance(generator, TextGenerator) else 0,
         "sent_bytes": generator.sent_bytes,
         "stages": config.num_stages,
-        "codec": code,
+        "codec": codec,
         "first_ms": round(1e3 * tokens[0].seconds, 1),
         "token_ms": round(1e3 * statistics.median(token.seconds for token in later), 1),
         "links_ms": round(1e3 * statistics.median(token.link_seconds for token in later), 1),
@@ -249,13 +260,13 @@ def _facts(answer: _Answer, generator: TextGenerator, config: Config, code: str)
     }
 
 
-def _sentence(facts: dict[str, Any]) -> str:
-    line = f"{counted(facts['tokens'], 'token')}: the first after {facts['first_ms']:,.0f} ms"
-    if facts["tokens"] > 1:
-        line += f", then {facts['token_ms']:,.0f} ms each"
-    if facts["stages"] > 1:
+def _format_timing(stats: dict[str, Any]) -> str:
+    line = f"{counted(stats['tokens'], 'token')}: the first after {stats['first_ms']:,.0f} ms"
+    if stats["tokens"] > 1:
+        line += f", then {stats['token_ms']:,.0f} ms each"
+    if stats["stages"] > 1:
         line += (
-            f", of which {facts['links_ms']:,.0f} ms on the way through {facts['stages']} stages "
-            f"and back ({facts['codec']}, {facts['bytes_per_token']:,} bytes a token from stage 0)"
+            f", of which {stats['links_ms']:,.0f} ms on the way through {stats['stages']} stages "
+            f"and back ({stats['codec']}, {stats['bytes_per_token']:,} bytes a token from stage 0)"
         )
     return f"{line}."

@@ -22,67 +22,70 @@ from thinwire.counters import LinkCounters, link_name
 from thinwire.planning.estimate import storage
 from thinwire.store import is_held
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
-from thinwire.train.checkpoint.checkpoints import key_of
-from thinwire.train.checkpoint.states import _parts, _rank_folders
+from thinwire.train.checkpoint.checkpoints import checkpoint_key
+from thinwire.train.checkpoint.states import list_rank_folders, verify_local_shards
 from thinwire.train.report import details, overview
-from thinwire.train.report.traffic import total_of
+from thinwire.train.report.traffic import sum_traffic
 from thinwire.utils.console.screen import console, new_table, say
-from thinwire.utils.console.words import _microbatches_text, counted
+from thinwire.utils.console.words import counted, format_microbatches
 from thinwire.utils.units import bytes_text
 
 #: The keys of a stored reference's description that are shown.
-_SHOWN = ("edge", "direction", "role", "scheme", "keys", "bytes", "precision")
+_SHOWN_KEYS = ("edge", "direction", "role", "scheme", "keys", "bytes", "precision")
 
 
-def inspect(folder: Path, as_json: bool, resume_command: Callable[[Path], str]) -> int:
+def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], str]) -> int:
     """Print the state of the run in ``folder``, and return the exit code. Raises ConfigError.
 
     ``resume_command`` returns the command line that resumes the run in a folder.
     """
     if folder.is_file():
         raise ConfigError(f"{folder} is a file; name the folder of a run")
-    document = describe(folder)
+    document = describe_run(folder)
     if as_json:
         print(json.dumps(document, indent=2))
     else:
         screen = console(to_stderr=False)
-        _show(document, screen, resume_command)
-        summary = _summary(folder)
+        _print_run(document, screen, resume_command)
+        summary = _read_summary(folder)
         if summary:
-            for line in (*overview.gradients_sentences(summary), *details.sentences(summary)):
+            for line in (
+                *overview.explain_exchange_choice(summary),
+                *details.describe_details(summary),
+            ):
                 say(screen, line)
     return 0
 
 
-def describe(folder: Path) -> dict[str, Any]:
+def describe_run(folder: Path) -> dict[str, Any]:
     """Describe the run and its checkpoints on this machine as JSON values; see
     docs/reference/run-folder.md."""
-    identity = run_folder.read(folder)
+    facts = run_folder.read_run_info(folder)
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
     if config.compare:
         raise ConfigError(
             f"{folder} holds compared runs; inspect one of them, as {folder / 'compressed'}"
         )
-    parts = list(dict.fromkeys([folder, *map(Path, identity.get("parts", []))]))
-    states, intact = _parts(parts, identity["run"])
-    newest = _newest_complete(intact)
-    of_replica = config.ranks * config.parallel.tensor
-    links = _links(newest, of_replica)
-    exchanges = _exchanges(newest)
+    folders = list(dict.fromkeys([folder, *map(Path, facts.get("parts", []))]))
+    states, intact = verify_local_shards(folders, facts["run"])
+    newest = _find_latest_shards(intact)
+    replica_size = config.ranks * config.parallel.tensor
+    links = _read_link_counters(newest, replica_size)
+    exchanges = _read_exchange_counters(newest)
     records = [record for record in metrics.read_metrics(folder) if "loss" in record]
-    saved = [part.manifest["step"] for part in intact]
+    saved = [shard.manifest["step"] for shard in intact]
     directions = ["forward", "backward"]
     if config.parallel.data > 1:
         directions.append("gradients")
     return {
         "folder": str(folder),
-        "run": identity["run"],
-        "running": any(map(is_held, [folder, *(path for _, path in _rank_folders(parts))])),
-        "complete": (folder / metrics.SUMMARY).exists() or "compensated" in identity,
+        "run": facts["run"],
+        "running": any(map(is_held, [folder, *(path for _, path in list_rank_folders(folders))])),
+        "complete": (folder / metrics.SUMMARY).exists() or "compensated" in facts,
         "step": max([0, *(record["step"] for record in records), *saved]),
-        "steps": identity.get("steps"),
+        "steps": facts.get("steps"),
         "plan": {
-            direction: (identity.get("plan") or {}).get(direction, getattr(config.plan, direction))
+            direction: (facts.get("plan") or {}).get(direction, getattr(config.plan, direction))
             for direction in directions
         },
         "schedule": config.pipeline.schedule,
@@ -94,16 +97,16 @@ def describe(folder: Path) -> dict[str, Any]:
         "transport": config.link.transport,
         "resumable_step": newest[0].manifest["step"] if newest else None,
         "checkpoints": states,
-        "references": _references(newest, links, of_replica),
-        "reference_files": _reference_files(parts),
+        "references": _describe_references(newest, links, replica_size),
+        "reference_files": _count_reference_files(folders),
         "links": links,
         "exchanges": exchanges,
-        "traffic": _traffic(_summary(folder), records, [*links, *exchanges]),
+        "traffic": _total_traffic(_read_summary(folder), records, [*links, *exchanges]),
         "versions": newest[0].manifest["versions"] if newest else None,
     }
 
 
-def _summary(folder: Path) -> dict[str, Any] | None:
+def _read_summary(folder: Path) -> dict[str, Any] | None:
     """Read the summary of a complete run; None if there is none."""
     try:
         summary = json.loads((folder / metrics.SUMMARY).read_text(encoding="utf-8"))
@@ -112,7 +115,7 @@ def _summary(folder: Path) -> dict[str, Any] | None:
     return summary if isinstance(summary, dict) else None
 
 
-def _traffic(
+def _total_traffic(
     summary: Mapping[str, Any] | None,
     records: Sequence[Mapping[str, Any]],
     counters: Sequence[Mapping[str, Any]],
@@ -126,43 +129,45 @@ def _traffic(
     ]
     if not reports and summary is not None:
         counters = [*summary["links"], *summary["exchanges"], *summary["control"]]
-    traffic: dict[str, Any] = reports[0] if reports else total_of(counters)
+    traffic: dict[str, Any] = reports[0] if reports else sum_traffic(counters)
     return traffic
 
 
-def _newest_complete(
-    intact: Sequence[checkpoint_part.CheckpointPart],
-) -> list[checkpoint_part.CheckpointPart]:
+def _find_latest_shards(
+    intact: Sequence[checkpoint_part.Shard],
+) -> list[checkpoint_part.Shard]:
     """Return the shards, in rank order, of the newest checkpoint that is complete on this
     machine."""
-    parts_of: dict[Any, dict[int, checkpoint_part.CheckpointPart]] = {}
-    for part in intact:
-        parts_of.setdefault(key_of(part), {})[part.manifest["rank"]] = part
-    complete = [key for key, parts in parts_of.items() if len(parts) == key.parts]
-    return [part for _, part in sorted(parts_of[max(complete)].items())] if complete else []
+    by_key: dict[Any, dict[int, checkpoint_part.Shard]] = {}
+    for shard in intact:
+        by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard
+    complete = [key for key, shards in by_key.items() if len(shards) == key.num_shards]
+    return [shard for _, shard in sorted(by_key[max(complete)].items())] if complete else []
 
 
-def _exchanges(parts: Sequence[checkpoint_part.CheckpointPart]) -> list[dict[str, Any]]:
+def _read_exchange_counters(shards: Sequence[checkpoint_part.Shard]) -> list[dict[str, Any]]:
     """Return the traffic from each rank to other replicas, as in a summary."""
     exchanges = []
-    for part in parts:
-        if "exchange" in part.manifest:
+    for shard in shards:
+        if "exchange" in shard.manifest:
             counters = LinkCounters(-1, "exchange", "gradients")
-            counters.add(part.manifest["exchange"])
-            spec = {"exchange": part.manifest["plan"]["gradients"]}
-            exchanges.append(counters.report() | spec | {"rank": part.manifest["rank"]})
+            counters.add(shard.manifest["exchange"])
+            spec = {"exchange": shard.manifest["plan"]["gradients"]}
+            exchanges.append(counters.report() | spec | {"rank": shard.manifest["rank"]})
     return exchanges
 
 
-def _links(parts: Sequence[checkpoint_part.CheckpointPart], ranks: int) -> list[dict[str, Any]]:
-    """Return the counters of all links, as in a summary; ``ranks``: per replica."""
+def _read_link_counters(
+    shards: Sequence[checkpoint_part.Shard], replica_size: int
+) -> list[dict[str, Any]]:
+    """Return the counters of all links, as in a summary; ``replica_size``: per replica."""
     reports = []
-    for part in parts:
-        for saved in part.manifest["pipeline"]["counters"]:
+    for shard in shards:
+        for saved in shard.manifest["pipeline"]["counters"]:
             if saved["edge"] >= 0 and saved["training"]["messages"]:
                 counters = LinkCounters(saved["edge"], saved["direction"], saved["codec"])
                 counters.add(saved)
-                replica = part.manifest["rank"] // ranks
+                replica = shard.manifest["rank"] // replica_size
                 reports.append(counters.report() | {"replica": replica})
     return sorted(
         reports,
@@ -170,31 +175,31 @@ def _links(parts: Sequence[checkpoint_part.CheckpointPart], ranks: int) -> list[
     )
 
 
-def _references(
-    parts: Sequence[checkpoint_part.CheckpointPart], links: Sequence[Mapping[str, Any]], ranks: int
+def _describe_references(
+    shards: Sequence[checkpoint_part.Shard], links: Sequence[Mapping[str, Any]], replica_size: int
 ) -> list[dict[str, Any]]:
     """Describe the stored references of all link ends; ``hits``: the share of values that had
     one."""
-    shares = {
-        (link["replica"], link["edge"], link["direction"]): link["hit_rate"] for link in links
-    }
+    hits = {(link["replica"], link["edge"], link["direction"]): link["hit_rate"] for link in links}
     return [
         {
             "rank": part.manifest["rank"],
-            **{name: store[name] for name in _SHOWN},
-            "hits": shares.get((part.manifest["rank"] // ranks, store["edge"], store["direction"])),
+            **{name: store[name] for name in _SHOWN_KEYS},
+            "hits": hits.get(
+                (part.manifest["rank"] // replica_size, store["edge"], store["direction"])
+            ),
         }
-        for part in parts
+        for part in shards
         for store in part.manifest["pipeline"]["references"]
     ]
 
 
-def _reference_files(parts: Iterable[Path]) -> list[dict[str, Any]]:
+def _count_reference_files(folders: Iterable[Path]) -> list[dict[str, Any]]:
     """Return the number and size of each rank's reference files, shared by its checkpoints."""
     files = []
-    for rank, rank_folder in _rank_folders(parts):
+    for rank, rank_folder in list_rank_folders(folders):
         sizes = []
-        for file in storage.row_files(rank_folder / checkpoint_part.REFERENCES):
+        for file in storage.list_row_files(rank_folder / checkpoint_part.REFERENCES):
             with contextlib.suppress(FileNotFoundError):  # An ending run may just have deleted it.
                 sizes.append(file.stat().st_size)
         if sizes:
@@ -202,7 +207,7 @@ def _reference_files(parts: Iterable[Path]) -> list[dict[str, Any]]:
     return files
 
 
-def _show(
+def _print_run(
     document: Mapping[str, Any], screen: Console, resume_command: Callable[[Path], str]
 ) -> None:
     line = functools.partial(say, screen)
@@ -212,9 +217,9 @@ def _show(
     if document["running"]:
         state += ", a process is still running"
     line(f"progress: step {document['step']:,} of {steps}, {state}")
-    microbatches = _microbatches_text(document["microbatches"], document["microbatch_tokens"])
+    microbatches = format_microbatches(document["microbatches"], document["microbatch_tokens"])
     line(
-        f"plan: {specs_text(document)}"
+        f"plan: {format_specs(document)}"
         f"{counted(document['replicas'], 'replica')} of {counted(document['stages'], 'stage')} on "
         f"{counted(document['processes'], 'process')}, "
         f"{document['schedule']}, {microbatches}, "
@@ -224,25 +229,25 @@ def _show(
         versions = ", ".join(f"{name} {version}" for name, version in document["versions"].items())
         line(f"versions: {versions}")
     if document["checkpoints"]:
-        screen.print(_checkpoint_table(document["checkpoints"]))
+        screen.print(_build_checkpoint_table(document["checkpoints"]))
     if document["references"]:
-        screen.print(_reference_table(document["references"]))
+        screen.print(_build_reference_table(document["references"]))
     files = document["reference_files"]
     if files:
-        sizes = ", ".join(f"rank {one['rank']} {bytes_text(one['bytes'])}" for one in files)
+        sizes = ", ".join(f"rank {row['rank']} {bytes_text(row['bytes'])}" for row in files)
         line(f"references on disk, beside the checkpoints: {sizes}")
     if document["traffic"]["kinds"]:
-        screen.print(overview.traffic_table(document["traffic"]))
+        screen.print(overview.build_traffic_table(document["traffic"]))
     if document["links"] or document["exchanges"]:
-        screen.print(details.link_table(document["links"], document["exchanges"]))
-        line(details.codecs_sentence(document["links"], document["exchanges"]))
+        screen.print(details.build_link_table(document["links"], document["exchanges"]))
+        line(details.describe_codecs(document["links"], document["exchanges"]))
     is_stopped = not document["complete"] and not document["running"]
     if document["resumable_step"] is not None and is_stopped:
         command = resume_command(Path(document["folder"]))
         line(f"goes on after step {document['resumable_step']:,} with: {command}")
 
 
-def specs_text(document: Mapping[str, Any]) -> str:
+def format_specs(document: Mapping[str, Any]) -> str:
     """Format the spec of each direction; a single stage has no links for activations."""
     directions = ["forward", "backward"] if document["stages"] > 1 else []
     if document["replicas"] > 1:
@@ -251,7 +256,7 @@ def specs_text(document: Mapping[str, Any]) -> str:
     return f"{specs}; " if specs else ""
 
 
-def _checkpoint_table(states: Sequence[Mapping[str, Any]]) -> Table:
+def _build_checkpoint_table(states: Sequence[Mapping[str, Any]]) -> Table:
     """Build a table with a row for each checkpoint shard on this machine."""
     table = new_table("Checkpoints on this machine", "step", "rank", "MB", "references")
     table.add_column("state", overflow="fold")
@@ -266,7 +271,7 @@ def _checkpoint_table(states: Sequence[Mapping[str, Any]]) -> Table:
     return table
 
 
-def _reference_table(references: Sequence[Mapping[str, Any]]) -> Table:
+def _build_reference_table(references: Sequence[Mapping[str, Any]]) -> Table:
     """Build a table with a row for each end of a link that caches samples."""
     table = new_table("References", "link", "rank", "samples", "MB", "precision", "hits")
     for store in references:

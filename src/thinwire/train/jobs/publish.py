@@ -14,31 +14,31 @@ from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError
 from thinwire.config.plans import forward_text
 from thinwire.models.files import INDEX, SHRUNK, WHOLE, Files
 from thinwire.tasks.pretrained import gguf
-from thinwire.tasks.pretrained.base_files import INPUTS, is_among
+from thinwire.tasks.pretrained.base_files import PROCESSOR_FILES, matches_any
 from thinwire.utils.console.words import one_line, printable
 
-_PIPELINES = {
+_PIPELINE_TAGS = {
     "causal-lm": "text-generation",
     "classifier": "text-classification",
     "token-classifier": "token-classification",
     "image-classifier": "image-classification",
 }
-_ID = r"\w[\w.-]*/\w[\w.-]*"
+_REPO_ID = r"\w[\w.-]*/\w[\w.-]*"
 _ADAPTER = "adapter_config.json"
 _BASE = "base_model_name_or_path"
 #: The files of a repository that would be read as a part of its model.
-_OF_MODELS = (
+MODEL_PATTERNS = (
     *("model*.safetensors*", "pytorch_model*.bin*", "adapter_model.*", SHRUNK),
-    *(_ADAPTER, "config.json", *INPUTS),
+    *(_ADAPTER, "config.json", *PROCESSOR_FILES),
 )
 
 
-def write_card(
-    config: Config, form: str, step: int, folder: Path, recorded: Mapping[str, Any] | None = None
+def write_model_card(
+    config: Config, form: str, step: int, folder: Path, metadata: Mapping[str, Any] | None = None
 ) -> None:
-    """Write ``README.md`` with the metadata ``recorded``; it has no path of this machine."""
+    """Write ``README.md`` with the metadata ``metadata``; it has no path of this machine."""
     # A local folder has no id, and the hub refuses a path in its place.
-    base = _on_hub(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
+    base = _parse_hub_id(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train = config.train
     lora = config.lora
     is_shrunk = (folder / SHRUNK).exists()
@@ -54,9 +54,9 @@ def write_card(
         "base_model": base,
         "base_model_relation": base and ("adapter" if is_adapter else "finetune"),
         "library_name": libraries.get(form),
-        "pipeline_tag": _PIPELINES.get(config.model.kind),
+        "pipeline_tag": _PIPELINE_TAGS.get(config.model.kind),
         "tags": tags,
-        **(recorded or {}),
+        **(metadata or {}),
     }
     facts = {
         "Steps": f"{step} of {train.batch} samples",
@@ -73,7 +73,7 @@ def write_card(
     (folder / "README.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
-def _on_hub(source: str | None) -> tuple[str | None, str | None]:
+def _parse_hub_id(source: str | None) -> tuple[str | None, str | None]:
     """Return the id and the revision of a model, also of one in the hub's cache; else None."""
     if source is None:
         return None, None
@@ -85,20 +85,20 @@ def _on_hub(source: str | None) -> tuple[str | None, str | None]:
     return files.source, files.revision
 
 
-def move_base(folder: Path, out: Path) -> None:
+def update_base_path(folder: Path, out: Path) -> None:
     """Prepare an adapter whose folder holds its base for the renaming of that folder to ``out``."""
-    if _holds_base(folder):
+    if _has_base_weights(folder):
         settings = json.loads((folder / _ADAPTER).read_bytes())
-        (folder / _ADAPTER).write_bytes(_encoded(settings | {_BASE: str(out.absolute())}))
+        (folder / _ADAPTER).write_bytes(_encode_json(settings | {_BASE: str(out.absolute())}))
 
 
-def _holds_base(folder: Path) -> bool:
+def _has_base_weights(folder: Path) -> bool:
     return (folder / _ADAPTER).exists() and any((folder / n).exists() for n in (WHOLE, INDEX))
 
 
-def check_push(repository: str) -> None:
+def check_push_access(repository: str) -> None:
     """Create the repository if it is new; raises ConfigError if it can't be written to."""
-    if not re.fullmatch(_ID, repository):
+    if not re.fullmatch(_REPO_ID, repository):
         raise ConfigError(f"--push {repository}: name a repository as OWNER/NAME")
     try:
         from huggingface_hub import CommitOperationAdd, HfApi, get_token
@@ -106,14 +106,14 @@ def check_push(repository: str) -> None:
         raise ConfigError("--push needs huggingface_hub; pip install 'thinwire[models]'") from None
     if not get_token():
         raise ConfigError("--push: log in with 'hf auth login', or set HF_TOKEN")
-    with _refusing(repository, "it needs the hub, and a token that may write there"):
+    with _wrap_hub_errors(repository, "it needs the hub, and a token that may write there"):
         api = HfApi()
         api.create_repo(repository, private=True, exist_ok=True)  # passes if one may only read
         # Every upload begins with this request. It needs write access and changes nothing.
         api.preupload_lfs_files(repository, [CommitOperationAdd("README.md", b"thinwire")])
 
 
-def push(folder: Path, repository: str) -> str:
+def push_to_hub(folder: Path, repository: str) -> str:
     """Replace the model in a repository by ``folder`` in one commit; returns its address.
 
     Raises:
@@ -122,15 +122,17 @@ def push(folder: Path, repository: str) -> str:
     from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi
 
     files = {p.relative_to(folder).as_posix(): p for p in sorted(folder.rglob("*")) if p.is_file()}
-    with _refusing(repository, f"the model is in {folder}, for hf upload"):
+    with _wrap_hub_errors(repository, f"the model is in {folder}, for hf upload"):
         api = HfApi()
         address = api.create_repo(repository, private=True, exist_ok=True)
-        others = (name for name in api.list_repo_files(repository) if name not in files)
-        replaced = () if gguf.MODELFILE in files else _OF_MODELS  # GGUF files stand beside a model.
-        stale = [name for name in others if is_among(name, replaced)]
+        remote = (name for name in api.list_repo_files(repository) if name not in files)
+        replaced = (
+            () if gguf.MODELFILE in files else MODEL_PATTERNS
+        )  # GGUF files stand beside a model.
+        stale = [name for name in remote if matches_any(name, replaced)]
         operations: list[CommitOperationAdd | CommitOperationDelete] = [
             *(CommitOperationDelete(name) for name in stale),
-            *(CommitOperationAdd(n, _portable(path, repository)) for n, path in files.items()),
+            *(CommitOperationAdd(n, _make_portable(path, repository)) for n, path in files.items()),
         ]
         api.create_commit(repository, operations, commit_message="Trained with thinwire")
     if stale:
@@ -139,24 +141,24 @@ def push(folder: Path, repository: str) -> str:
 
 
 @contextlib.contextmanager
-def _refusing(repository: str, advice: str) -> Iterator[None]:
+def _wrap_hub_errors(repository: str, advice: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # noqa: BLE001  also what the client's own HTTP library raises
         raise ConfigError(f"--push {repository}: {one_line(error)[:300]}; {advice}") from None
 
 
-def _portable(path: Path, repository: str) -> Path | bytes:
+def _make_portable(path: Path, repository: str) -> Path | bytes:
     """Return a file, or its content without the local paths that it has."""
     if not path.name.endswith("config.json"):
         return path
     settings = json.loads(path.read_bytes())
-    portable = _without_paths(settings)
+    portable = _strip_local_paths(settings)
     if path.name == _ADAPTER:
         base: str | None = repository
         revision = None
-        if not _holds_base(path.parent):
-            base, revision = _on_hub(settings[_BASE])
+        if not _has_base_weights(path.parent):
+            base, revision = _parse_hub_id(settings[_BASE])
         portable |= {_BASE: base, "revision": revision or settings.get("revision")}
         if base is None:
             print(
@@ -164,20 +166,20 @@ def _portable(path: Path, repository: str) -> Path | bytes:
                 "it with PeftModel.from_pretrained(base, …), or push a merged export",
                 file=sys.stderr,
             )
-    return path if portable == settings else _encoded(portable)
+    return path if portable == settings else _encode_json(portable)
 
 
-def _without_paths(settings: Any) -> Any:
+def _strip_local_paths(settings: Any) -> Any:
     """Drop the entries in which transformers records where it has read a model or a file."""
     if not isinstance(settings, dict):
         return settings
     return {
-        key: _without_paths(value)
+        key: _strip_local_paths(value)
         for key, value in settings.items()
         if key not in ("_name_or_path", "name_or_path")
         and not (key.endswith(("_file", "_path", "_dir")) and re.search(r"[/\\]", str(value)))
     }
 
 
-def _encoded(settings: Any) -> bytes:
+def _encode_json(settings: Any) -> bytes:
     return json.dumps(settings, indent=2).encode() + b"\n"

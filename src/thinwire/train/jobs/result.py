@@ -8,16 +8,16 @@ from pathlib import Path
 from thinwire.config import resumed_settings
 from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
-from thinwire.train.checkpoint.checkpoint_part import CheckpointPart
-from thinwire.train.checkpoint.checkpoints import Key, key_of
-from thinwire.train.checkpoint.latest import _diverged, _name_of, replica_size
-from thinwire.train.checkpoint.states import _parts
+from thinwire.train.checkpoint.checkpoint_part import Shard
+from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
+from thinwire.train.checkpoint.latest import checkpoint_name, diverged_names, shards_per_replica
+from thinwire.train.checkpoint.states import verify_local_shards
 from thinwire.utils.console.words import listed, printable
 
 
 def result_step(folder: Path) -> int:
     """Return the step of a run's best model if it keeps that, and else of its last checkpoint."""
-    facts = run_folder.read(folder)
+    facts = run_folder.read_run_info(folder)
     return int(facts.get("best") or facts.get("committed", 0))
 
 
@@ -26,12 +26,12 @@ def is_complete(folder: Path) -> bool:
     return (folder / metrics.SUMMARY).exists()
 
 
-def is_here(folder: Path) -> bool:
+def has_local_result(folder: Path) -> bool:
     """Return whether this machine has intact weights of the run's result."""
-    return result_step(folder) in _models(folder)[0]
+    return result_step(folder) in _scan_checkpoints(folder)[0]
 
 
-def shards(folder: Path, step: int | None = None) -> list[CheckpointPart]:
+def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
     """Return the shards of one model: that of ``step``, by default the run's result.
 
     A run that is not complete has no result yet, and gives its best or newest model that is here.
@@ -39,34 +39,34 @@ def shards(folder: Path, step: int | None = None) -> list[CheckpointPart]:
     Raises:
         ConfigError: That model is damaged, or not on this machine.
     """
-    facts = run_folder.read(folder)
-    models, damaged = _models(folder)
-    wanted = step or result_step(folder)
+    facts = run_folder.read_run_info(folder)
+    models, damaged = _scan_checkpoints(folder)
+    target = step or result_step(folder)
     is_elsewhere = facts.get("result_on") and step is None
     is_final = is_complete(folder) or "compensated" in facts
-    if step is None and not (is_final or is_elsewhere or wanted in damaged) and models:
-        if wanted not in models:
-            wanted = max(models)
+    if step is None and not (is_final or is_elsewhere or target in damaged) and models:
+        if target not in models:
+            target = max(models)
         print(
-            f"note: {folder} is not complete; this is its model of step {wanted}", file=sys.stderr
+            f"note: {folder} is not complete; this is its model of step {target}", file=sys.stderr
         )
-    if wanted in models and not is_elsewhere:
-        return models[wanted]
-    others = ""
+    if target in models and not is_elsewhere:
+        return models[target]
+    hint = ""
     if models:
         steps = listed([str(other) for other in sorted(models)])
-        others = f"; thinwire export --step takes another one that is here: {steps}"
+        hint = f"; thinwire export --step takes another one that is here: {steps}"
     if is_elsewhere:
         host = printable(str(facts["result_on"]))
-        raise ConfigError(f"the result of {folder} is on {host}; export it there{others}")
-    if wanted in damaged:
-        raise ConfigError(f"step {wanted} of {folder} is damaged ({damaged[wanted]}){others}")
+        raise ConfigError(f"the result of {folder} is on {host}; export it there{hint}")
+    if target in damaged:
+        raise ConfigError(f"step {target} of {folder} is damaged ({damaged[target]}){hint}")
     if step is not None and models:
-        raise ConfigError(f"{folder} has no checkpoint of step {step} on this machine{others}")
+        raise ConfigError(f"{folder} has no checkpoint of step {step} on this machine{hint}")
     if is_final:
         raise ConfigError(
-            f"{folder} has no complete checkpoint of its result, step {wanted}, on this machine; "
-            f"copy the folders rank-… of the others here{_fetching(folder)}{others}"
+            f"{folder} has no complete checkpoint of its result, step {target}, on this machine; "
+            f"copy the folders rank-… of the others here{_format_fetch_hint(folder)}{hint}"
         )
     raise ConfigError(
         f"{folder} has no complete checkpoint on this machine; copy the folders rank-… of the "
@@ -74,27 +74,27 @@ def shards(folder: Path, step: int | None = None) -> list[CheckpointPart]:
     )
 
 
-def _fetching(folder: Path) -> str:
+def _format_fetch_hint(folder: Path) -> str:
     """Return the advice to fetch the result, if the run was led from this folder."""
     if not (folder / "key").exists():
         return ""
-    return f", or fetch it with: {resumed_settings._resume_line(folder)}"
+    return f", or fetch it with: {resumed_settings.resume_command(folder)}"
 
 
-def _models(folder: Path) -> tuple[dict[int, list[CheckpointPart]], dict[int, str]]:
+def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, str]]:
     """Return by step the intact shards of a whole replica, and why other shards are damaged."""
-    facts = run_folder.read(folder)
+    facts = run_folder.read_run_info(folder)
     parents = dict.fromkeys([folder, *map(Path, facts.get("parts", []))])
     copies = [parent / checkpoint_part.COPY for parent in parents]
-    states, intact = _parts([*copies, *parents], facts["run"])
-    by_key: dict[Key, dict[int, CheckpointPart]] = {}
-    for part in intact:
-        has_weights = part.content >= checkpoint_part.Content.WEIGHTS
-        if has_weights and _name_of(key_of(part)) not in _diverged(facts):
-            by_key.setdefault(key_of(part), {})[part.manifest["rank"]] = part
+    states, intact = verify_local_shards([*copies, *parents], facts["run"])
+    by_key: dict[Key, dict[int, Shard]] = {}
+    for shard in intact:
+        has_weights = shard.content >= checkpoint_part.Content.WEIGHTS
+        if has_weights and checkpoint_name(checkpoint_key(shard)) not in diverged_names(facts):
+            by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard
     models = {}
     for key, by_rank in sorted(by_key.items()):
-        size = replica_size(next(iter(by_rank.values())))
+        size = shards_per_replica(next(iter(by_rank.values())))
         for first in range(0, key.world_size, size):
             replica = range(first, first + size)
             if all(rank in by_rank for rank in replica):

@@ -21,14 +21,14 @@ from thinwire.data.files import absolute
 from thinwire.models.files import SHRUNK
 from thinwire.models.shrinking.compress import Shrunk, check, collaborative_compress
 from thinwire.models.shrinking.layers import LAYOUT
-from thinwire.planning.resolve.device import chosen
+from thinwire.planning.resolve.device import select_device
 from thinwire.planning.resolve.machine import check_machine
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import Batch, epoch_order
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint.metrics import write_json
-from thinwire.train.checkpoint.new_folder import writing
+from thinwire.train.checkpoint.new_folder import atomic_folder
 from thinwire.train.jobs import export
 from thinwire.utils import devices
 from thinwire.utils.console.bar import Bar
@@ -36,124 +36,133 @@ from thinwire.utils.console.screen import console, say, small_table, waiting
 from thinwire.utils.console.words import one_line, shell_line
 
 RECIPE = "train.toml"
-_ALONE = {"nproc": 1, "pipeline.stages": 1, "pipeline.microbatches": 1, "lora.rank": None}
-_OF_A_RUN = ("data.", "model.kind", "model.context", "train.batch", "train.samples", "train.quick")
+_ONE_STAGE = {"nproc": 1, "pipeline.stages": 1, "pipeline.microbatches": 1, "lora.rank": None}
+_INHERITED = ("data.", "model.kind", "model.context", "train.batch", "train.samples", "train.quick")
 _HEADS = ("fc", "classifier*", "score")  # which other classes replace
 
 
-def shrink(source: str, given: Mapping[str, Any], budget: float, method: str, out: Path) -> int:
-    """Shrink the model or run in ``source`` on the data that the settings ``given`` name, or on the
+def shrink_model(
+    source: str, overrides: Mapping[str, Any], budget: float, method: str, out: Path
+) -> int:
+    """Shrink the model or run in ``source`` on the data that the settings ``overrides`` name, or on the
     run's; returns the exit code. Raises ConfigError."""
-    with writing(out) as folder, out_of_memory.refused("lower --train.batch, or use --device cpu"):
+    with (
+        atomic_folder(out) as folder,
+        out_of_memory.oom_as_config_error("lower --train.batch, or use --device cpu"),
+    ):
         try:
             check(budget, method)
-            values, weights = _source(source, given, folder / "whole")
-            config = resolve(by_name.build(values | _ALONE))
+            values, weights = _load_source_model(source, overrides, folder / "whole")
+            config = resolve(by_name.build(values | _ONE_STAGE))
             check_machine(config)
-            shrunk = _write_shrunk(config, weights, budget, method, folder)
+            shrunk = _shrink_and_save(config, weights, budget, method, folder)
         except ValueError as error:
             raise ConfigError(one_line(error)) from None
         shutil.rmtree(folder / "whole", ignore_errors=True)
-        (folder / RECIPE).write_text(_recipe(values, config, out), encoding="utf-8")
-    _show(shrunk, out, config.json)
+        (folder / RECIPE).write_text(_format_finetune_toml(values, config, out), encoding="utf-8")
+    _print_result(shrunk, out, config.json)
     return 0
 
 
-def _source(
-    source: str, given: Mapping[str, Any], scratch: Path
+def _load_source_model(
+    source: str, overrides: Mapping[str, Any], scratch: Path
 ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
     """Return the model's settings, and its weights if it is a ResNet. The pretrained model of a run
     is written into ``scratch`` with its adapters merged."""
     folder = Path(source)
     if not (folder / spelling.CONFIG_FILE).is_file():
-        if "data.path" not in given:
+        if "data.path" not in overrides:
             raise ConfigError(
                 f"{source} is no run folder; for a pretrained model name calibration data "
                 "with --data.path"
             )
-        return {**given, "model.path": source}, {}
+        return {**overrides, "model.path": source}, {}
     run = resumed_settings.evaluated(folder, {})
     if KINDS[run.model.kind] == LANGUAGE:
         raise ConfigError(f"for the built-in GPT, shrink the output of thinwire export {folder}")
     values = {}
     for setting in by_name.settings():
-        is_inherited = setting.name.startswith(_OF_A_RUN) and setting.is_of(run.model.kind)
+        is_inherited = setting.name.startswith(_INHERITED) and setting.is_of(run.model.kind)
         if is_inherited and setting.of(run) not in (None, ()):
             values[setting.name] = setting.of(run)
-    values.update(given)
-    weights = export.read(export.first_replica(folder))
+    values.update(overrides)
+    weights = export.open_weights(export.find_result_shards(folder))
     if KINDS[run.model.kind] == VISION:
         return values | {"model.path": run.model.path}, weights
     task_of(run).export(run, weights, "hf", folder, scratch)
     return values | {"model.path": str(scratch)}, {}
 
 
-def _write_shrunk(
+def _shrink_and_save(
     config: Config, weights: Mapping[str, Tensor], budget: float, method: str, folder: Path
 ) -> Shrunk:
     """Shrink the model on batches of its training data, and write it into ``folder``."""
     torch.set_num_threads(config.threads or torch.get_num_threads())
     task = task_of(config)
-    device = devices.activate(chosen(config.device))
+    device = devices.activate(select_device(config.device))
     screen = console(config.json)
     with waiting(screen, "reading the data and the model …"):
-        data = task.load(config)
-        model = task.model(config, data)
-        samples = task.split(config, data).training
-        (whole,) = model.stages([0])
-        criterion = task.loss(model)
+        data = task.load_data(config)
+        model = task.build_model(config, data)
+        samples = task.build_splits(config, data).training
+        (module,) = model.build_stages([0])
+        criterion = task.build_loss(model)
     try:
-        whole.load_state_dict(weights, strict=bool(weights))
+        module.load_state_dict(weights, strict=bool(weights))
     except RuntimeError:
         raise ValueError(f"the run has other channels or classes than {data.source}") from None
 
-    def loss(stage: Any, batch: Batch) -> Tensor:
-        named = {}
+    def batch_loss(stage: Any, batch: Batch) -> Tensor:
+        kwargs = {}
         if getattr(stage, "takes_lengths", False) and batch.lengths is not None:
-            named["lengths"] = batch.lengths.to(device)
+            kwargs["lengths"] = batch.lengths.to(device)
         criterion.count = criterion.tokens(batch.target)
-        return criterion(stage(*batch.entering(device), **named), batch.target.to(device))
+        return criterion(stage(*batch.model_inputs(device), **kwargs), batch.target.to(device))
 
     is_vision = KINDS[config.model.kind] == VISION
     rows = config.train.batch if is_vision else (config.train.batch + 7) // 8
-    batches = map(samples.batch, epoch_order(len(samples), config.train.seed, 0).split(rows))
-    heads = [head for head in _HEADS if fnmatch.filter(dict(whole.named_modules()), head)]
+    batches = map(samples.get_batch, epoch_order(len(samples), config.train.seed, 0).split(rows))
+    heads = [head for head in _HEADS if fnmatch.filter(dict(module.named_modules()), head)]
     with Bar("shrinking", 1, screen) as bar:
         options: dict[str, Any] = {"method": method, "keep": heads, "advance": bar.advance}
-        shrunk = collaborative_compress(whole.to(device), budget, batches, loss=loss, **options)
+        shrunk = collaborative_compress(
+            module.to(device), budget, batches, loss=batch_loss, **options
+        )
     tensors = model.named_tensors([shrunk.model])  # type: ignore[list-item]
     on_cpu = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
     save_file(on_cpu, folder / SHRUNK, {"format": "pt"})
-    task.keep(config, data, folder)
-    _write_config(config, whole, shrunk, folder)
+    task.save_base_files(config, data, folder)
+    _write_model_config(config, module, shrunk, folder)
     return shrunk
 
 
-def _write_config(config: Config, whole: Any, shrunk: Shrunk, folder: Path) -> None:
+def _write_model_config(config: Config, module: Any, shrunk: Shrunk, folder: Path) -> None:
     """Move the model's files up into ``folder``, and add the new layout to ``config.json``."""
-    described: dict[str, Any] = {BUILT_IN: config.model.kind}
+    entries: dict[str, Any] = {BUILT_IN: config.model.kind}
     if (folder / KEPT).is_dir():
         shutil.copytree(folder / KEPT, folder, dirs_exist_ok=True)
         shutil.rmtree(folder / KEPT)
-        described |= json.loads((folder / "config.json").read_text(encoding="utf-8"))
+        entries |= json.loads((folder / "config.json").read_text(encoding="utf-8"))
     if KINDS[config.model.kind] != VISION:
-        described["architectures"] = [whole.whole_class.__name__]
-    described[LAYOUT] = {**described.get(LAYOUT, {}), **shrunk.layout}
-    write_json(folder / "config.json", described)
+        entries["architectures"] = [module.whole_class.__name__]
+    entries[LAYOUT] = {**entries.get(LAYOUT, {}), **shrunk.layout}
+    write_json(folder / "config.json", entries)
 
 
-def _recipe(values: Mapping[str, Any], config: Config, out: Path) -> str:
+def _format_finetune_toml(values: Mapping[str, Any], config: Config, out: Path) -> str:
     """Return the settings of a short fine-tuning on the same data."""
-    short: dict[str, Any] = {"train.epochs": 2}
+    defaults: dict[str, Any] = {"train.epochs": 2}
     if KINDS[config.model.kind] == VISION:
-        short["train.lr"] = 0.02
+        defaults["train.lr"] = 0.02
     paths = {"data.path": config.data.path, "data.validation": config.data.validation_path}
-    places = {name: absolute(path) for name, path in paths.items() if path}
-    own = {name: value for name, value in values.items() if "." in name}
-    return spelling.values_to_toml(short | own | places | {"model.path": str(out.absolute())})
+    resolved = {name: absolute(path) for name, path in paths.items() if path}
+    dotted = {name: value for name, value in values.items() if "." in name}
+    return spelling.values_to_toml(
+        defaults | dotted | resolved | {"model.path": str(out.absolute())}
+    )
 
 
-def _show(shrunk: Shrunk, out: Path, as_json: bool) -> None:
+def _print_result(shrunk: Shrunk, out: Path, as_json: bool) -> None:
     """Print the model's size and loss before and after, and the command that fine-tunes it."""
     screen = console(as_json)
     table = small_table("", "before", "after", "")

@@ -9,7 +9,7 @@ from thinwire.train.checkpoint.stop import Stop
 
 
 @dataclass(frozen=True)
-class _Process:
+class ProcessInfo:
     """The place of this process among the others, and how it has been started.
 
     Attributes:

@@ -20,15 +20,15 @@ from thinwire.config.config import PlanConfig
 from thinwire.train.checkpoint.metrics import MetricsWriter, read_metrics
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stopped
-from thinwire.train.report.details import shares_text
-from thinwire.train.report.loggers import Loggers, requested
-from thinwire.train.report.progress import Progress, interval
+from thinwire.train.report.details import format_shares
+from thinwire.train.report.loggers import Loggers, parse_logger_names
+from thinwire.train.report.progress import Progress, default_log_interval
 from thinwire.train.report.scores import Best, Evaluation
 from thinwire.train.report.timeline import Timeline
 from thinwire.train.report.trace import Trace
-from thinwire.train.report.traffic import Traffic, traffic
+from thinwire.train.report.traffic import Traffic, gather_traffic
 from thinwire.utils.console import status_line
-from thinwire.utils.console.screen import LiveLine, _log, say
+from thinwire.utils.console.screen import LiveLine, say, say_detail
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
@@ -58,7 +58,7 @@ class Clock:
     hidden_s: float = 0.0  # exchange time that overlaps with steps
     steps_ms: list[float] = field(default_factory=list)
 
-    def add(
+    def add_step(
         self, tokens: int, step_s: float, cpu_s: float, link_s: float, timers: dict[str, float]
     ) -> None:
         """Count a step.
@@ -84,7 +84,7 @@ class Clock:
         """The median time of a step, or the mean if the single steps are no longer known."""
         return statistics.median(self.steps_ms or [1e3 * self.step_s / self.steps])
 
-    def sums(self) -> dict[str, float]:
+    def seconds_by_activity(self) -> dict[str, float]:
         """Return the seconds by name."""
         return {
             name: seconds
@@ -94,7 +94,7 @@ class Clock:
 
 
 @dataclass
-class Saved:
+class CheckpointTotals:
     """The checkpoints of a run so far: their number, bytes on all ranks, and seconds they took."""
 
     count: int = 0
@@ -125,7 +125,7 @@ class _Health:
     skipped: int = 0
     in_a_row: int = 0
 
-    def learn(self, step: int, result: tw.StepResult) -> None:
+    def record_good_step(self, step: int, result: tw.StepResult) -> None:
         """Record a step that has changed the weights."""
         if result.tokens:
             # This leaves room for the differences between batches, also if the first one is easy.
@@ -150,7 +150,7 @@ class Journal:
         done: int = 0,
     ) -> None:
         self.clock = Clock()
-        self.checkpoints = Saved()
+        self.checkpoints = CheckpointTotals()
         self.best = Best()
         #: Whether the validation after ``step`` is still to come.
         self.is_unvalidated = False
@@ -158,7 +158,7 @@ class Journal:
         self.step = done
         self.tokens = 0
         self.loss = math.nan  # the last finite one of a step that had anything to predict
-        self._health = _Health(applied=done, sound=done)
+        self.health = _Health(applied=done, sound=done)
         self._run = run
         self._busy_s = run.busy_s
         self._unit = run.task.unit
@@ -170,17 +170,19 @@ class Journal:
             self._read_earlier_records(folder)
         self._timeline = Timeline(run, folder, done)
         self._trace = Trace(run, run_folder.folder, done)
-        logs = run.place.rank == run.place.shard == 0
-        self.loggers = Loggers(requested(run.config) if logs else [], run_folder, run.config, done)
+        logs = run.place.rank == run.place.data_shard == 0
+        self.loggers = Loggers(
+            parse_logger_names(run.config) if logs else [], run_folder, run.config, done
+        )
         self._live = LiveLine(screen)
         self._screen = screen
         self._steps = run.steps
         self._epochs = run.epochs
-        self._batches = enumerate(run.sampler.steps(done), done + 1)
+        self._batches = enumerate(run.sampler.iter_steps(done), done + 1)
         self._traffic = Traffic([], [], [], [])
         log_every = run.config.train.log_every
         self._counted_every = log_every or _COUNTED_EVERY
-        self._shown_every = log_every or interval(run.steps)
+        self._shown_every = log_every or default_log_interval(run.steps)
         self._logged = (0, 0.0)  # processed tokens and step seconds at the last log
         self.compute_s = 0.0  # of the last step
         self.exchange_s = 0.0  # of the last step
@@ -211,33 +213,35 @@ class Journal:
         if self._writer is not None:
             self._writer.close()
 
-    def take_over(self) -> None:
+    def take_over_if_leader(self) -> None:
         """Keep the records and show the output from now on, if the rank that did so is lost."""
         run = self._run
         run_folder = self._run_folder
-        if self._writer is None and run.leads:
+        if self._writer is None and run.is_leader:
             self._writer = MetricsWriter(run_folder.folder, self.step)
             run_folder.has_taken_over = True
-            self.loggers = Loggers(requested(run.config), run_folder, run.config, self.step)
+            self.loggers = Loggers(
+                parse_logger_names(run.config), run_folder, run.config, self.step
+            )
             self._screen.quiet = False
 
-    def is_due(self, step: int) -> bool:
+    def should_read_counters(self, step: int) -> bool:
         """Return whether the links' counters are read after this step; all ranks agree on it."""
-        return step % self._counted_every == 0 or self._is_shown(step)
+        return step % self._counted_every == 0 or self._should_print(step)
 
-    def _is_shown(self, step: int) -> bool:
+    def _should_print(self, step: int) -> bool:
         """Return whether this step gets a line of its own when there is no terminal."""
         return step % self._shown_every == 0 or step in (1, self._steps)
 
     def begin_step(self, step: int) -> None:
         status_line.report(f"step {step} of {self._steps}")
         self._trace.begin_step(step)
-        self._shares = self._run.replicas.shares
+        self._last_shares = self._run.replicas.exchange_shares
         self._link_s = self._busy_s() if self._busy_s else 0.0
         self._began = time.perf_counter()
         self._cpu_began = time.process_time()
 
-    def begin_optimizer(self) -> None:
+    def start_optimizer_timer(self) -> None:
         self._stepped = time.perf_counter()
 
     def end_step(
@@ -246,37 +250,37 @@ class Journal:
         epoch: int,
         lr: float,
         result: tw.StepResult,
-        logged: bool,
-        measured: bool = False,
+        is_logged: bool,
+        is_measured: bool = False,
         targets: int = 0,
     ) -> None:
-        """Record a step. With ``logged``, all ranks also read the links' counters; with
-        ``measured``, the coding errors are recorded. ``targets`` counts those in the batches of all
+        """Record a step. With ``is_logged``, all ranks also read the links' counters; with
+        ``is_measured``, the coding errors are recorded. ``targets`` counts those in the batches of all
         replicas."""
-        self.take_over()
+        self.take_over_if_leader()
         ended = time.perf_counter()
         self.step = step
         step_s = ended - self._began
         cpu_s = time.process_time() - self._cpu_began
-        timers = self._timers(ended - self._stepped)
+        timers = self._collect_timers(ended - self._stepped)
         link_s = self._busy_s() - self._link_s if self._busy_s else 0.0
         is_last = result.stop or step == self._steps
         traced = self._trace.end_step(step, is_last)
         if traced:
             say(self._screen, f"trace: {traced}; open it at ui.perfetto.dev")
-        before = self.clock.sums()
-        self.clock.add(result.tokens, step_s, cpu_s, link_s, timers)
-        processed = self._processed(step, result.tokens / targets if targets else 1.0)
+        before = self.clock.seconds_by_activity()
+        self.clock.add_step(result.tokens, step_s, cpu_s, link_s, timers)
+        processed = self._count_processed(step, result.tokens / targets if targets else 1.0)
         self.clock.processed += processed
-        self._timeline.add(step, before, self.clock.sums(), is_last)
+        self._timeline.add_step(step, before, self.clock.seconds_by_activity(), is_last)
         self.compute_s = timers["compute_s"]
         self.exchange_s = timers["exchange_s"]
         self.tokens += result.tokens
         if result.tokens and math.isfinite(result.loss):
             self.loss = result.loss
-        if logged:
-            self._traffic = traffic(self._run)
-        self._show(step, epoch, result, logged)
+        if is_logged:
+            self._traffic = gather_traffic(self._run)
+        self._show_progress(step, epoch, result, is_logged)
         record = {
             "step": step,
             "epoch": epoch,
@@ -290,13 +294,13 @@ class Journal:
         }
         if result.aux_loss is not None:
             record["aux_loss"] = result.aux_loss
-        if logged:
+        if is_logged:
             record |= self._traffic_record()
             self.loggers.log(record)
             self._logged = (self.clock.processed, self.clock.step_s)
-        if measured:
+        if is_measured:
             record["fidelity"] = self._run.pipeline.fidelity_reports()
-        self._write(record | self._news_of_replicas(step))
+        self._write_record(record | self._report_replica_changes(step))
 
     def _traffic_record(self) -> dict[str, Any]:
         """Return the entries of a step's record that come from the links' counters."""
@@ -313,54 +317,58 @@ class Journal:
             "traffic": self._traffic.total,
         }
 
-    def _processed(self, step: int, share: float) -> int:
+    def _count_processed(self, step: int, share: float) -> int:
         """Return the tokens without padding, or the images or texts, of all replicas in a step.
 
         ``share`` is the fraction of the step's targets that was trained on. It differs from 1 if
         replicas are absent or leave out steps, and the result is then an estimate. So it is if
         each replica has its own data.
         """
-        each = next(each for at, (_, each) in self._batches if at == step)
-        numbers = torch.cat(each)
+        per_replica = next(per_replica for at, (_, per_replica) in self._batches if at == step)
+        indices = torch.cat(per_replica)
         if self._run.config.data.own_targets:
-            total = len(numbers)
-            numbers = each[self._run.place.shard]
-            share *= total / len(numbers)
+            total = len(indices)
+            indices = per_replica[self._run.place.data_shard]
+            share *= total / len(indices)
         samples = self._run.samples.training
-        count = samples.input_tokens(numbers) if self._unit == "tokens" else len(numbers)
+        count = samples.count_tokens(indices) if self._unit == "tokens" else len(indices)
         return round(share * count)
 
-    def _news_of_replicas(self, step: int) -> dict[str, Any]:
+    def _report_replica_changes(self, step: int) -> dict[str, Any]:
         """Print this step's changes among replicas, and return them for the step's record."""
         replicas = self._run.replicas
-        news: dict[str, Any] = {"round_steps": replicas.round_steps} if replicas.round_steps else {}
+        changes: dict[str, Any] = (
+            {"round_steps": replicas.round_steps} if replicas.round_steps else {}
+        )
         lines = []
-        shares = replicas.shares
-        if shares != self._shares:
-            news["gradients"] = shares
-            lines.append(f"gradients {shares_text(shares)}")
+        shares = replicas.exchange_shares
+        if shares != self._last_shares:
+            changes["gradients"] = shares
+            lines.append(f"gradients {format_shares(shares)}")
         lost = [replica for replica in replicas.lost if replica not in self._lost]
         if lost:
-            news["lost_replicas"] = lost
+            changes["lost_replicas"] = lost
             self._lost = replicas.lost
             lines += [f"replica {replica} has ended; the others go on" for replica in lost]
-        if self._run.place.hub and len(replicas.members) != self._present:
+        if self._run.place.coordinator and len(replicas.members) != self._present:
             self._present = len(replicas.members)
-            news["replicas"] = self._present
+            changes["replicas"] = self._present
             slots = self._run.config.parallel.data
             lines.append(
                 f"{self._present} of {slots} replicas train, each on its share of the samples"
             )
         for line in lines:
             say(self._screen, f"step {step}: {line}")
-        return news
+        return changes
 
-    def _timers(self, after_s: float) -> dict[str, float]:
+    def _collect_timers(self, after_s: float) -> dict[str, float]:
         """Return a step's seconds by activity; ``after_s`` have passed since the pipeline's
         step."""
         replicas = self._run.replicas
         exchange = replicas.take_timers()
-        later = exchange["wall_s"] if replicas.exchanges_later else exchange.get("united_s", 0.0)
+        later = (
+            exchange["wall_s"] if replicas.exchanges_after_step else exchange.get("united_s", 0.0)
+        )
         timers = self._run.pipeline.take_timers() | {
             "optimizer_s": max(after_s, self._run.stopwatch.take()) - later,
             "exchange_s": exchange["wall_s"],
@@ -374,63 +382,63 @@ class Journal:
                 timers["compute_s"] -= seconds
         return timers
 
-    def note_validation(self, step: int, epoch: int, validated: Evaluation) -> None:
+    def record_validation(self, step: int, epoch: int, evaluation: Evaluation) -> None:
         """Record a validation with codecs on, after an epoch or ``train.eval_steps``."""
-        apart = self._run.replicas.apart
-        more = "" if apart is None else f"; replicas were {100 * apart:.2g} % apart"
+        divergence = self._run.replicas.divergence
+        suffix = "" if divergence is None else f"; replicas were {100 * divergence:.2g} % apart"
         if self._run.config.train.eval_steps:
             when = f"step {step}"
         else:
             when = f"epoch {epoch}/{self._epochs}"
-        self._screen.print(f"{when}: validation loss {validated}{more}")
-        record: dict[str, Any] = {"step": step, "epoch": epoch, "val_loss_codec": validated.loss}
-        if apart is not None:
-            record["replicas_apart"] = apart
-        if validated.accuracy is not None:
-            record["val_accuracy_codec"] = validated.accuracy
+        self._screen.print(f"{when}: validation loss {evaluation}{suffix}")
+        record: dict[str, Any] = {"step": step, "epoch": epoch, "val_loss_codec": evaluation.loss}
+        if divergence is not None:
+            record["replicas_apart"] = divergence
+        if evaluation.accuracy is not None:
+            record["val_accuracy_codec"] = evaluation.accuracy
         if step != self._validated:  # A resumed run may repeat its last validation.
             self.loggers.log(record)
-            self._write(record)
+            self._write_record(record)
 
-    def _note_skipped(self, step: int, reason: str) -> None:
+    def record_skipped_step(self, step: int, reason: str) -> None:
         """Count and record a step whose loss or gradient is not finite."""
-        self._health.skipped += 1
-        self._health.in_a_row += 1
-        self._write({"step": step, "skipped": reason})
+        self.health.skipped += 1
+        self.health.in_a_row += 1
+        self._write_record({"step": step, "skipped": reason})
 
-    def note_plan(self, step: int, plan: PlanConfig, text: str | None = None) -> None:
+    def record_plan(self, step: int, plan: PlanConfig, text: str | None = None) -> None:
         """Note the plan of the steps after this one; ``text`` is shown."""
         self.plan = plan
-        self._run_folder.note(plan=dataclasses.asdict(plan))
+        self._run_folder.update_info(plan=dataclasses.asdict(plan))
         if text is not None:
             say(self._screen, f"step {step}: {text}")
-        self._write({"step": step, "plan": dataclasses.asdict(plan)})
+        self._write_record({"step": step, "plan": dataclasses.asdict(plan)})
 
-    def note_depth(self, step: int, depth: int) -> None:
+    def record_depth(self, step: int, depth: int) -> None:
         """Note how far stages run ahead in the steps after this one."""
         if self.depth is None:  # later changes are small, and many
-            _log(self._screen, f"from step {step + 1} stages run {depth} micro-batches ahead")
+            say_detail(self._screen, f"from step {step + 1} stages run {depth} micro-batches ahead")
         self.depth = depth
         self._timeline.write({"step": step, "ahead": depth})
 
-    def end_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
+    def record_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
         """Note a checkpoint: its bytes on all ranks, and the seconds that it took."""
         self.checkpoints.add(nbytes, seconds)
-        self._write({"step": step, "checkpoint": {"bytes": nbytes, "seconds": seconds}})
+        self._write_record({"step": step, "checkpoint": {"bytes": nbytes, "seconds": seconds}})
 
-    def sync(self) -> None:
+    def flush(self) -> None:
         """Flush the records to disk."""
         if self._writer is not None:
             self._writer.sync()
 
-    def state(self) -> dict[str, Any]:
-        """Return the state for ``restore``, as JSON values."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for ``load_state_dict``, as JSON values."""
         counts = {name: getattr(self.clock, name) for name in ("steps", "tokens", "processed")}
         state: dict[str, Any] = {
             "tokens": self.tokens,
             "loss": self.loss if math.isfinite(self.loss) else None,
-            "health": vars(self._health),
-            "clock": self.clock.sums() | counts,
+            "health": vars(self.health),
+            "clock": self.clock.seconds_by_activity() | counts,
         }
         if self.best.step:
             state["best"] = vars(self.best)
@@ -443,19 +451,19 @@ class Journal:
         """Milliseconds of each timed step, 1-D float64."""
         return torch.tensor(self.clock.steps_ms, dtype=torch.float64)
 
-    def restore(self, state: Mapping[str, Any], steps_ms: Sequence[float]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any], steps_ms: Sequence[float]) -> None:
         """Restore the journal from ``state`` and ``steps_ms``."""
         self.tokens = state["tokens"]
         self.loss = math.nan if state["loss"] is None else state["loss"]
         if "health" in state:  # Older runs lack it.
-            self._health = _Health(**state["health"])
+            self.health = _Health(**state["health"])
         self.best = Best(**state.get("best", {}))
         self.is_unvalidated = state.get("unvalidated") == self.step
         self.clock = Clock(**state["clock"], steps_ms=list(steps_ms))
         self.clock.processed = self.clock.processed or self.clock.tokens  # older runs lack it
         self._logged = (self.clock.processed, self.clock.step_s)
 
-    def _show(self, step: int, epoch: int, result: tw.StepResult, logged: bool) -> None:
+    def _show_progress(self, step: int, epoch: int, result: tw.StepResult, is_logged: bool) -> None:
         processed, seconds = self._logged
         recent = self.clock.steps_ms[-_RECENT:]
         progress = Progress(
@@ -470,8 +478,8 @@ class Journal:
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
             replicas=self._run.place.replicas,
         )
-        self._live.show(str(progress), logged and self._is_shown(step), progress)
+        self._live.show(str(progress), is_logged and self._should_print(step), progress)
 
-    def _write(self, record: dict[str, Any]) -> None:
+    def _write_record(self, record: dict[str, Any]) -> None:
         if self._writer is not None:
             self._writer.write(record)

@@ -17,7 +17,7 @@ from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.utils.console.words import one_line
 from thinwire.utils.spec import nearest
 
-_OF_STEPS = (
+_STEP_METRICS = (
     "loss",
     "aux_loss",
     "grad_norm",
@@ -37,7 +37,7 @@ class Logger(NamedTuple):
     close: Callable[[], object]
 
 
-def _tensorboard(run_folder: RunFolder, config: Config, done: int) -> Logger:
+def _open_tensorboard(run_folder: RunFolder, config: Config, done: int) -> Logger:
     from torch.utils.tensorboard import SummaryWriter
 
     writer = SummaryWriter(run_folder.folder / "tensorboard", purge_step=done + 1, flush_secs=10)
@@ -49,24 +49,26 @@ def _tensorboard(run_folder: RunFolder, config: Config, done: int) -> Logger:
     return Logger(log, writer.close)
 
 
-def _wandb(run_folder: RunFolder, config: Config, done: int) -> Logger:
+def _open_wandb(run_folder: RunFolder, config: Config, done: int) -> Logger:
     wandb = importlib.import_module("wandb")
     settings = wandb.Settings(console="off", quiet=True)
     run = wandb.init(
         id=run_folder.run,
         dir=run_folder.folder,
         settings=settings,
-        **_named("WANDB", run_folder, config),
+        **_build_init_kwargs("WANDB", run_folder, config),
     )
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
-def _trackio(run_folder: RunFolder, config: Config, done: int) -> Logger:
-    run = importlib.import_module("trackio").init(**_named("TRACKIO", run_folder, config))
+def _open_trackio(run_folder: RunFolder, config: Config, done: int) -> Logger:
+    run = importlib.import_module("trackio").init(
+        **_build_init_kwargs("TRACKIO", run_folder, config)
+    )
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
-def _named(service: str, run_folder: RunFolder, config: Config) -> dict[str, Any]:
+def _build_init_kwargs(service: str, run_folder: RunFolder, config: Config) -> dict[str, Any]:
     return {
         "project": os.environ.get(f"{service}_PROJECT", "thinwire"),
         "name": os.environ.get(
@@ -77,10 +79,10 @@ def _named(service: str, run_folder: RunFolder, config: Config) -> dict[str, Any
     }
 
 
-_OPENERS = {"tensorboard": _tensorboard, "wandb": _wandb, "trackio": _trackio}
+_OPENERS = {"tensorboard": _open_tensorboard, "wandb": _open_wandb, "trackio": _open_trackio}
 
 
-def requested(config: Config) -> list[str]:
+def parse_logger_names(config: Config) -> list[str]:
     """Return the names in ``--log``; raises ConfigError for one that is not known or installed."""
     names = [*dict.fromkeys((config.log or "").lower().replace(",", " ").split())]
     for name in names:
@@ -97,14 +99,14 @@ class Loggers:
     def __init__(self, names: list[str], run_folder: RunFolder, config: Config, done: int) -> None:
         self._open: dict[str, Logger] = {}
         for name in names:
-            with self._guarded(name):
+            with self._disable_on_error(name):
                 self._open[name] = _OPENERS[name](run_folder, config, done)
 
     def log(self, record: Mapping[str, Any]) -> None:
         """Pass on the scalars of a record, as ``metrics.jsonl`` has them."""
         if not self._open:
             return
-        values = {f"train/{name}": record[name] for name in _OF_STEPS if name in record}
+        values = {f"train/{name}": record[name] for name in _STEP_METRICS if name in record}
         values |= {
             n.replace("_", "/", 1): x for n, x in record.items() if n.startswith(("val_", "test_"))
         }
@@ -112,16 +114,16 @@ class Loggers:
         values |= {f"traffic/{n}": x for n, x in record.get("traffic", {}).items() if n != "kinds"}
         values = {name: x for name, x in values.items() if math.isfinite(x)}
         for name, logger in [*self._open.items()]:
-            with self._guarded(name):
+            with self._disable_on_error(name):
                 logger.log(dict(values), record["step"])
 
     def close(self) -> None:
         for name in [*self._open]:
-            with self._guarded(name):
+            with self._disable_on_error(name):
                 self._open.pop(name).close()
 
     @contextlib.contextmanager
-    def _guarded(self, name: str) -> Iterator[None]:
+    def _disable_on_error(self, name: str) -> Iterator[None]:
         try:
             with contextlib.redirect_stdout(sys.stderr):  # stdout may be reserved for --json
                 yield

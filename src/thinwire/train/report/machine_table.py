@@ -17,17 +17,17 @@ from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.network.tls.group import SealedGroup, transport_of
 from thinwire.planning.estimate import memory
-from thinwire.planning.measure.link import _latency
+from thinwire.planning.measure.link import measure_latency
 from thinwire.tasks.base import Model
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.words import printable
 from thinwire.utils.units import bytes_text
 
-_ROWS = 8  # of the table; the report has all
+_MAX_ROWS = 8  # of the table; the report has all
 
 
 @dataclasses.dataclass(frozen=True)
-class _Machines:
+class Machines:
     """The facts that the screen and the report give on the machines of a run.
 
     Attributes:
@@ -43,51 +43,55 @@ class _Machines:
     bandwidth: float | None = None
     is_relayed: bool = False
 
-    def table(self) -> Table:
+    def to_table(self) -> Table:
         """Return a row for each rank."""
         table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
         for heading in ("machine", "device", "memory", "layers"):
             table.add_column(heading, no_wrap=True, max_width=26)
-        for rank in self.ranks[:_ROWS]:
+        for rank in self.ranks[:_MAX_ROWS]:
             sizes = [bytes_text(rank[name]) for name in ("need", "capacity") if rank[name]]
             size = f"{sizes[0]} in all" if sizes and not rank["need"] else " of ".join(sizes)
             cells = rank["host"], rank["device"], size, rank["layers"]
             table.add_row(*(Text(printable(str(cell))) for cell in cells))
-        if len(self.ranks) > _ROWS:
-            table.add_row(f"{len(self.ranks) - _ROWS} more")
+        if len(self.ranks) > _MAX_ROWS:
+            table.add_row(f"{len(self.ranks) - _MAX_ROWS} more")
         return table
 
 
-def survey(
-    config: Config, model: Model, place: RankPlace, need: memory.Need | None, bandwidth: object
-) -> _Machines:
+def gather_machines(
+    config: Config,
+    model: Model,
+    place: RankPlace,
+    need: memory.MemoryNeed | None,
+    bandwidth: object,
+) -> Machines:
     """Gather the facts of all ranks (collective). Rank 0 passes the stored ``bandwidth``."""
     stages = tw.stages_of_rank(
-        config.pipeline.schedule, place.position, config.ranks, config.num_stages
+        config.pipeline.schedule, place.pipeline_rank, config.ranks, config.num_stages
     )
-    spans = [model._layers(stage) for stage in stages]
-    own = {
+    spans = [model.block_range(stage) for stage in stages]
+    local = {
         "host": socket.gethostname(),
         "device": str(place.device),
-        "layers": ", ".join(map(_layers_text, stages, spans)),
+        "layers": ", ".join(map(_format_layers, stages, spans)),
         "blocks": sum(map(len, spans)),
         "need": need and need.total,
-        "capacity": memory._capacity(place.device),
+        "capacity": memory.device_capacity(place.device),
     }
-    link = _link(config, place)
+    link = _measure_latency(config, place)
     if link and isinstance(bandwidth, float):
         link["bandwidth"] = bandwidth
-    gathered = ranks.gather_json([own, link])
-    return _Machines([rank for rank, _ in gathered], **gathered[0][1])
+    gathered = ranks.gather_json([local, link])
+    return Machines([rank for rank, _ in gathered], **gathered[0][1])
 
 
-def _layers_text(stage: int, span: range) -> str:
+def _format_layers(stage: int, span: range) -> str:
     if not span:
         return f"stage {stage}"
     return f"{span.start + 1}-{span.stop}" if len(span) > 1 else str(span.stop)
 
 
-def _link(config: Config, place: RankPlace) -> dict[str, Any]:
+def _measure_latency(config: Config, place: RankPlace) -> dict[str, Any]:
     """Time round trips from rank 0 to each other machine (collective); rank 0 has the result."""
     world = dist.group.WORLD
     firsts = [config.ranks_on(machine).start for machine in range(1, config.machines or 1)]
@@ -97,8 +101,8 @@ def _link(config: Config, place: RankPlace) -> dict[str, Any]:
     with contextlib.closing(transport_of()) as transport:
         ranks.barrier()
         if place.rank in peers:
-            _latency(transport, 0)
-        latencies = [_latency(transport, peer) for peer in peers if place.rank == 0]
+            measure_latency(transport, 0)
+        latencies = [measure_latency(transport, peer) for peer in peers if place.rank == 0]
         transport.flush(config.pipeline.first_deadline)
     links = [*world.transport.node.links.values()] if isinstance(world, SealedGroup) else []
     return {

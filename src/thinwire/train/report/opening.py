@@ -1,4 +1,4 @@
-"""The choices of a run as a calm screen shows them, each once. A log has ``overview.opening``."""
+"""The choices of a run as a calm screen shows them, each once. A log has ``overview.format_overview``."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from thinwire.config.plans import forward_text
 from thinwire.config.quantities import link_rate
 from thinwire.config.requests import Reason
 from thinwire.network.tls.group import SealedGroup
-from thinwire.planning.resolve.budgets import _in_words
+from thinwire.planning.resolve.budgets import describe_budget
 from thinwire.utils.console import wrapping
-from thinwire.utils.console.screen import _log, say
+from thinwire.utils.console.screen import say, say_detail
 from thinwire.utils.console.words import counted, printable
 
 if TYPE_CHECKING:
@@ -27,18 +27,18 @@ _LABEL = 9  # columns
 def show_preset(screen: Console, lines: Sequence[str]) -> None:
     """Show the defaults that ``finetune`` has chosen."""
     for line in "\n".join(lines).splitlines():
-        _log(screen, line, "" if line.startswith(tuple(Reason)) else line)
+        say_detail(screen, line, "" if line.startswith(tuple(Reason)) else line)
 
 
-def show_choices(screen: Console, run: Run, logged: Sequence[str]) -> None:
-    """Show what is trained and how, and the ``logged`` lines that are no details."""
-    for label, text in _choices(run):
-        labelled(screen, label.ljust(_LABEL), text)
-    for line in logged:
+def show_choices(screen: Console, run: Run, overview: Sequence[str]) -> None:
+    """Show what is trained and how, and the ``overview`` lines that are no details."""
+    for label, text in _describe_choices(run):
+        print_labelled(screen, label.ljust(_LABEL), text)
+    for line in overview:
         say(screen, line)
 
 
-def labelled(screen: Console, label: str, text: str) -> None:
+def print_labelled(screen: Console, label: str, text: str) -> None:
     """Print a user's ``text`` as it is, in a column beside its ``label``."""
     rows = [label + printable(text)]
     if screen.is_terminal:
@@ -46,22 +46,22 @@ def labelled(screen: Console, label: str, text: str) -> None:
     screen.out("\n".join(rows))
 
 
-def _choices(run: Run) -> Iterator[tuple[str, str]]:
+def _describe_choices(run: Run) -> Iterator[tuple[str, str]]:
     config = run.config
-    yield "model", _model(run)
-    yield "data", _data(run)
+    yield "model", _describe_model(run)
+    yield "data", _describe_data(run)
     if run.microbatching.sharing.prefixes:
         yield "prefix", str(run.microbatching.sharing)
     epochs = f"{run.steps / run.steps_per_epoch:.3g}"
     length = f"{run.steps:,} ({epochs} {'epoch' if epochs == '1' else 'epochs'})"
     yield "steps", f"{length}, batch size {config.train.batch:,}, learning rate {config.train.lr:g}"
-    link = _link(run)
+    link = _describe_link(run)
     if link:
         yield "link", link
     codecs = []
     if config.num_stages > 1:
-        forward = _in_words(forward_text(config.plan))
-        codecs += [f"activations {forward}", f"gradients {_in_words(config.plan.backward)}"]
+        forward = describe_budget(forward_text(config.plan))
+        codecs += [f"activations {forward}", f"gradients {describe_budget(config.plan.backward)}"]
     if config.parallel.data > 1:
         every = config.parallel.sync_every
         when = f" every {counted(every, 'step')}" if every else ""
@@ -70,29 +70,29 @@ def _choices(run: Run) -> Iterator[tuple[str, str]]:
         yield "codecs", ", ".join(codecs)
 
 
-def _model(run: Run) -> str:
+def _describe_model(run: Run) -> str:
     config = run.config
     model = run.model
     name = Path(config.model.path).absolute().name if config.model.path else config.model.kind
     if config.lora.rank is None:
-        return f"{name}, {model.parameters:,} parameters"
+        return f"{name}, {model.num_parameters:,} parameters"
     return f"{name} in {config.model.dtype}, with LoRA of rank {config.lora.rank}"
 
 
-def _data(run: Run) -> str:
+def _describe_data(run: Run) -> str:
     training = counted(len(run.samples.training), "sample")
     text = f"{training} to train, {len(run.samples.validation):,} to validate"
     if run.config.data.loss != "all":
         text += ", loss on the answers"
-    elif run.config.model.path and run.config.data.pack and run.task.perplexity:
+    elif run.config.model.path and run.config.data.pack and run.task.has_perplexity:
         text += ", packed, loss on all tokens"
-    facts = run.data.facts
-    if facts.get("cut"):
-        text += f"; {facts['cut']:,} truncated at {facts['context']:,} tokens"
+    stats = run.data.statistics
+    if stats.get("cut"):
+        text += f"; {stats['cut']:,} truncated at {stats['context']:,} tokens"
     return text
 
 
-def _link(run: Run) -> str:
+def _describe_link(run: Run) -> str:
     link = run.config.link
     machines = run.machines
     parts = []

@@ -17,66 +17,68 @@ from thinwire.config.plans import forward_text
 from thinwire.config.quantities import link_rate, min_bytes
 from thinwire.data_parallel.exchanges import SparseLoCo, exchange
 from thinwire.network.tls.group import SealedGroup
-from thinwire.planning.estimate.step_time import _busy_share
-from thinwire.planning.estimate.storage import no_room, remembers, slow_disk
-from thinwire.planning.resolve.choosing import may_rest, sampler_of
+from thinwire.planning.estimate.step_time import estimate_busy_share
+from thinwire.planning.estimate.storage import full_cache_warning, has_references, slow_disk_warning
+from thinwire.planning.resolve.choosing import build_sampler, can_skip_frozen
 from thinwire.planning.resolve.traffic import tensor_codecs
 from thinwire.tasks.base import Data, Model
-from thinwire.tasks.batches import Samples, Split
-from thinwire.tasks.microbatches import Microbatching, extent_of
+from thinwire.tasks.batches import Samples, Splits
+from thinwire.tasks.microbatches import Microbatching, measure_run_extent
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
-from thinwire.train.report.details import shares_text
-from thinwire.train.report.opening import labelled
+from thinwire.train.report.details import format_shares
+from thinwire.train.report.opening import print_labelled
 from thinwire.train.report.page import report
-from thinwire.train.report.scores import reached
+from thinwire.train.report.scores import format_scores
 from thinwire.utils import devices
-from thinwire.utils.console.screen import _VERBOSE, _is_calm, _log, say, small_table
+from thinwire.utils.console.screen import VERBOSE, is_calm, say, say_detail, small_table
 from thinwire.utils.console.screen import LiveLine as LiveLine
 from thinwire.utils.console.screen import console as console
-from thinwire.utils.console.words import _Detail, _microbatches_text, counted, listed, shell_line
+from thinwire.utils.console.words import Detail, counted, format_microbatches, listed, shell_line
 from thinwire.utils.units import bytes_text
 
 _MIN_VALIDATION_TOKENS = 1000  # With fewer, a difference may be chance.
-_IDLE = 0.6  # Stages that are busy for less of the time get a note.
+_MIN_BUSY_SHARE = 0.6  # Stages that are busy for less of the time get a note.
 _FILLING = 4  # So many micro-batches for each stage always keep them busier.
 _FEW_ROUNDS = 30  # of SparseLoCo, which ends up to 0.13 above 4 bits after ten
-_RELIES = 0.03  # nats that a model may lose with its codecs off before a note is shown
+_MAX_CODEC_GAP = 0.03  # nats that a model may lose with its codecs off before a note is shown
 _LOSSLESS = {"raw:zstd": 4, "bf16:zstd": 2, "fp16:zstd": 2}  # bytes a value without zstd
-_LEFT_OUT = 20
-_SHOWN = 300  # characters of a prompt or an answer
-_SHOWN_CALMLY = 130  # which fill two rows
-_OF_STEPS = ("activations", "gradients", "between replicas")
+_MAX_LEFT_OUT = 20
+_MAX_CHARS = 300  # characters of a prompt or an answer
+_MAX_CHARS_CALM = 130  # which fill two rows
+_STEP_KINDS = ("activations", "gradients", "between replicas")
 _FEW_STEPS = 20  # With fewer, a model hardly changes.
-_NOTES = 5  # on how files were read; thinwire data has all
+_MAX_NOTES = 5  # on how files were read; thinwire data has all
 
 
-def note(config: Config, quiet: bool = False) -> Callable[[str], None]:
+def make_line_printer(config: Config, quiet: bool = False) -> Callable[[str], None]:
     """Return a function that prints a line on the run's console."""
     screen = console(config.json, quiet)
     return lambda line: say(screen, line)
 
 
-def _on_inputs(model: Model, data: Data) -> list[str]:
+def _format_input_notes(model: Model, data: Data) -> list[str]:
     """Return notes on how the model and the data are read, and on data that is left out."""
     lines: list[str] = []
-    for text in (*model.notes, *data.notes[:_NOTES]):
+    for text in (*model.notes, *data.notes[:_MAX_NOTES]):
         line = f"note: {text}"
-        lines.append(_Detail(line) if isinstance(text, _Detail) else line)
-    others = len(data.notes) - _NOTES
+        lines.append(Detail(line) if isinstance(text, Detail) else line)
+    others = len(data.notes) - _MAX_NOTES
     if others > 0:
         lines.append(f"note: {others:,} more on how files were read: thinwire data {data.source}")
-    lines += [f"left out: {item}" for item in data.left_out[:_LEFT_OUT]]
-    others = len(data.left_out) - _LEFT_OUT
+    lines += [f"left out: {item}" for item in data.left_out[:_MAX_LEFT_OUT]]
+    others = len(data.left_out) - _MAX_LEFT_OUT
     if others > 0:
         lines.append(f"left out: {others:,} more, which thinwire data --json lists")
     if data.skipped and not data.left_out:
-        reasons = ", ".join(f"{number:,} {why}" for why, number in data.skipped.items())
+        reasons = ", ".join(f"{number:,} {reason}" for reason, number in data.skipped.items())
         lines.append(f"note: files skipped in {data.source}: {reasons}")
     return lines
 
 
-def opening(config: Config, data: Data, samples: Split, model: Model, steps: int) -> list[str]:
+def format_overview(
+    config: Config, data: Data, samples: Splits, model: Model, steps: int
+) -> list[str]:
     """Return the first lines of a run, which describe its model, data and links.
 
     Those are details which a calm screen has in its own words, or which only say the usual.
@@ -85,7 +87,7 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     link = config.link
     task = task_of(config)
     training_samples = len(samples.training)
-    left_out = sampler_of(config, task, samples.training).left_out
+    left_out = build_sampler(config, task, samples.training).num_dropped
     validated = f"{len(samples.validation):,}" if len(samples.validation) else "none"
     counts = [f"{counted(training_samples, 'sample')} to train", f"{validated} to validate"]
     if samples.test is not None:
@@ -96,48 +98,50 @@ def opening(config: Config, data: Data, samples: Split, model: Model, steps: int
     edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
     schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
     carrier = "encrypted" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
-    shown: list[str] = [
-        _Detail(f"model: {model.parameters:,} parameters{model.learning} in {shape_text(config)}"),
-        _Detail(f"{task.noun}: {data.described}, {listed(counts)}, sha256 {data.sha256[:12]}"),
-        _Detail(f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}"),
-        _Detail(
+    text: list[str] = [
+        Detail(
+            f"model: {model.num_parameters:,} parameters{model.adapter_summary} in {describe_layout(config)}"
+        ),
+        Detail(f"{task.noun}: {data.description}, {listed(counts)}, sha256 {data.sha256[:12]}"),
+        Detail(f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}"),
+        Detail(
             f"training: {counted(steps, 'step')} of {counted(config.train.batch, 'sample')} on "
             f"{devices.kind_of('auto') if config.device == 'auto' else config.device}"
         ),
     ]
     if config.parallel.data > 1:
-        shown.append(_Detail(replicas_text(config)))
+        text.append(Detail(describe_replicas(config)))
     if config.parallel.tensor > 1:
-        shown.append(_tensor_text(config))
+        text.append(_describe_tensor_parallel(config))
     if config.train.frozen:
-        line = f"{shown[-1]}; {model.frozen} frozen"
-        shown[-1] = _Detail(line) if isinstance(shown[-1], _Detail) else line
+        line = f"{text[-1]}; {model.frozen_summary} frozen"
+        text[-1] = Detail(line) if isinstance(text[-1], Detail) else line
         variants = samples.training.variants
         recurs = 0 < variants * training_samples < steps * config.train.batch
-        if recurs and may_rest(config, model) and not remembers(config.plan.forward):
-            shown.append(
+        if recurs and can_skip_frozen(config, model) and not has_references(config.plan.forward):
+            text.append(
                 f"note: no frozen stage is skipped: {config.plan.forward} caches no samples"
             )
-    if not samples.training.variants and remembers(config.plan.forward):
-        shown.append(
+    if not samples.training.variants and has_references(config.plan.forward):
+        text.append(
             f"note: {config.plan.forward} sees no sample twice, since each epoch has new "
             "variants of all; set --data.variants, as 4, or --forward tile"
         )
     if config.train.eval_steps and not len(samples.validation):
-        shown.append("note: --train.eval-steps has no effect, since nothing is held out")
-    shown += _on_inputs(model, data)
+        text.append("note: --train.eval-steps has no effect, since nothing is held out")
+    text += _format_input_notes(model, data)
     if left_out:
-        shown.append(
+        text.append(
             f"note: each epoch leaves out {counted(left_out, 'sample')}, too few for "
             f"{counted(pipeline.microbatches, 'micro-batch')}, but not always the same"
         )
-    idle_note = _idle_note(config, samples.training, model)
+    idle_note = _idle_stages_note(config, samples.training, model)
     if idle_note:
-        shown.append(idle_note)
-    return shown
+        text.append(idle_note)
+    return text
 
 
-def _tensor_text(config: Config) -> str:
+def _describe_tensor_parallel(config: Config) -> str:
     """Describe the tensor parallelism of a run, and its codecs."""
     forward, backward = tensor_codecs(config)
     text = (
@@ -149,7 +153,7 @@ def _tensor_text(config: Config) -> str:
     return text
 
 
-def few_rounds(config: Config, steps: int) -> str | None:
+def few_rounds_warning(config: Config, steps: int) -> str | None:
     """Return a warning if a run ends before SparseLoCo has sent much of what it has learned."""
     every = config.parallel.sync_every
     if every is None or not isinstance(exchange(config.plan.gradients), SparseLoCo):
@@ -164,7 +168,7 @@ def few_rounds(config: Config, steps: int) -> str | None:
     )
 
 
-def few_steps(config: Config, samples: Split, steps: int) -> str | None:
+def few_steps_warning(config: Config, samples: Splits, steps: int) -> str | None:
     """Return a warning if a run has very few steps, and the user has not asked for that."""
     train = config.train
     is_causal = KINDS[config.model.kind] == CAUSAL
@@ -191,7 +195,7 @@ def few_steps(config: Config, samples: Split, steps: int) -> str | None:
     )
 
 
-def shape_text(config: Config) -> str:
+def describe_layout(config: Config) -> str:
     """Describe the stages, processes and schedule of a resolved configuration."""
     pipeline = config.pipeline
     replicas = config.parallel.data
@@ -199,21 +203,21 @@ def shape_text(config: Config) -> str:
     layout = f"{counted(config.num_stages, 'stage')} on {processes}"
     if replicas != 1:
         layout = f"{replicas} replicas, each of {layout}"
-    microbatches = _microbatches_text(pipeline.microbatches, pipeline.microbatch_tokens)
+    microbatches = format_microbatches(pipeline.microbatches, pipeline.microbatch_tokens)
     return f"{layout}; {pipeline.schedule}, {microbatches}"
 
 
-def _idle_note(config: Config, samples: Samples, model: Model) -> str:
+def _idle_stages_note(config: Config, samples: Samples, model: Model) -> str:
     """Return a line if the stages of a pipeline would mostly wait for each other."""
     if config.ranks == 1:
         return ""
     microbatching = Microbatching.from_config(config, model)
-    extent = extent_of(config, samples, model)
+    extent = measure_run_extent(config, samples, model)
     tokens = microbatching.estimate_step_tokens(extent)
     if len(tokens) >= _FILLING * config.num_stages:
         return ""
-    busy = _busy_share(config, tokens)
-    if busy >= _IDLE:
+    busy = estimate_busy_share(config, tokens)
+    if busy >= _MIN_BUSY_SHARE:
         return ""
     # Each further micro-batch would need its own copy of a shared prefix.
     if len(tokens) == config.replica_batch or microbatching.estimate_saving(extent):
@@ -228,68 +232,76 @@ def _idle_note(config: Config, samples: Samples, model: Model) -> str:
     )
 
 
-def replicas_text(config: Config) -> str:
+def describe_replicas(config: Config) -> str:
     """Describe how replicas split the data, and how they synchronize."""
     parallel = config.parallel
     every = config.parallel.sync_every
     if config.plan.gradients == BY_REPLICAS:
-        what = f"as {config.train.optimizer} does"
+        averaged = f"as {config.train.optimizer} does"
     else:
-        what = f"{exchange(config.plan.gradients).averages} in every step"
+        averaged = f"{exchange(config.plan.gradients).averages} in every step"
         if every is not None:
-            what = f"their updates after every {counted(every, 'step')}"
-        what += f", in {config.plan.gradients}"
+            averaged = f"their updates after every {counted(every, 'step')}"
+        averaged += f", in {config.plan.gradients}"
         if parallel.overlap:
-            what += f", during the next {counted(parallel.overlap, 'step')}"
+            averaged += f", during the next {counted(parallel.overlap, 'step')}"
         if parallel.sync_seconds:
-            what += "; a slow one leaves out steps"
-    kept = "the same ones" if parallel.shards == "fixed" else "any of them"
+            averaged += "; a slow one leaves out steps"
+    sampling = "the same ones" if parallel.shards == "fixed" else "any of them"
     shares = f"{counted(config.replica_batch, 'sample')} of a step each"
     if len({*config.shares}) > 1:
         shares = f"{listed([*map(str, config.shares)])} samples of a step"
-    return f"replicas: {shares}, {kept} in all epochs; they average {what}"
+    return f"replicas: {shares}, {sampling} in all epochs; they average {averaged}"
 
 
-def closing(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
+def print_results(screen: Console, summary: Mapping[str, Any], folder: Path) -> None:
     """Print the results, the examples and the traffic at the end of a run."""
     screen.print()
     last = summary["train_loss"]
     if "val_loss_before" not in summary and last is not None:
-        first = next((one["loss"] for one in read_metrics(folder) if one.get("loss")), None)
+        first = next(
+            (record["loss"] for record in read_metrics(folder) if record.get("loss")), None
+        )
         if first is not None:
             say(screen, f"training loss {first:.4f} in the first step, {last:.4f} in the last")
-    for line in (*results(summary), *gradients_sentences(summary), *notes(summary)):
+    for line in (
+        *format_results(summary),
+        *explain_exchange_choice(summary),
+        *format_final_notes(summary),
+    ):
         say(screen, line)
     for example in summary.get("examples", ()):
         for name in filter(example.get, ("prompt", "before", "after")):
             text = " ".join(example[name].split())
-            most = _SHOWN_CALMLY if _is_calm(screen) else _SHOWN
-            if len(text) > most:
-                text = f"{text[:most].rsplit(' ', 1)[0]} …"
-            labelled(screen, f"{name + ':':>7} ", text)
-    if _VERBOSE.is_set():
-        traffic_lines(screen, summary["traffic"])
+            limit = _MAX_CHARS_CALM if is_calm(screen) else _MAX_CHARS
+            if len(text) > limit:
+                text = f"{text[:limit].rsplit(' ', 1)[0]} …"
+            print_labelled(screen, f"{name + ':':>7} ", text)
+    if VERBOSE.is_set():
+        print_traffic(screen, summary["traffic"])
     elif summary["traffic"]["kinds"]:
-        say(screen, f"traffic: {_traffic_text(summary['traffic'])}")
-    _log(screen, summary["bound"]["brief"])
+        say(screen, f"traffic: {_describe_traffic(summary['traffic'])}")
+    say_detail(screen, summary["bound"]["brief"])
     say(screen, f"report: {folder / report.REPORT}")
-    _log(screen, f"run folder: {folder}; details: {shell_line('thinwire', 'inspect', str(folder))}")
+    say_detail(
+        screen, f"run folder: {folder}; details: {shell_line('thinwire', 'inspect', str(folder))}"
+    )
     config = summary["config"]
     if config["train"]["quick"] and config["model"]["kind"] == "gpt":
         line = "thinwire train --quick --compare --link.rate 10mbit"
-        _log(screen, "", f"to see how much time compression saves on a slow link: {line}")
+        say_detail(screen, "", f"to see how much time compression saves on a slow link: {line}")
 
 
-def _traffic_text(total: Mapping[str, Any]) -> str:
+def _describe_traffic(total: Mapping[str, Any]) -> str:
     """Describe all traffic; that of the steps stands apart where files and probes outweigh it."""
-    rows = [row for row in total["kinds"] if row["kind"] in _OF_STEPS]
+    rows = [row for row in total["kinds"] if row["kind"] in _STEP_KINDS]
     steps = {name: sum(row[name] for row in rows) for name in ("sent_bytes", "uncompressed_bytes")}
     if not 0 < 2 * steps["sent_bytes"] < total["sent_bytes"]:
-        return _saving(total)
-    return f"{bytes_text(total['sent_bytes'])}; in the steps {_saving(steps)}"
+        return _format_bytes_saved(total)
+    return f"{bytes_text(total['sent_bytes'])}; in the steps {_format_bytes_saved(steps)}"
 
 
-def _saving(total: Mapping[str, Any]) -> str:
+def _format_bytes_saved(total: Mapping[str, Any]) -> str:
     sent = total["sent_bytes"]
     plain = total["uncompressed_bytes"]
     if plain < 1.05 * sent:
@@ -297,107 +309,114 @@ def _saving(total: Mapping[str, Any]) -> str:
     return f"{bytes_text(sent)} instead of {bytes_text(plain)}, {plain / sent:.1f}x fewer bytes"
 
 
-def traffic_lines(screen: Console, total: Mapping[str, Any]) -> None:
+def print_traffic(screen: Console, total: Mapping[str, Any]) -> None:
     """Print the bytes that compression has saved, and the table of all traffic."""
     if total["kinds"]:
-        screen.print(f"traffic: {_saving(total)}", style="bold")
-        screen.print(traffic_table(total))
+        screen.print(f"traffic: {_format_bytes_saved(total)}", style="bold")
+        screen.print(build_traffic_table(total))
 
 
 def write_report(folder: Path, screen: Console) -> None:
     """Write a run's HTML report into its folder; a failure only prints a note."""
     try:
-        report.write([folder], folder / report.REPORT)
+        report.write_html([folder], folder / report.REPORT)
     except ConfigError as error:
         say(screen, f"note: no report: {error}")
 
 
-def traffic_table(total: Mapping[str, Any]) -> Table:
+def build_traffic_table(total: Mapping[str, Any]) -> Table:
     """Build a table of the sent and the uncompressed bytes for each kind of traffic."""
     table = small_table("What crossed the links", "sent", "uncompressed", "")
     unit, size = ("MB", 1e6) if total["sent_bytes"] < 1e10 else ("GB", 1e9)
     digits = 1 if total["sent_bytes"] >= 10 * size else 2
-    for name, one in [*((one["kind"], one) for one in total["kinds"]), ("total", total)]:
-        sent = one["sent_bytes"]
-        uncompressed = one["uncompressed_bytes"]
+    for name, row in [*((row["kind"], row) for row in total["kinds"]), ("total", total)]:
+        sent = row["sent_bytes"]
+        uncompressed = row["uncompressed_bytes"]
         cells = [f"{count / size:,.{digits}f} {unit}" for count in (sent, uncompressed)]
         less = f"{uncompressed / sent:.1f}x less" if uncompressed >= 1.05 * sent else ""
-        known = cells[1] if uncompressed else "–"
-        table.add_row(f"  {name}", cells[0], known, less, style="bold" if one is total else "")
+        plain = cells[1] if uncompressed else "–"
+        table.add_row(f"  {name}", cells[0], plain, less, style="bold" if row is total else "")
     return table
 
 
-def results(summary: Mapping[str, Any]) -> list[str]:
+def format_results(summary: Mapping[str, Any]) -> list[str]:
     """Return a line for each split on which the run was evaluated."""
     lines = []
-    for part, name in (("val", "validation"), ("test", "test")):
-        if not _are_finite(summary, part):
+    for split, name in (("val", "validation"), ("test", "test")):
+        if not _are_losses_finite(summary, split):
             lines.append(f"{name} loss is not finite for some of its samples")
-        elif f"{part}_loss" in summary:
+        elif f"{split}_loss" in summary:
             exact, coded = (
-                reached(
-                    summary[f"{part}_loss{codec}"],
-                    summary.get(f"{part}_accuracy{codec}"),
-                    summary.get(f"{part}_perplexity{codec}"),
-                    summary.get(f"{part}_f1{codec}"),
+                format_scores(
+                    summary[f"{split}_loss{codec}"],
+                    summary.get(f"{split}_accuracy{codec}"),
+                    summary.get(f"{split}_perplexity{codec}"),
+                    summary.get(f"{split}_f1{codec}"),
                 )
                 for codec in ("", "_codec")
             )
-            more = "" if exact == coded else f"; over compressed links {coded}"
-            before = summary.get(f"{part}_loss_before")
-            if before is not None:  # ``relies_on`` says it if the codecs make a difference.
-                more = f" after training, {before:.4f} before"
-            lines.append(f"{name} loss {exact}{more}")
+            suffix = "" if exact == coded else f"; over compressed links {coded}"
+            before = summary.get(f"{split}_loss_before")
+            if (
+                before is not None
+            ):  # ``codec_reliance_warning`` says it if the codecs make a difference.
+                suffix = f" after training, {before:.4f} before"
+            lines.append(f"{name} loss {exact}{suffix}")
     return lines
 
 
-def _are_finite(summary: Mapping[str, Any], part: str) -> bool:
+def _are_losses_finite(summary: Mapping[str, Any], split: str) -> bool:
     """Return whether a split's losses are finite, if it has any; files have null for NaN."""
-    losses = (summary.get(f"{part}_loss{codec}", 0) for codec in ("", "_codec"))
+    losses = (summary.get(f"{split}_loss{codec}", 0) for codec in ("", "_codec"))
     return all(loss is not None and math.isfinite(loss) for loss in losses)
 
 
-def notes(summary: Mapping[str, Any]) -> list[str]:
+def format_final_notes(summary: Mapping[str, Any]) -> list[str]:
     """Return notes on the trained model, and on resources that the run lacked."""
-    adapted = part_of_the_model(summary["config"]["plan"]["forward"]) or relies_on(summary)
-    found = [slow_disk(summary["references"], summary["train_s"]), no_room(summary)]
-    found += [first_visits_only(summary), unpaid_zstd(summary), adapted and f"note: {adapted}"]
+    adapted = sparse_codec_warning(summary["config"]["plan"]["forward"]) or codec_reliance_warning(
+        summary
+    )
+    lines = [
+        slow_disk_warning(summary["references"], summary["train_s"]),
+        full_cache_warning(summary),
+    ]
+    lines += [first_visits_note(summary), slow_zstd_note(summary), adapted and f"note: {adapted}"]
     if skipped := summary.get("skipped_steps"):
-        found.append(f"note: {counted(skipped, 'step')} skipped for numbers that were not finite")
+        lines.append(f"note: {counted(skipped, 'step')} skipped for numbers that were not finite")
     if best := summary.get("best_step"):
         early = ""
         if summary["steps"] < summary["planned_steps"]:
             early = f"; stopped early after {summary['steps']}, by --train.early-stopping-patience"
-        found.append(f"the model is that of step {best}, the best in validation{early}")
+        lines.append(f"the model is that of step {best}, the best in validation{early}")
     if merged := summary["config"]["plan"].get("merge"):
-        found.append(
+        lines.append(
             f"note: all figures, 'uncompressed' too, are with {merged} tokens merged away before "
             "each link; thinwire eval also reports the loss with all tokens"
         )
     apart = summary.get("replicas_apart")
     if apart is not None:
-        found.append(
+        lines.append(
             f"the model is the mean of its replicas, which ended {100 * apart:.2g} % apart"
         )
     saturation = summary.get("saturation")
     if saturation is not None:
         advice = "; a lower mu makes it wider" if saturation > 0.01 else ""
-        found.append(
+        lines.append(
             f"halp: {100 * saturation:.2g} % of all values met the end of the grid{advice}"
         )
     if lost := summary.get("lost_replicas"):
-        found.append(f"note: the run went on without replica {', '.join(map(str, lost))}")
+        lines.append(f"note: the run went on without replica {', '.join(map(str, lost))}")
     if steps := summary.get("replica_steps"):
-        found.append(f"steps that the replicas took: {', '.join(map(str, steps))}")
+        lines.append(f"steps that the replicas took: {', '.join(map(str, steps))}")
         if 2 * max(steps) < summary["steps"]:
-            found.append("note: even the fastest left out most; raise --parallel.sync-seconds")
+            lines.append("note: even the fastest left out most; raise --parallel.sync-seconds")
     if hidden := summary.get("bound", {}).get("hidden_ms"):
         share = hidden / (hidden + summary["bound"]["exchange_ms"])
-        found.append(f"--parallel.overlap hid {100 * share:.0f} % of the exchanges' time")
-    return [line for line in found if line]
+        lines.append(f"--parallel.overlap hid {100 * share:.0f} % of the exchanges' time")
+    return [line for line in lines if line]
 
 
-def gradients_sentences(summary: Mapping[str, Any]) -> list[str]:
+def explain_exchange_choice(summary: Mapping[str, Any]) -> list[str]:
     """Explain which exchange was chosen for replicas; empty if a setting determines it."""
     if not summary["exchanges"]:
         return []
@@ -407,10 +426,10 @@ def gradients_sentences(summary: Mapping[str, Any]) -> list[str]:
         reasons.insert(0, "the finest that makes steps no slower over this link")
     if not reasons:
         return []
-    return [f"gradients: {shares_text(shares) if shares else spec}", f"why: {'; '.join(reasons)}"]
+    return [f"gradients: {format_shares(shares) if shares else spec}", f"why: {'; '.join(reasons)}"]
 
 
-def part_of_the_model(forward: str) -> str | None:
+def sparse_codec_warning(forward: str) -> str | None:
     """Return a warning if the forward scheme has become a part of the model's function."""
     if forward == "off" or not tw.scheme(forward).sparse:
         return None
@@ -421,12 +440,12 @@ def part_of_the_model(forward: str) -> str | None:
     )
 
 
-def relies_on(summary: Mapping[str, Any]) -> str | None:
+def codec_reliance_warning(summary: Mapping[str, Any]) -> str | None:
     """Return a warning if the model is better with its codecs than without them."""
-    if not _are_finite(summary, "val"):
+    if not _are_losses_finite(summary, "val"):
         return None
     lost = float(summary.get("val_loss", 0) - summary.get("val_loss_codec", 0))
-    if lost < _RELIES:
+    if lost < _MAX_CODEC_GAP:
         return None
     if summary["data"].get("validation_tokens", _MIN_VALIDATION_TOKENS) < _MIN_VALIDATION_TOKENS:
         return None
@@ -436,7 +455,7 @@ def relies_on(summary: Mapping[str, Any]) -> str | None:
     )
 
 
-def first_visits_only(summary: Mapping[str, Any]) -> str | None:
+def first_visits_note(summary: Mapping[str, Any]) -> str | None:
     """Return a note if a scheme that sends changes has sent only first visits so far."""
     kinds = [link["kinds"].keys() for link in summary["links"]]
     changes = any(k & {"change", "second", "reseed"} for k in kinds)
@@ -449,7 +468,7 @@ def first_visits_only(summary: Mapping[str, Any]) -> str | None:
     )
 
 
-def unpaid_zstd(summary: Mapping[str, Any]) -> str | None:
+def slow_zstd_note(summary: Mapping[str, Any]) -> str | None:
     """Return a note if lossless coding took longer than sending the saved bytes would have."""
     sent = 0
     saved = 0

@@ -12,8 +12,8 @@ from rich.text import Text
 from thinwire.utils.console.bar import clock_text
 from thinwire.utils.units import bytes_text
 
-_LINES = 20  # the most lines for a whole run without a terminal
-_NARROWEST = 10  # the minimum width of a useful bar, in characters
+_MAX_LINES = 20  # the most lines for a whole run without a terminal
+_MIN_BAR_WIDTH = 10  # the minimum width of a useful bar, in characters
 _GAP = "  "
 
 
@@ -37,13 +37,13 @@ class Progress:
     replicas: int = 1
 
     def __str__(self) -> str:
-        return _GAP.join(self._parts().values())
+        return _GAP.join(self._format_fields().values())
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the line with a bar after the step, and drop fields that do not fit."""
-        parts = self._parts()
+        parts = self._format_fields()
         for name in ("epoch", "sent", "speed", "loss", "left"):
-            if len(_GAP.join(parts.values())) > options.max_width - _NARROWEST:
+            if len(_GAP.join(parts.values())) > options.max_width - _MIN_BAR_WIDTH:
                 del parts[name]
         first = _GAP.join(parts.pop(name) for name in ("epoch", "step") if name in parts)
         line = Table.grid(expand=True, padding=(0, 2, 0, 0))
@@ -54,7 +54,7 @@ class Progress:
         line.add_row(first, bar, Text(_GAP.join(parts.values()), no_wrap=True))
         yield line
 
-    def _parts(self) -> dict[str, str]:
+    def _format_fields(self) -> dict[str, str]:
         digits = 1 if self.per_s < 10 else 0  # Large models train slowly.
         whose = " a replica" if self.replicas > 1 else ""
         return {
@@ -67,11 +67,11 @@ class Progress:
         }
 
 
-def interval(steps: int) -> int:
+def default_log_interval(steps: int) -> int:
     """Return the steps between two plain lines: a round number that gives ten to twenty lines."""
     scale = 1
     while True:
         for digit in (1, 2, 5):
-            if steps <= _LINES * digit * scale:
+            if steps <= _MAX_LINES * digit * scale:
                 return digit * scale
         scale *= 10

@@ -27,25 +27,25 @@ class Evaluation:
     f1: float | None = None
 
     @property
-    def numbers(self) -> dict[str, float]:
+    def scores(self) -> dict[str, float]:
         """The scores by name, as JSON values."""
-        found = {"loss": self.loss}
+        scores = {"loss": self.loss}
         if self.accuracy is not None:
-            found["accuracy"] = self.accuracy
+            scores["accuracy"] = self.accuracy
         if self.f1 is not None:
-            found["f1"] = self.f1
+            scores["f1"] = self.f1
         if self.tokens:
-            found["perplexity"] = math.exp(min(self.loss, _LARGEST))
-        return found
+            scores["perplexity"] = math.exp(min(self.loss, _MAX_LOSS))
+        return scores
 
     def __str__(self) -> str:
-        return reached(**self.numbers)
+        return format_scores(**self.scores)
 
 
-_LARGEST = 700.0  # The exponential of a larger loss may overflow.
+_MAX_LOSS = 700.0  # The exponential of a larger loss may overflow.
 
 
-def reached(
+def format_scores(
     loss: float,
     accuracy: float | None = None,
     perplexity: float | None = None,
@@ -73,7 +73,7 @@ class Best:
     loss: float = 0.0
     stale: int = 0
 
-    def judge(self, run: Run, step: int, loss: float) -> None:
+    def update(self, run: Run, step: int, loss: float) -> None:
         """Record a validation; all ranks use the loss of rank 0 (collective)."""
         loss = ranks.gather_json(loss)[0]
         threshold = run.config.train.early_stopping_threshold
@@ -85,5 +85,7 @@ class Best:
         if loss < lowest:
             self.step = step
             self.loss = loss
-        if run.place.hub is not None:  # Elastic replicas all take the record of the oldest one.
+        if (
+            run.place.coordinator is not None
+        ):  # Elastic replicas all take the record of the oldest one.
             vars(self).update(run.replicas.gather(vars(self))[0])

@@ -13,7 +13,7 @@ from typing import Any
 
 from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.config.quantities import link_latency, link_rate
-from thinwire.planning.estimate.step_time import latencies
+from thinwire.planning.estimate.step_time import count_latencies
 from thinwire.planning.resolve import budgets
 from thinwire.tasks.registry import task_of
 
@@ -41,7 +41,7 @@ class StepCosts:
     hidden_ms: float = 0.0
 
     @property
-    def largest(self) -> str:
+    def bottleneck(self) -> str:
         costs = {
             "compute": self.compute_ms,
             "link": self.link_ms,
@@ -51,46 +51,46 @@ class StepCosts:
         return max(costs, key=lambda name: costs[name])
 
 
-def step_costs(
-    per_rank: list[dict[str, float]], steps: int, hops: int, config: Config, measured: float = 0.0
+def compute_step_costs(
+    per_rank: list[dict[str, float]], steps: int, hops: int, config: Config, latency_s: float = 0.0
 ) -> StepCosts:
     """Compute the costs from each rank's ``step_s``, ``compute_s``, ``codec_s``, ``wait_s``,
     ``link_s`` and ``exchange_s``.
 
     The time of an emulated link is measured. For a real link it is the shortest waiting time of any
-    rank. Latency is the emulated one plus the ``measured`` one-way seconds.
+    rank. Latency is the emulated one plus the ``latency_s`` one-way seconds.
     """
 
-    def milliseconds(name: str) -> list[float]:
+    def ms_per_step(name: str) -> list[float]:
         return [1e3 * rank[name] / steps for rank in per_rank]
 
     several = config.pipelines > 1
     latency_ms = 0.0
     if hops or several:
-        latency_ms = 1e3 * latencies(config) * (link_latency(config.link) + measured)
+        latency_ms = 1e3 * count_latencies(config) * (link_latency(config.link) + latency_s)
     link_ms = 0.0
     if link_rate(config.link) is not None:
-        link_ms = max(milliseconds("link_s"))
+        link_ms = max(ms_per_step("link_s"))
     elif hops or several:
-        link_ms = max(0.0, min(milliseconds("wait_s")) - latency_ms)
+        link_ms = max(0.0, min(ms_per_step("wait_s")) - latency_ms)
     return StepCosts(
-        step_ms=max(milliseconds("step_s")),
-        compute_ms=max(milliseconds("compute_s")),
+        step_ms=max(ms_per_step("step_s")),
+        compute_ms=max(ms_per_step("compute_s")),
         link_ms=link_ms,
         latency_ms=latency_ms,
-        codec_ms=max(milliseconds("codec_s")),
-        wait_ms=max(milliseconds("wait_s")),
-        exchange_ms=max(milliseconds("exchange_s")) if several else 0.0,
+        codec_ms=max(ms_per_step("codec_s")),
+        wait_ms=max(ms_per_step("wait_s")),
+        exchange_ms=max(ms_per_step("exchange_s")) if several else 0.0,
         hidden_ms=max(1e3 * rank.get("hidden_s", 0.0) / steps for rank in per_rank),
     )
 
 
-def bound_sentence(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
+def describe_bottleneck(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
     """Return a sentence with the bottleneck, each cost per step, and the flag to try next."""
-    by = costs.largest
+    by = costs.bottleneck
     name = by.capitalize() if by in ("compute", "latency") else f"The {by}"
-    flag = next_flag(costs, links, config)
-    why = ", to see where the link begins to bound" if flag.startswith("--link.rate") else ""
+    flag = suggest_flag(costs, links, config)
+    reason = ", to see where the link begins to bound" if flag.startswith("--link.rate") else ""
     averaging = ""
     if config.parallel.data > 1:
         averaging = f", and replicas took {costs.exchange_ms:.0f} ms of it to average"
@@ -103,18 +103,20 @@ def bound_sentence(costs: StepCosts, links: list[dict[str, Any]], config: Config
         f"{name} bounds this run: of {costs.step_ms:.0f} ms a step, compute takes "
         f"{costs.compute_ms:.0f} ms, the link {costs.link_ms:.0f} ms, latency "
         f"{costs.latency_ms:.0f} ms and the codec {costs.codec_ms:.0f} ms{averaging}; "
-        f"next try {flag}{why}.{unpaid}"
+        f"next try {flag}{reason}.{unpaid}"
     )
 
 
-def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Config) -> str:
+def summarize_bottleneck(
+    costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Config
+) -> str:
     """Name the bottleneck and the option to try next, in words for a new user. ``steps`` is the
     number of steps that ``links`` have counted."""
     rate = link_rate(config.link)
-    by = costs.largest
+    by = costs.bottleneck
     if by != "compute" or rate is None or not links or config.parallel.tensor > 1:
         name = {"link": "The link", "codec": "Coding"}.get(by, by.capitalize())
-        return f"{name} bounds this run; next try {next_flag(costs, links, config)}"
+        return f"{name} bounds this run; next try {suggest_flag(costs, links, config)}"
     # The time per step of the busiest link if its values were uncompressed.
     plain_ms = 8e3 * max(int(link["uncompressed_bytes"]) for link in links) / steps / rate
     if plain_ms > 1.1 * costs.step_ms:  # less is within the noise of a step
@@ -126,7 +128,7 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
         f"Compute bounds this run: its link was busy {100 * costs.link_ms / costs.step_ms:.0f} % "
         f"of the time, uncompressed {100 * plain_ms / costs.step_ms:.0f} %"
     )
-    slower = _slower_link(costs, rate)
+    slower = _break_even_rate_flag(costs, rate)
     longer = plain_ms * costs.compute_ms / max(costs.link_ms, 1e-3) / costs.step_ms
     if longer < _MIN_SLOWDOWN:
         return f"{sentence}; next try {slower}"
@@ -137,58 +139,62 @@ def brief(costs: StepCosts, links: list[dict[str, Any]], steps: int, config: Con
     )
 
 
-def next_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
+def suggest_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
     """Return the command-line option whose change would reveal or gain the most."""
-    by = costs.largest
+    by = costs.bottleneck
     if config.parallel.tensor > 1 and by != "compute":
         return "--parallel.tensor 1"  # its sums are most of the bytes and of the waits
     if by == "link":
-        return _for_link(links, config)
+        return _suggest_link_flag(links, config)
     if by == "latency":
         ahead = "GPipe" if config.ranks == config.num_stages else "LoopedBFS"
         pipeline = dataclasses.replace(config.pipeline, schedule=ahead, ahead=None)
-        fewest = latencies(dataclasses.replace(config.draft(), pipeline=pipeline))
-        if config.pipeline.schedule != "V1F1B" and fewest < latencies(config):
+        fewest = count_latencies(dataclasses.replace(config.draft(), pipeline=pipeline))
+        if config.pipeline.schedule != "V1F1B" and fewest < count_latencies(config):
             return f"--pipeline.schedule {ahead}"
         return f"--train.batch {2 * config.train.batch}"
     if by == "codec":
-        return _for_codec(config)
-    return _for_compute(costs, links, config)
+        return _suggest_codec_flag(config)
+    return _suggest_compute_flag(costs, links, config)
 
 
-def _for_link(links: list[dict[str, Any]], config: Config) -> str:
+def _suggest_link_flag(links: list[dict[str, Any]], config: Config) -> str:
     slowest = max(
         links, key=lambda link: link["payload_bytes"] + link["header_bytes"], default=None
     )
     if slowest is not None and slowest["direction"] == "exchange":
-        return _for_exchange(slowest, config)
+        return _suggest_exchange_flag(slowest, config)
     direction = "forward" if slowest is None else str(slowest["direction"])
     spec = getattr(config.plan, direction)
-    bits = budgets.bits_of(spec)
+    bits = budgets.parse_budget(spec)
     if bits is not None:
         caches = config.plan.forward.startswith("delta")
-        forward, backward = budgets.pairs_for(config.num_stages, caches)[-1]
+        forward, backward = budgets.sufficient_pairs(config.num_stages, caches)[-1]
         default = backward if direction == "backward" else forward
-        has_more = bits > (budgets.bits_of(default) or 0)
-        return f"--{direction} '{default}'" if has_more else task_of(config).more_compute(config)
+        has_more = bits > (budgets.parse_budget(default) or 0)
+        return (
+            f"--{direction} '{default}'"
+            if has_more
+            else task_of(config).suggest_more_compute(config)
+        )
     match = re.search(r"int(\d)", spec)
     if match is None:
         return "--forward 'delta(int4)'" if direction == "forward" else "--backward int8"
     fewer = [bits for bits in _NARROWER if bits < int(match.group(1))]
     if not fewer:  # nothing narrower: give the link more compute to hide behind
-        return task_of(config).more_compute(config)
+        return task_of(config).suggest_more_compute(config)
     narrower = spec[: match.start(1)] + str(fewer[0]) + spec[match.end(1) :]
     return f"--{direction} '{narrower}'" if "(" in narrower else f"--{direction} {narrower}"
 
 
-def _for_exchange(most: dict[str, Any], config: Config) -> str:
+def _suggest_exchange_flag(counters: dict[str, Any], config: Config) -> str:
     """Return an option that reduces the traffic between replicas."""
-    if most["bits_per_value"] > 8:
+    if counters["bits_per_value"] > 8:
         return f"--gradients {BY_REPLICAS}"
     return f"--parallel.sync-every {2 * (config.parallel.sync_every or 5)}"
 
 
-def _for_codec(config: Config) -> str:
+def _suggest_codec_flag(config: Config) -> str:
     for direction in ("forward", "backward"):
         spec = getattr(config.plan, direction)
         if "(" in spec:
@@ -198,7 +204,7 @@ def _for_codec(config: Config) -> str:
     return "--forward off --backward off"
 
 
-def _for_compute(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
+def _suggest_compute_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) -> str:
     nproc = config.ranks
     stages = config.num_stages
     replicas = config.parallel.data
@@ -207,11 +213,11 @@ def _for_compute(costs: StepCosts, links: list[dict[str, Any]], config: Config) 
     if config.link.transport == "memory" and has_cores:
         return f"--link.transport gloo --nproc {stages * replicas}"
     task = task_of(config)
-    can_be_cut = config.pipeline.cuts is None and task.blocks(config) >= 2 * stages
+    can_be_cut = config.pipeline.cuts is None and task.count_blocks(config) >= 2 * stages
     twice = 2 * (config.nproc or 1)
     is_alone = (config.machines or 1) == 1  # The cores of other machines are not known here.
-    more = is_alone and config.is_on_cpu and cores >= twice and can_be_cut
-    if more and config.link.transport == "gloo":
+    can_double = is_alone and config.is_on_cpu and cores >= twice and can_be_cut
+    if can_double and config.link.transport == "gloo":
         return f"--nproc {twice}"
     if not links and nproc > 1 and not config.plan.auto:  # torch's own operations on all edges
         return "--forward 'delta(int4)' --backward int8"
@@ -219,16 +225,16 @@ def _for_compute(costs: StepCosts, links: list[dict[str, Any]], config: Config) 
     if rate is None or not links:  # more micro-batches: less of the step filling and draining
         if config.pipeline.microbatch_tokens is not None:
             return f"--train.batch {2 * config.train.batch}"
-        parts = 2 * config.pipeline.microbatches
-        least = task.least_rows * parts
-        larger = f" --train.batch {2 * config.train.batch}" if least > config.replica_batch else ""
-        return f"--pipeline.microbatches {parts}{larger}"
-    return _slower_link(costs, rate)
+        count = 2 * config.pipeline.microbatches
+        min_batch = task.min_rows * count
+        larger = (
+            f" --train.batch {2 * config.train.batch}" if min_batch > config.replica_batch else ""
+        )
+        return f"--pipeline.microbatches {count}{larger}"
+    return _break_even_rate_flag(costs, rate)
 
 
-def _slower_link(costs: StepCosts, rate: float) -> str:
+def _break_even_rate_flag(costs: StepCosts, rate: float) -> str:
     """Return the option for the bandwidth at which the link would take as long as compute."""
-    enough = max(1.0, rate * costs.link_ms / costs.compute_ms / 1e3)
-    return (
-        f"--link.rate {enough:.0f}kbit" if enough < 1e3 else f"--link.rate {enough / 1e3:.0f}mbit"
-    )
+    kbit = max(1.0, rate * costs.link_ms / costs.compute_ms / 1e3)
+    return f"--link.rate {kbit:.0f}kbit" if kbit < 1e3 else f"--link.rate {kbit / 1e3:.0f}mbit"

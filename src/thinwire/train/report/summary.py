@@ -10,91 +10,96 @@ import torch
 
 from thinwire import ranks
 from thinwire.planning.estimate import memory
-from thinwire.train.checkpoint.manifest import versions
+from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.report.journal import Journal
-from thinwire.train.report.step_costs import bound_sentence, brief, next_flag, step_costs
-from thinwire.train.report.traffic import references, traffic
+from thinwire.train.report.step_costs import (
+    compute_step_costs,
+    describe_bottleneck,
+    suggest_flag,
+    summarize_bottleneck,
+)
+from thinwire.train.report.traffic import gather_reference_reports, gather_traffic
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
 
 
-def summarise(run: Run, journal: Journal, reached: dict[str, float]) -> dict[str, Any]:
+def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[str, Any]:
     """Return the summary of a finished run (collective)."""
     data = run.data
     unit = run.task.unit
-    per_rank = ranks.gather_json(journal.clock.sums())
-    cached = references(run)
-    held = memory.facts(run.need, run.place.device)
-    sent = traffic(run, everywhere=True)  # last, since the gathers above count as traffic
+    per_rank = ranks.gather_json(journal.clock.seconds_by_activity())
+    cached = gather_reference_reports(run)
+    held = memory.gather_memory_stats(run.need, run.place.device)
+    sent = gather_traffic(run, all_pipelines=True)  # last, since the gathers above count as traffic
     links = sent.links
     hops = len({link["edge"] for link in links})
     timed = journal.clock.steps  # a run resumed on other processes is timed from there on
     pipeline = dataclasses.replace(run.config.pipeline, ahead=journal.depth)
     config = dataclasses.replace(run.config.draft(), pipeline=pipeline)
-    costs = step_costs(per_rank, timed, hops, config, run.machines.latency or 0.0)
+    costs = compute_step_costs(per_rank, timed, hops, config, run.machines.latency or 0.0)
     train_s = per_rank[0]["step_s"]
-    coded = links + sent.exchanges + sent.sums
-    replicas = _of_replicas(run, journal)
+    coded = links + sent.exchanges + sent.tensor_parallel
+    replicas = _summarize_replicas(run, journal)
     best = {"best_step": journal.best.step, "planned_steps": run.steps} if journal.best.step else {}
     return {
         "train_loss": journal.loss,
-        **reached,
+        **scores,
         **replicas,
-        **_saturation(run),
+        **_gather_halp_saturation(run),
         **({"ahead": journal.depth} if journal.depth else {}),
         f"{unit}_per_s": journal.clock.processed / train_s,
         "step_ms_median": journal.clock.median_ms,
         "train_s": train_s,
         "steps": journal.step,
-        "skipped_steps": _skipped_steps(run, journal),
+        "skipped_steps": _count_skipped_steps(run, journal),
         "epochs": math.ceil(journal.step / run.steps_per_epoch),
         **best,
         unit: journal.tokens,
         "links": links,
         "exchanges": sent.exchanges,
-        **({"tensor": sent.sums} if sent.sums else {}),
-        "bits_per_value": {d: mean_bits(links, d) for d in ("forward", "backward")},
+        **({"tensor": sent.tensor_parallel} if sent.tensor_parallel else {}),
+        "bits_per_value": {d: mean_bits_per_value(links, d) for d in ("forward", "backward")},
         "references": cached,
         "control": sent.control,
         "traffic": sent.total,
         "bound": {
             **dataclasses.asdict(costs),
-            "by": costs.largest,
-            "next": next_flag(costs, coded, config),
-            "sentence": bound_sentence(costs, coded, config),
-            "brief": brief(costs, coded, run.steps, config),
+            "by": costs.bottleneck,
+            "next": suggest_flag(costs, coded, config),
+            "sentence": describe_bottleneck(costs, coded, config),
+            "brief": summarize_bottleneck(costs, coded, run.steps, config),
         },
         "memory": held,
         "busy": [min(1.0, rank["compute_s"] / rank["step_s"]) for rank in per_rank],
-        "cpu": cpu_costs(per_rank, timed),
+        "cpu": cpu_costs_per_step(per_rank, timed),
         "checkpoints": dataclasses.asdict(journal.checkpoints),
         "data": {
             "source": data.source,
             "sha256": data.sha256,
             "left_out": [vars(item) for item in data.left_out],
             "notes": [*data.notes],
-            **data.facts,
+            **data.statistics,
         },
         "prefix_saving": run.microbatching.sharing.saving,
-        "parameters": run.model.parameters,
+        "parameters": run.model.num_parameters,
         "seed": config.train.seed,
         "threads": torch.get_num_threads(),
-        "versions": versions(),
+        "versions": software_versions(),
         "config": dataclasses.asdict(run.config),
     }
 
 
-def _skipped_steps(run: Run, journal: Journal) -> int:
+def _count_skipped_steps(run: Run, journal: Journal) -> int:
     """Return how many steps were not finite. With local steps, each replica skips its own."""
-    skipped = journal._health.skipped
+    skipped = journal.health.skipped
     # An elastic replica has a summary of its own.
     if run.replicas.reducer is not None or run.config.parallel.elastic:
         return skipped
     return int(sum(run.replicas.gather(skipped)))
 
 
-def _saturation(run: Run) -> dict[str, float]:
+def _gather_halp_saturation(run: Run) -> dict[str, float]:
     """Return the largest share of a rank's values that saturated HALP's grid."""
     optimizer: Any = run.optimizer
     if not hasattr(optimizer, "saturation"):
@@ -103,18 +108,18 @@ def _saturation(run: Run) -> dict[str, float]:
     return {"saturation": max(ranks.gather_json(optimizer.saturation))}
 
 
-def _of_replicas(run: Run, journal: Journal) -> dict[str, Any]:
+def _summarize_replicas(run: Run, journal: Journal) -> dict[str, Any]:
     """Return the divergence of replicas, the lost ones, and the steps of each, where they apply."""
-    facts: dict[str, Any] = {
-        "replicas_apart": run.replicas.apart,
+    fields: dict[str, Any] = {
+        "replicas_apart": run.replicas.divergence,
         "lost_replicas": run.replicas.lost,
     }
     if run.config.parallel.sync_seconds is not None:
-        facts["replica_steps"] = run.replicas.gather(journal.clock.steps)
-    return {name: value for name, value in facts.items() if value}
+        fields["replica_steps"] = run.replicas.gather(journal.clock.steps)
+    return {name: value for name, value in fields.items() if value}
 
 
-def mean_bits(links: list[dict[str, Any]], direction: str) -> float | None:
+def mean_bits_per_value(links: list[dict[str, Any]], direction: str) -> float | None:
     """Return the bits per value in one direction over the run, with first visits and headers."""
     counted_links = [link for link in links if link["direction"] == direction and link["values"]]
     if not counted_links:
@@ -123,7 +128,7 @@ def mean_bits(links: list[dict[str, Any]], direction: str) -> float | None:
     return float(8 * sent / sum(link["values"] for link in counted_links))
 
 
-def cpu_costs(per_rank: list[dict[str, float]], steps: int) -> list[dict[str, float]]:
+def cpu_costs_per_step(per_rank: list[dict[str, float]], steps: int) -> list[dict[str, float]]:
     """Return each rank's CPU time per step, and the share of compression in it."""
     return [
         {

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from thinwire import ranks
-from thinwire.train.checkpoint.manifest import versions
+from thinwire.train.checkpoint.manifest import software_versions
 from thinwire.train.checkpoint.metrics import MetricsWriter
 
 if TYPE_CHECKING:
     from thinwire.train.build import Run
-_RECORDS = 200  # per run
-_LEAST_STEPS = 10  # between two records, since each costs a round trip
-_PARTS = ("compute_s", "codec_s", "wait_s", "link_s", "step_s")
+_MAX_RECORDS = 200  # per run
+_MIN_STEPS = 10  # between two records, since each costs a round trip
+_TIMERS = ("compute_s", "codec_s", "wait_s", "link_s", "step_s")
 
 
 class Timeline:
@@ -24,39 +24,43 @@ class Timeline:
 
     def __init__(self, run: Run, folder: Path | None, done: int) -> None:
         self._run = run
-        self._every = max(run.steps // _RECORDS, _LEAST_STEPS)
+        self._every = max(run.steps // _MAX_RECORDS, _MIN_STEPS)
         self._writer = None if folder is None else MetricsWriter(folder, done, "times.jsonl")
-        self._sums = dict.fromkeys(_PARTS, 0.0)
+        self._sums = dict.fromkeys(_TIMERS, 0.0)
         self._steps = 0
-        self.write({"step": done, "versions": versions(), "stopped": False})
+        self.write({"step": done, "versions": software_versions(), "stopped": False})
 
-    def add(
+    def add_step(
         self, step: int, before: Mapping[str, float], after: Mapping[str, float], is_last: bool
     ) -> None:
         """Count a step by the clock's sums around it (collective in the pipeline)."""
         run = self._run
         self._steps += 1
-        for name in _PARTS:
+        for name in _TIMERS:
             self._sums[name] += after[name] - before[name]
         is_first_pipeline = run.place.pipeline_ranks[0] == 0
         is_due = self._steps >= self._every or step <= 1 or is_last
         if not (is_first_pipeline and is_due):
             return
-        own = [round(1e3 * seconds / self._steps, 2) for seconds in self._sums.values()]
-        self._sums = dict.fromkeys(_PARTS, 0.0)
+        means = [round(1e3 * seconds / self._steps, 2) for seconds in self._sums.values()]
+        self._sums = dict.fromkeys(_TIMERS, 0.0)
         self._steps = 0
-        times = ranks.gather_json([[s.stage_index for s in run.stages], *own], run.groups.pipeline)
-        least = min(waiting for _, _, _, waiting, _, _ in times)  # as the summary takes a real link
+        times = ranks.gather_json(
+            [[s.stage_index for s in run.stages], *means], run.groups.pipeline
+        )
+        min_wait = min(
+            waiting for _, _, _, waiting, _, _ in times
+        )  # as the summary takes a real link
         rows = [
             {
                 "stages": stages,
                 "compute": compute,
                 "codec": codec,
                 "waiting": waiting,
-                "wire": wire if run.busy_s else least,
-                "other": round(max(0, whole - compute - codec - waiting), 2),
+                "wire": wire if run.busy_s else min_wait,
+                "other": round(max(0, total - compute - codec - waiting), 2),
             }
-            for stages, compute, codec, waiting, wire, whole in times
+            for stages, compute, codec, waiting, wire, total in times
         ]
         self.write({"step": step, "ranks": rows})
 

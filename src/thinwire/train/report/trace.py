@@ -48,13 +48,13 @@ class Trace:
         count = run.config.trace or 0
         first = max(done, min(done + _WARM_UP, run.steps - count)) + 1
         self._steps = range(first, first + count)
-        self._offset = _offset(run.place.rank, run.place.world_size) if count else 0.0
+        self._offset = _measure_clock_offset(run.place.rank, run.place.world_size) if count else 0.0
         self._spans: list[Span] = []
         self._wrapped = contextlib.ExitStack()
         self._step = 0
         self._began = 0
 
-    def _now(self) -> int:
+    def _now_us(self) -> int:
         return round(1e6 * (time.perf_counter() + self._offset))
 
     def begin_step(self, step: int) -> None:
@@ -63,44 +63,48 @@ class Trace:
         run = self._run
         place = self._run.place
         self._step = step
-        self._began = self._now()
-        whose = f"from rank {place.pipeline_ranks[0]}: " if run.config.pipelines > 1 else ""
+        self._began = self._now_us()
+        prefix = f"from rank {place.pipeline_ranks[0]}: " if run.config.pipelines > 1 else ""
         for stage in run.pipeline.stages:
             here = stage.stage_index
             for method, name in _PASSES.items():
-                self._wrap(stage, method, f"{name}, stage {here}")
-            for end, there in ((stage.previous, here - 1), (stage.next, here + 1)):
+                self._trace_method(stage, method, f"{name}, stage {here}")
+            for end, peer in ((stage.previous, here - 1), (stage.next, here + 1)):
                 if end is not None:
-                    self._wrap(end.outgoing, "send", "send", f"{whose}stage {here} → {there}")
-                    self._wrap(end.incoming, "receive", "receive", f"{whose}stage {there} → {here}")
-        self._wrap(run.pipeline.transport, "wait", "wait")
-        self._wrap(run.optimizer, "step", "optimizer")
-        among = f"rank {place.rank} ↔ replicas"
-        if run.replicas.exchanges_later:
-            self._wrap(run.replicas, "end_step", "exchange", among)
-        elif run.replicas.several:
-            self._wrap(run.replicas.reducer, "average", "exchange", among)
+                    self._trace_method(
+                        end.outgoing, "send", "send", f"{prefix}stage {here} → {peer}"
+                    )
+                    self._trace_method(
+                        end.incoming, "receive", "receive", f"{prefix}stage {peer} → {here}"
+                    )
+        self._trace_method(run.pipeline.transport, "wait", "wait")
+        self._trace_method(run.optimizer, "step", "optimizer")
+        label = f"rank {place.rank} ↔ replicas"
+        if run.replicas.exchanges_after_step:
+            self._trace_method(run.replicas, "end_step", "exchange", label)
+        elif run.replicas.has_peers:
+            self._trace_method(run.replicas.reducer, "average", "exchange", label)
 
-    def _wrap(self, owner: Any, method: str, name: str, link: str = "") -> None:
+    def _trace_method(self, owner: Any, method: str, name: str, link: str = "") -> None:
         inner = getattr(owner, method)
 
-        def timed(*args: Any, **named: Any) -> Any:
-            begin = self._now()
-            result = inner(*args, **named)
+        def call_and_record(*args: Any, **kwargs: Any) -> Any:
+            begin = self._now_us()
+            result = inner(*args, **kwargs)
             microbatch = args[0] if args and type(args[0]) is int else None
             is_silent = getattr(owner, "silent", False)
             if not is_silent and microbatch not in getattr(owner, "resting", ()):
-                self._spans.append(Span(name, link, self._step, microbatch, begin, self._now()))
+                self._spans.append(Span(name, link, self._step, microbatch, begin, self._now_us()))
             return result
 
         self._wrapped.callback(setattr, owner, method, inner)
-        setattr(owner, method, timed)
+        setattr(owner, method, call_and_record)
 
     def end_step(self, step: int, is_last: bool) -> Path | None:
         """Write the file once the traced steps are over and all ranks meet; returns its path."""
         if step in self._steps:
             self._wrapped.close()
-            self._spans.append(Span(f"step {step}", "", step, None, self._began, self._now()))
+            self._spans.append(Span(f"step {step}", "", step, None, self._began, self._now_us()))
         if not self._steps or step < self._steps[0]:
             return None
         ends_round = step % (self._run.config.parallel.sync_every or 1) == 0
@@ -110,14 +114,16 @@ class Trace:
         self._steps = range(0)
         self._spans = []
         if self._run.place.rank == 0:
-            write_atomically(self._folder / TRACE, json.dumps({"traceEvents": [*_events(traces)]}))
+            write_atomically(
+                self._folder / TRACE, json.dumps({"traceEvents": [*_to_chrome_events(traces)]})
+            )
         return self._folder / TRACE
 
 
-def _offset(rank: int, size: int) -> float:
+def _measure_clock_offset(rank: int, world_size: int) -> float:
     """Return the offset from this clock to that of rank 0, from the fastest of some round trips."""
     if rank == 0:
-        for other in sorted([*range(1, size)] * _PINGS):
+        for other in sorted([*range(1, world_size)] * _PINGS):
             ranks.receive_bytes(other)
             ranks.send_bytes(repr(time.perf_counter()).encode(), other)
         return 0.0
@@ -125,15 +131,15 @@ def _offset(rank: int, size: int) -> float:
     for _ in range(_PINGS):
         sent = time.perf_counter()
         ranks.send_bytes(b"?", 0)
-        there = float(ranks.receive_bytes(0))
+        remote = float(ranks.receive_bytes(0))
         back = time.perf_counter()
-        trips.append((back - sent, there - (sent + back) / 2))
+        trips.append((back - sent, remote - (sent + back) / 2))
     trip, offset = min(trips)
     return 0.0 if abs(offset) <= trip / 2 else offset  # as on one machine
 
 
-def _events(traces: list[Any]) -> Iterator[dict[str, Any]]:
-    spans = [(rank + 1, Span(*span)) for rank, _, own in traces for span in own]
+def _to_chrome_events(traces: list[Any]) -> Iterator[dict[str, Any]]:
+    spans = [(rank + 1, Span(*span)) for rank, _, rank_spans in traces for span in rank_spans]
     zero = min((span.begin for _, span in spans), default=0)
     links = traces[-1][0] + 2
     for pid, name in (

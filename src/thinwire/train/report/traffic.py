@@ -39,24 +39,24 @@ class Traffic:
     others: Reports
 
     @property
-    def sums(self) -> Reports:
+    def tensor_parallel(self) -> Reports:
         """The traffic of each rank for tensor parallelism."""
         return [report for report in self.others if report["direction"].startswith("tensor")]
 
     @property
     def total(self) -> dict[str, Any]:
         """The bytes of all counters, in total and by kind."""
-        return total_of([*self.links, *self.others, *self.exchanges, *self.control])
+        return sum_traffic([*self.links, *self.others, *self.exchanges, *self.control])
 
 
-def total_of(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+def sum_traffic(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Sum the bytes of counters, including headers and the transport's overhead.
 
     Returns ``sent_bytes``, and ``uncompressed_bytes``, which torch would have sent for the same
     values. ``kinds`` has both for each kind of traffic.
     """
     sums: dict[str, dict[str, Any]] = {}
-    for kind, sent, uncompressed in _parts(reports):
+    for kind, sent, uncompressed in _iter_byte_counts(reports):
         entry = sums.setdefault(kind, {"kind": kind, "sent_bytes": 0, "uncompressed_bytes": 0})
         entry["sent_bytes"] += sent
         entry["uncompressed_bytes"] += uncompressed
@@ -69,7 +69,7 @@ def total_of(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     }
 
 
-def _parts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, int, int]]:
+def _iter_byte_counts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, int, int]]:
     """Yield the kind of traffic, the sent bytes and the uncompressed bytes of each counter."""
     for report in reports:
         kind = _KINDS.get(report["direction"], report["direction"])
@@ -89,41 +89,41 @@ def _parts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, int, int
         )
 
 
-def traffic(run: Run, everywhere: bool = False) -> Traffic:
-    """Gather the traffic of this pipeline, or of all with ``everywhere`` (collective in those)."""
+def gather_traffic(run: Run, all_pipelines: bool = False) -> Traffic:
+    """Gather the traffic of this pipeline, or of all with ``all_pipelines`` (collective in those)."""
     place = run.place
     reports = run.pipeline.link_reports()
     for report in reports:
         report["replica"] = place.replica
-    exchange = run.replicas.report()
+    exchange = run.replicas.traffic_report()
     if exchange is None and run.slices is None:
-        return _split(reports, [])
-    whose = {"rank": place.rank, "replica": place.replica}
+        return _group_reports(reports, [])
+    origin = {"rank": place.rank, "replica": place.replica}
     if exchange is not None:
-        exchange |= whose | {"stages": [stage.stage_index for stage in run.stages]}
+        exchange |= origin | {"stages": [stage.stage_index for stage in run.stages]}
     sums = [] if run.slices is None else run.slices.collective.report().values()
     # All ranks of a pipeline have the same reports of its links, so only the first sends them.
-    of_links = reports if place.position == 0 else []
-    local_reports = [exchange, of_links + [report | whose for report in sums]]
-    reports_of_ranks = ranks.gather_json(local_reports, None if everywhere else run.groups.pipeline)
-    return _split(
-        [report for _, links in reports_of_ranks for report in links],
-        [report for report, _ in reports_of_ranks if report],
+    link_reports = reports if place.pipeline_rank == 0 else []
+    local_reports = [exchange, link_reports + [report | origin for report in sums]]
+    gathered = ranks.gather_json(local_reports, None if all_pipelines else run.groups.pipeline)
+    return _group_reports(
+        [report for _, links in gathered for report in links],
+        [report for report, _ in gathered if report],
     )
 
 
-def references(run: Run) -> Reports:
+def gather_reference_reports(run: Run) -> Reports:
     """Report the cached references at all link ends of all replicas (collective)."""
     stores = run.pipeline.reference_reports()
     for store in stores:
         store["rank"] = run.place.pipeline_ranks[store["rank"]]
     if run.config.pipelines == 1:
         return stores
-    of_ranks = ranks.gather_json(stores if run.place.position == 0 else [])
-    return [store for of_rank in of_ranks for store in of_rank]
+    gathered = ranks.gather_json(stores if run.place.pipeline_rank == 0 else [])
+    return [store for reports in gathered for store in reports]
 
 
-def _split(reports: Reports, exchanges: Reports) -> Traffic:
+def _group_reports(reports: Reports, exchanges: Reports) -> Traffic:
     links = [report for report in reports if report["edge"] >= 0 and report["codec"] != "off"]
     control = [report for report in reports if report["direction"] == "control"]
     others = [report for report in reports if report not in links and report not in control]

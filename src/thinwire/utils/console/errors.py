@@ -37,5 +37,5 @@ class UnknownOptionError(ConfigError):
     """Raised for an option that a command does not have, unless it is a misspelled setting."""
 
 
-class _NoSpace(ConfigError):
+class NoSpaceError(ConfigError):
     """Raised when the disk has no room for an export."""

@@ -14,14 +14,14 @@ from rich.table import Table
 from rich.text import Text
 
 from thinwire.utils.console import status_line, wrapping
-from thinwire.utils.console.words import _Detail
+from thinwire.utils.console.words import Detail
 
 _PLAIN_WIDTH = 80  # of tables in a file or a pipe
 _REFRESH_S = 0.2
 #: The consoles that have a status line; work at any depth shows its progress on the last one.
 STATUS: list[Console] = []
 #: It is set while a command runs with ``--verbose``.
-_VERBOSE = threading.Event()
+VERBOSE = threading.Event()
 
 
 class _Console(Console):
@@ -43,28 +43,28 @@ def say(screen: Console, text: str, whole: bool = False) -> None:
 
     ``whole`` has no effect, since text that is to be copied is never broken.
     """
-    if isinstance(text, _Detail) and _is_calm(screen):
+    if isinstance(text, Detail) and is_calm(screen):
         return
     if screen.is_terminal:
         text = wrapping.laid_out(text, screen.width)
     screen.print(text, soft_wrap=True, markup=False, emoji=False)
 
 
-def _set_verbose(is_verbose: bool) -> None:
+def set_verbose(is_verbose: bool) -> None:
     if is_verbose:
-        _VERBOSE.set()
+        VERBOSE.set()
     else:
-        _VERBOSE.clear()
+        VERBOSE.clear()
 
 
-def _is_calm(screen: Console) -> bool:
+def is_calm(screen: Console) -> bool:
     """Return whether a screen shows each fact once. Otherwise it is a log, with all details."""
-    return screen.is_interactive and not _VERBOSE.is_set()
+    return screen.is_interactive and not VERBOSE.is_set()
 
 
-def _log(screen: Console, text: str, brief: str = "") -> None:
+def say_detail(screen: Console, text: str, brief: str = "") -> None:
     """Print ``text`` in a log, and ``brief``, if there is one, on a calm screen."""
-    shown = brief if _is_calm(screen) else text
+    shown = brief if is_calm(screen) else text
     if shown:
         say(screen, shown)
 

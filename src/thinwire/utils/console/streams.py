@@ -72,7 +72,7 @@ class _ErasingStream:
 
 
 @contextlib.contextmanager
-def _erasing() -> Iterator[None]:
+def erase_on_output() -> Iterator[None]:
     """Let output on a terminal replace the transient line, inside this context."""
 
     def wrapped(stream: TextIO) -> Any:

@@ -12,7 +12,7 @@ from typing import Any
 FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
 
 
-class _Detail(str):
+class Detail(str):
     """A line that a log shows, and a calm screen leaves out."""
 
     __slots__ = ()
@@ -20,12 +20,12 @@ class _Detail(str):
 
 def find_details(lines: Sequence[str]) -> list[int]:
     """Return the indices of the lines that are details, since JSON does not keep that mark."""
-    return [index for index, line in enumerate(lines) if isinstance(line, _Detail)]
+    return [index for index, line in enumerate(lines) if isinstance(line, Detail)]
 
 
 def mark_details(lines: Sequence[str], indices: Sequence[int]) -> tuple[str, ...]:
     """Return the lines with the marks that ``find_details`` has found."""
-    return tuple(_Detail(line) if index in indices else line for index, line in enumerate(lines))
+    return tuple(Detail(line) if index in indices else line for index, line in enumerate(lines))
 
 
 def typed(value: Any) -> str:
@@ -69,7 +69,7 @@ def printable(text: str) -> str:
     )
 
 
-def _microbatches_text(count: int, tokens: int | None) -> str:
+def format_microbatches(count: int, tokens: int | None) -> str:
     """Describe the micro-batches of a step by their size if they have one, else by their number."""
     if tokens is None:
         return counted(count, "micro-batch")

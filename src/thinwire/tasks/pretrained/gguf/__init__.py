@@ -10,10 +10,10 @@ MODELFILE, BASE = "Modelfile", "base.gguf"  # The Modelfile of an adapter expect
 #: The types of the weights, with the names that torch has for them.
 DTYPES = {"f16": "float16", "bf16": "bfloat16", "f32": "float32", "q8_0": "q8_0"}
 #: The types below 8 bits that the gguf package writes.
-_NARROW = ("q5_0", "q4_0")
+NARROW_TYPES = ("q5_0", "q4_0")
 #: The types that need ``llama-quantize``, which mixes several in a file. The figures are the bits
 #: of a weight in the blocks, rounded up, for the check of the disk space.
-_MIXES = {
+MIXED_TYPES = {
     "q2_k": 3.5,
     "q3_k_s": 4.0,
     "q3_k_m": 4.5,
@@ -26,7 +26,7 @@ _MIXES = {
     "q5_k_m": 6.0,
     "q6_k": 7.0,
 }
-_BELOW_8_BITS = (*_NARROW, *_MIXES)
+BELOW_8_BITS = (*NARROW_TYPES, *MIXED_TYPES)
 #: The architecture of llama.cpp for each ``model_type`` of transformers.
 ARCHITECTURES = {
     "llama": "llama",

@@ -88,10 +88,15 @@ class Architecture:
             "attention.layer_norm_rms_epsilon": float(text.rms_norm_eps),
             "rope.dimension_count": self._head_dim,
         }
-        values |= self._rope() | self._window() | self._experts() | self._caps(config.model_type)
+        values |= (
+            self._rope_metadata()
+            | self._window_metadata()
+            | self._expert_metadata()
+            | self._softcap_metadata(config.model_type)
+        )
         self.metadata = {f"{self.name}.{key}": value for key, value in values.items()}
 
-    def tensors(self, name: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
+    def convert_tensor(self, name: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors of GGUF for one of transformers, which may be on the meta device.
 
         The tensors of a vision tower yield none. Only the rows of a matrix are rearranged or
@@ -107,18 +112,18 @@ class Architecture:
         block, layer, kind = match[1], match[2], match[3] or ".weight"
         has_bias = self.name == "llama" or layer.endswith(("q_proj", "k_proj", "v_proj"))
         if layer not in self._names or (kind == ".bias" and not has_bias):
-            raise self._refusal(f"the tensor {name}")
+            raise self._unsupported_error(f"the tensor {name}")
         if layer == "lm_head" and self.name in ("gemma", "gemma2"):
-            raise self._refusal("a head that is not tied to the embedding")
+            raise self._unsupported_error("a head that is not tied to the embedding")
         names = self._names[layer].split()
         if layer == "embed_tokens" and self.name == "qwen2moe" and self._config.tie_word_embeddings:
             yield "output.weight", tensor  # llama.cpp does not tie the head of this architecture.
-        tensor = self._converted(names[0], tensor)
-        parts = tensor.chunk(2, dim=1) if len(names) == 2 else (tensor,)
-        for own, part in zip(names, parts, strict=True):
-            yield (own if block is None else f"blk.{block}.{own}") + kind, part
+        tensor = self._adjust_weight(names[0], tensor)
+        chunks = tensor.chunk(2, dim=1) if len(names) == 2 else (tensor,)
+        for gguf_name, chunk in zip(names, chunks, strict=True):
+            yield (gguf_name if block is None else f"blk.{block}.{gguf_name}") + kind, chunk
 
-    def _converted(self, layer: str, tensor: Tensor) -> Tensor:
+    def _adjust_weight(self, layer: str, tensor: Tensor) -> Tensor:
         if self.name in ("llama", "smollm3") and layer in ("attn_q", "attn_k"):
             # RoPE rotates neighbouring rows there, and the two halves of a head in transformers.
             halves = torch.unflatten(tensor, 0, (-1, 2, self._head_dim // 2))
@@ -132,7 +137,7 @@ class Architecture:
             return tensor.float() * math.sqrt(assumed / self._config.query_pre_attn_scalar)
         return tensor
 
-    def _refusal(self, option: str) -> ConfigError:
+    def _unsupported_error(self, option: str) -> ConfigError:
         return ConfigError(
             f"llama.cpp can't run a {self._config.model_type} model with {option}; use --to hf"
         )
@@ -154,20 +159,20 @@ class Architecture:
             fixed["use_bidirectional_attention"] = [False]
         for key, allowed in fixed.items():
             if (value := getattr(self._config, key, None)) not in (None, *allowed):
-                raise self._refusal(f"{key} = {value}")
+                raise self._unsupported_error(f"{key} = {value}")
 
-    def _rope(self) -> dict[str, Any]:
+    def _rope_metadata(self) -> dict[str, Any]:
         rope, values = self._config.rope_parameters, {}
         if self.name == "gemma3":
             local, rope = rope["sliding_attention"], rope["full_attention"]
             if local["rope_type"] != "default":
-                raise self._refusal("RoPE scaling in its sliding-window layers")
+                raise self._unsupported_error("RoPE scaling in its sliding-window layers")
             values["rope.freq_base_swa"] = float(local["rope_theta"])
         values["rope.freq_base"] = float(rope["rope_theta"])
         fixed = {"partial_rotary_factor": 1, "beta_fast": 32, "beta_slow": 1, "truncate": True}
-        for key, usual in fixed.items():
-            if rope.get(key) not in (None, usual):
-                raise self._refusal(f"{key} = {rope[key]}")
+        for key, default in fixed.items():
+            if rope.get(key) not in (None, default):
+                raise self._unsupported_error(f"{key} = {rope[key]}")
         kind = rope["rope_type"]
         if kind in ("default", "dynamic"):  # Dynamic scaling begins beyond the context length.
             return values
@@ -175,45 +180,45 @@ class Architecture:
             factor = float(rope["factor"])
             return values | {"rope.scaling.type": kind, "rope.scaling.factor": factor}
         if kind == "yarn" and self.name != "gemma3":
-            return values | self._yarn(rope)
+            return values | self._yarn_metadata(rope)
         if kind == "llama3" and self.name == "llama":
             plain = rope["rope_theta"] ** -(torch.arange(0, self._head_dim, 2) / self._head_dim)
-            self.constants["rope_freqs.weight"] = plain / self._scaled_rope(kind)[0]
+            self.constants["rope_freqs.weight"] = plain / self._compute_scaled_rope(kind)[0]
             return values
-        raise self._refusal(f"RoPE scaling of the type {kind}")
+        raise self._unsupported_error(f"RoPE scaling of the type {kind}")
 
-    def _yarn(self, rope: dict[str, Any]) -> dict[str, Any]:
+    def _yarn_metadata(self, rope: dict[str, Any]) -> dict[str, Any]:
         original = rope["original_max_position_embeddings"]
         factor = float(rope["factor"] or self._config.max_position_embeddings / original)
-        usual = 1 + 0.1 * math.log(max(factor, 1))  # llama.cpp applies this factor by itself.
+        implicit = 1 + 0.1 * math.log(max(factor, 1))  # llama.cpp applies this factor by itself.
         return {
             "rope.scaling.type": "yarn",
             "rope.scaling.factor": factor,
             "rope.scaling.original_context_length": original,
-            "rope.scaling.attn_factor": self._scaled_rope("yarn")[1] / usual,
+            "rope.scaling.attn_factor": self._compute_scaled_rope("yarn")[1] / implicit,
         }
 
-    def _scaled_rope(self, kind: str) -> Any:
+    def _compute_scaled_rope(self, kind: str) -> Any:
         """Return the frequencies of RoPE and its attention factor, as transformers has them."""
         from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
         return ROPE_INIT_FUNCTIONS[kind](self._config)
 
-    def _window(self) -> dict[str, Any]:
+    def _window_metadata(self) -> dict[str, Any]:
         """Describe the sliding-window attention, which llama.cpp has only for Gemma."""
         config = self._config
         window, blocks = getattr(config, "sliding_window", None), config.num_hidden_layers
         kinds = getattr(config, "layer_types", None) or ["sliding_attention"] * blocks
         slides = [kind == "sliding_attention" for kind in kinds]
         if self.name in _BLOCKS_OF_27B:
-            usual = 2 if self.name == "gemma2" else 6
-            for period in (usual, *range(1, blocks + 2)):
+            default = 2 if self.name == "gemma2" else 6
+            for period in (default, *range(1, blocks + 2)):
                 if slides == [(block + 1) % period != 0 for block in range(blocks)]:
                     pattern = {"attention.sliding_window_pattern": period}
                     return {"attention.sliding_window": window} | (
-                        {} if period == usual else pattern
+                        {} if period == default else pattern
                     )
-            raise self._refusal("irregular layer_types")
+            raise self._unsupported_error("irregular layer_types")
         is_used = self.name == "llama" or getattr(config, "use_sliding_window", False)
         if is_used and any(slides) and window and window < config.max_position_embeddings:
             self.notes.append(
@@ -223,7 +228,7 @@ class Architecture:
             return {"context_length": window}
         return {}
 
-    def _experts(self) -> dict[str, Any]:
+    def _expert_metadata(self) -> dict[str, Any]:
         if self._config.model_type not in ("mixtral", "qwen2_moe", "qwen3_moe"):
             return {}
         keys = {
@@ -234,7 +239,7 @@ class Architecture:
         }
         return {k: getattr(self._config, n) for k, n in keys.items() if hasattr(self._config, n)}
 
-    def _caps(self, model_type: str) -> dict[str, Any]:
+    def _softcap_metadata(self, model_type: str) -> dict[str, Any]:
         """Describe the soft capping of logits, which Gemma 3 with a vision tower never applies."""
         if model_type == "gemma2":
             keys = ("attn_logit_softcapping", "final_logit_softcapping")

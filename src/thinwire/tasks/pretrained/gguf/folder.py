@@ -13,7 +13,7 @@ from thinwire.models.files import Files
 from thinwire.models.tensor_files import layout_of
 from thinwire.tasks.pretrained import base_files
 from thinwire.tasks.pretrained.gguf.architecture import Architecture
-from thinwire.tasks.pretrained.gguf.modelfile import _beyond_modelfile, write_modelfile
+from thinwire.tasks.pretrained.gguf.modelfile import missing_feature_notes, write_modelfile
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -43,52 +43,54 @@ def write_folder(
     """
     config = trained.skeleton.config
     model = Architecture(config)
-    parts = {name: dict(model.tensors(name, x)) for name, x in trained.layout.items()}
-    stops = [tokenizer.end_of_turn, *_stop_tokens(source, config)]
-    templates = _templates(tokenizer.own.chat_template)
+    groups = {name: dict(model.convert_tensor(name, x)) for name, x in trained.layout.items()}
+    stops = [tokenizer.end_of_turn, *_read_stop_tokens(source, config)]
+    templates = _template_metadata(tokenizer.hf.chat_template)
     template = tokenizer.template if templates else None
     size = config.get_text_config().vocab_size
-    vocabulary = Vocabulary(tokenizer.own, size, stops, template, alpha is not None)
+    vocabulary = Vocabulary(tokenizer.hf, size, stops, template, alpha is not None)
     if alpha is None:
         path = out / f"model-{dtype}.gguf"
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
-        layout = model.constants | {name: x for own in parts.values() for name, x in own.items()}
-        tensors = _merged(trained, model, [name for name in parts if parts[name]])
+        layout = model.constants | {
+            name: x for group in groups.values() for name, x in group.items()
+        }
+        tensors = _iter_merged_tensors(trained, model, [name for name in groups if groups[name]])
     else:
         path = out / f"adapter-{dtype}.gguf"
         metadata = {"general.type": "adapter", "adapter.type": "lora", "adapter.lora.alpha": alpha}
-        layout = layout_of(factors := dict(_adapter(trained, model, alpha)))
+        layout = layout_of(factors := dict(_iter_lora_factors(trained, model, alpha)))
         tensors = iter(factors.items())
         if default := templates.get("tokenizer.chat_template"):  # llama.cpp takes the base's.
             (out / "chat_template.jinja").write_bytes(default.encode())
-    notes = [*model.notes, *vocabulary.notes, *_beyond_modelfile(templates)]
+    notes = [*model.notes, *vocabulary.notes, *missing_feature_notes(templates)]
     notes += write_modelfile(path, alpha is not None, template, vocabulary.bos, vocabulary.stops)
     base_files.copy_licences(source, out)
     return notes + write_gguf(path, model.name, metadata, layout, tensors, dtype)
 
 
-def _merged(
+def _iter_merged_tensors(
     trained: TrainedModel, model: Architecture, names: list[str]
 ) -> Iterator[tuple[str, Tensor]]:
     yield from model.constants.items()
-    for name, tensor in trained.tensors(names):
-        yield from model.tensors(name, tensor)
+    for name, tensor in trained.iter_tensors(names):
+        yield from model.convert_tensor(name, tensor)
         del tensor  # It is freed before the next one is computed.
 
 
-def _adapter(
+def _iter_lora_factors(
     trained: TrainedModel, model: Architecture, alpha: float
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the factors of each adapted matrix, whose product llama.cpp scales by alpha / rank."""
-    for name, a, b, scale in trained.factors():
+    for name, a, b, scale in trained.iter_lora_factors():
         b = b * (scale * b.shape[-1] / alpha if alpha else scale)
-        for own, rows in model.tensors(name, b):
+        for gguf_name, rows in model.convert_tensor(name, b):
             # For an embedding, llama.cpp looks tokens up in the rows of its first factor.
-            pair = (rows, a.mT) if own == "token_embd.weight" else (a, rows)
-            yield from zip((f"{own}.lora_a", f"{own}.lora_b"), pair, strict=True)
+            pair = (rows, a.mT) if gguf_name == "token_embd.weight" else (a, rows)
+            yield from zip((f"{gguf_name}.lora_a", f"{gguf_name}.lora_b"), pair, strict=True)
 
 
-def _stop_tokens(source: str, config: Any) -> list[int | None]:
+def _read_stop_tokens(source: str, config: Any) -> list[int | None]:
     """Return the tokens at which ``generate`` of transformers stops."""
     if path := Files(source).find("generation_config.json"):
         ends = json.loads(path.read_bytes()).get("eos_token_id")
@@ -97,7 +99,7 @@ def _stop_tokens(source: str, config: Any) -> list[int | None]:
     return ends if isinstance(ends, list) else [ends]
 
 
-def _templates(template: str | dict[str, str] | None) -> dict[str, Any]:
+def _template_metadata(template: str | dict[str, str] | None) -> dict[str, Any]:
     """Return a tokenizer's chat template, or its named templates, by their GGUF keys."""
     named = template if isinstance(template, dict) else {"default": template} if template else {}
     return {f"tokenizer.chat_template.{n}".removesuffix(".default"): t for n, t in named.items()}

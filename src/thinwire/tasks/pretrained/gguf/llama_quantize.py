@@ -19,7 +19,7 @@ _TENSOR = re.compile(r"\[ *\d+/ *(\d+)\]")  # It begins the line of each tensor:
 _FALLBACK = re.compile(r"(\d+ of \d+) tensor\(s\) required fallback")
 
 
-def program(dtype: str) -> str:
+def find_program(dtype: str) -> str:
     """Return the path of ``llama-quantize``. Raises ConfigError if it is not installed."""
     path = shutil.which(_PROGRAM)
     if path is None:
@@ -37,7 +37,7 @@ def quantize(source: Path, target: Path, dtype: str) -> list[str]:
         ConfigError: The program can't be started, or has failed.
     """
     # An absolute path can't be mistaken for an option.
-    command = [program(dtype), str(source.absolute()), str(target.absolute()), dtype.upper()]
+    command = [find_program(dtype), str(source.absolute()), str(target.absolute()), dtype.upper()]
     advice = "update llama.cpp, or use --dtype q4_0 or q5_0, which need no program"
     try:
         child = subprocess.Popen(
@@ -50,18 +50,18 @@ def quantize(source: Path, target: Path, dtype: str) -> list[str]:
         )
     except OSError as error:
         raise ConfigError(f"{command[0]} can't be started: {error.strerror}; {advice}") from None
-    with child, _killed_if_interrupted(child):
+    with child, _kill_on_interrupt(child):
         assert child.stdout is not None
-        log = _follow(child.stdout, dtype)
+        log = _show_progress(child.stdout, dtype)
     if child.returncode or not target.is_file():
-        raise ConfigError(f"{_PROGRAM} {_failure(child.returncode, log)}; {advice}")
+        raise ConfigError(f"{_PROGRAM} {_describe_failure(child.returncode, log)}; {advice}")
     fallback = _FALLBACK.search("\n".join(log))
     if fallback:
         return [f"{fallback[1]} tensors have a wider type, since their rows do not suit {dtype}"]
     return []
 
 
-def _follow(output: Iterable[str], dtype: str) -> list[str]:
+def _show_progress(output: Iterable[str], dtype: str) -> list[str]:
     """Show the progress of the program until its output ends, and return the lines of that."""
     log = []
     with Bar(f"quantizing to {dtype}", 1) as bar:
@@ -74,7 +74,7 @@ def _follow(output: Iterable[str], dtype: str) -> list[str]:
     return log
 
 
-def _failure(code: int, log: list[str]) -> str:
+def _describe_failure(code: int, log: list[str]) -> str:
     """Describe how the program has ended, with the line that says most about the cause."""
     ending = f"was ended by signal {-code}" if code < 0 else f"failed with exit code {code}"
     # The cause comes before a last line that only names the file.
@@ -84,7 +84,7 @@ def _failure(code: int, log: list[str]) -> str:
 
 
 @contextlib.contextmanager
-def _killed_if_interrupted(child: subprocess.Popen[str]) -> Iterator[None]:
+def _kill_on_interrupt(child: subprocess.Popen[str]) -> Iterator[None]:
     """Kill ``child`` on an exception, and before a signal ends this process without cleanup."""
 
     def kill_child() -> None:

@@ -44,7 +44,7 @@ def write_modelfile(
         lines = [remark, f"FROM ./{BASE}", f"ADAPTER ./{path.name}"]
     if template is not None:
         try:
-            lines.append(f'TEMPLATE """{_translated(template, bos, notes)}"""')
+            lines.append(f'TEMPLATE """{_to_go_template(template, bos, notes)}"""')
             stops = [*stops, template.end_of_turn or ""]  # It may consist of several tokens.
         except TemplateError as error:
             notes.append(f"for Ollama before 0.30, add a TEMPLATE to the Modelfile; {error}")
@@ -55,7 +55,7 @@ def write_modelfile(
     return notes
 
 
-def _beyond_modelfile(templates: Mapping[str, str]) -> list[str]:
+def missing_feature_notes(templates: Mapping[str, str]) -> list[str]:
     """Return notes on the features that the translation lacks, for templates by their GGUF keys."""
     default = templates.get("tokenizer.chat_template", "")
     features = [name for name, code in _FEATURES.items() if code.search(default)]
@@ -70,51 +70,51 @@ def _beyond_modelfile(templates: Mapping[str, str]) -> list[str]:
     return notes
 
 
-def _translated(template: ChatTemplate, bos: str, notes: list[str]) -> str:
+def _to_go_template(template: ChatTemplate, bos: str, notes: list[str]) -> str:
     """Return a Go template that writes the same texts around system, user and assistant messages.
 
     Raises:
         TemplateError: These texts depend on more than the roles of neighbouring messages.
     """
     turn = ("user", "assistant")
-    start, to_answer, to_question, prompt = _around(template, *turn, "user")
+    start, to_answer, to_question, prompt = _delimiters(template, *turn, "user")
     turns = [to_answer, to_question, to_answer, to_question, prompt]
-    if _around(template, *turn, *turn, "user") != [start, *turns] or (
-        _around(template, "user") != [start, prompt]
+    if _delimiters(template, *turn, *turn, "user") != [start, *turns] or (
+        _delimiters(template, "user") != [start, prompt]
     ):
         raise TemplateError("the chat template writes each turn in another way")
     before, after = start, "\n\n"  # Without a system role, the text opens the first question.
     with contextlib.suppress(TemplateError):
-        before, after, _ = _around(template, "system", "user")
-        if _around(template, "system", *turn, *turn, "user") != [before, after, *turns]:
+        before, after, _ = _delimiters(template, "system", "user")
+        if _delimiters(template, "system", *turn, *turn, "user") != [before, after, *turns]:
             notes.append("Ollama writes the system prompt only at the beginning of a long chat")
     if not start.startswith(bos):
         notes.append(
             f"llama.cpp and Ollama begin a chat with {bos}, and the chat template does not"
         )
     return (
-        f"{{{{ if .System }}}}{_literal(before.removeprefix(bos))}"
-        f"{{{{ .System }}}}{_literal(after)}"
-        f"{{{{ else }}}}{_literal(start.removeprefix(bos))}{{{{ end }}}}\n"
+        f"{{{{ if .System }}}}{_escape_go_text(before.removeprefix(bos))}"
+        f"{{{{ .System }}}}{_escape_go_text(after)}"
+        f"{{{{ else }}}}{_escape_go_text(start.removeprefix(bos))}{{{{ end }}}}\n"
         "{{- range $i, $_ := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}\n"
         '{{- if eq .Role "user" }}{{ .Content }}'
-        f"{{{{ if $last }}}}{_literal(prompt)}{{{{ else }}}}{_literal(to_answer)}{{{{ end }}}}\n"
+        f"{{{{ if $last }}}}{_escape_go_text(prompt)}{{{{ else }}}}{_escape_go_text(to_answer)}{{{{ end }}}}\n"
         '{{- else if eq .Role "assistant" }}{{ .Content }}'
-        f"{{{{ if not $last }}}}{_literal(to_question)}{{{{ end }}}}\n"
+        f"{{{{ if not $last }}}}{_escape_go_text(to_question)}{{{{ end }}}}\n"
         "{{- end }}{{ end }}"
     )
 
 
-def _around(template: ChatTemplate, *roles: str) -> list[str]:
+def _delimiters(template: ChatTemplate, *roles: str) -> list[str]:
     """Return the texts before, between and after messages of these roles in a prompt."""
     messages = [{"role": role, "content": _MARK} for role in roles]
-    texts = template.text(messages, prompt=True).split(_MARK)
+    texts = template.render(messages, prompt=True).split(_MARK)
     if len(texts) != len(roles) + 1:
         raise TemplateError("the chat template does not write each message once")
     return texts
 
 
-def _literal(text: str) -> str:
+def _escape_go_text(text: str) -> str:
     """Return a text as it is written in a Go template, in quotes if it could be misread."""
     if not re.search(r'[{}"\r]', text):
         return text

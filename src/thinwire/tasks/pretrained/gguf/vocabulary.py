@@ -73,18 +73,18 @@ class Vocabulary:
         backend = getattr(tokenizer, "backend_tokenizer", None)
         self._rules = json.loads(backend.to_str()) if backend else {}
         if (kind := self._rules.get("model", {}).get("type", type(tokenizer).__name__)) != "BPE":
-            raise _refusal(f"is of the type {kind}, not BPE")
-        self._normalizers = _steps(self._rules["normalizer"], "normalizers")
-        self._splitters = _steps(self._rules["pre_tokenizer"], "pretokenizers")
+            raise _unsupported_error(f"is of the type {kind}, not BPE")
+        self._normalizers = _flatten_steps(self._rules["normalizer"], "normalizers")
+        self._splitters = _flatten_steps(self._rules["pre_tokenizer"], "pretokenizers")
         self._is_byte_level = any(step["type"] == "ByteLevel" for step in self._splitters)
-        tokens, types = self._tokens(size, tokenizer.unk_token_id)
+        tokens, types = self._list_tokens(size, tokenizer.unk_token_id)
         values: dict[str, Any] = {"tokens": tokens, "token_type": types}
         if self._is_byte_level:
-            values |= self._byte_level()
+            values |= self._byte_level_metadata()
         else:
-            values |= self._sentencepiece(tokens)
-            values["add_space_prefix"] = self._space_prefix(tokenizer, template, is_adapter)
-        values |= self._special(tokenizer, size, stops)
+            values |= self._sentencepiece_metadata(tokens)
+            values["add_space_prefix"] = self._choose_space_prefix(tokenizer, template, is_adapter)
+        values |= self._special_token_metadata(tokenizer, size, stops)
         self.stops: list[str] = [tokenizer.decode([stop]) for stop in values["eos_token_ids"]]
         self.bos = tokens[values["bos_token_id"]] if values["add_bos_token"] else ""
         self.metadata = {f"tokenizer.ggml.{key}": value for key, value in values.items()}
@@ -93,11 +93,11 @@ class Vocabulary:
             if step["type"] != "NFC" and _SPACE not in (step.get("prepend"), step.get("content")):
                 self.notes.append(f"llama.cpp leaves out the tokenizer's {step['type']} normalizer")
 
-    def _tokens(self, size: int, unknown: int | None) -> tuple[list[str], list[int]]:
-        found = {i: (text, TokenType.NORMAL) for text, i in self._rules["model"]["vocab"].items()}
-        for index, (text, _) in found.items():
+    def _list_tokens(self, size: int, unk_id: int | None) -> tuple[list[str], list[int]]:
+        entries = {i: (text, TokenType.NORMAL) for text, i in self._rules["model"]["vocab"].items()}
+        for index, (text, _) in entries.items():
             if not self._is_byte_level and re.fullmatch(r"<0x[0-9A-F]{2}>", text):
-                found[index] = text, TokenType.BYTE
+                entries[index] = text, TokenType.BYTE
         for added in self._rules["added_tokens"]:
             text = added["content"]
             kind = TokenType.CONTROL if added["special"] else TokenType.USER_DEFINED
@@ -107,45 +107,49 @@ class Vocabulary:
                     text = text.replace(_SPACE, " ")
                 else:
                     kind = TokenType.NORMAL
-            found[added["id"]] = text, kind
-        if not self._is_byte_level and unknown in found:
-            found[unknown] = found[unknown][0], TokenType.UNKNOWN
-        rows = [found.get(index, (f"[PAD{index}]", TokenType.UNUSED)) for index in range(size)]
+            entries[added["id"]] = text, kind
+        if not self._is_byte_level and unk_id in entries:
+            entries[unk_id] = entries[unk_id][0], TokenType.UNKNOWN
+        rows = [entries.get(index, (f"[PAD{index}]", TokenType.UNUSED)) for index in range(size)]
         return [text for text, _ in rows], [int(kind) for _, kind in rows]
 
-    def _merges(self) -> list[list[str]]:
+    def _read_merges(self) -> list[list[str]]:
         merges = self._rules["model"]["merges"]
         return [merge.split(" ") if isinstance(merge, str) else merge for merge in merges]
 
-    def _byte_level(self) -> dict[str, Any]:
-        patterns = tuple(filter(None, map(_pattern, self._splitters)))
+    def _byte_level_metadata(self) -> dict[str, Any]:
+        patterns = tuple(filter(None, map(_split_pattern, self._splitters)))
         if (name := _PRE_TOKENIZERS.get(patterns)) is None:
-            raise _refusal(f"has a pre-tokenizer that is not known here, {json.dumps(patterns)}")
+            raise _unsupported_error(
+                f"has a pre-tokenizer that is not known here, {json.dumps(patterns)}"
+            )
         if name == "llama-bpe" and not self._rules["model"].get("ignore_merges"):
             name = "smaug-bpe"  # It splits in the same way, but always follows the merges.
         if any(step.get("add_prefix_space") for step in self._splitters):
             self.notes.append("the tokenizer puts a space before a text, and llama.cpp does not")
-        if not (merges := [" ".join(merge) for merge in self._merges()]):
-            raise _refusal("has no merges")
+        if not (merges := [" ".join(merge) for merge in self._read_merges()]):
+            raise _unsupported_error("has no merges")
         return {"model": "gpt2", "pre": name, "merges": merges}
 
-    def _sentencepiece(self, tokens: Sequence[str]) -> dict[str, Any]:
+    def _sentencepiece_metadata(self, tokens: Sequence[str]) -> dict[str, Any]:
         steps = [*self._normalizers, *self._splitters]
         if not any(_SPACE in (step.get("replacement"), step.get("content")) for step in steps):
-            raise _refusal("is neither byte-level nor SentencePiece's")
+            raise _unsupported_error("is neither byte-level nor SentencePiece's")
         for step in self._splitters:  # Gemma splits at spaces after it has replaced them all.
             if step["type"] != "Metaspace" and step.get("pattern") != {"String": " "}:
-                raise _refusal(f"has a pre-tokenizer that is not known here, {step['type']}")
+                raise _unsupported_error(
+                    f"has a pre-tokenizer that is not known here, {step['type']}"
+                )
         if "<0xFF>" not in tokens:
             self.notes.append("the tokenizer has no byte tokens, so llama.cpp fails on new letters")
         # llama.cpp first joins the pair whose token has the highest score.
-        merges, ranks = self._merges(), dict[str, int]()
+        merges, ranks = self._read_merges(), dict[str, int]()
         for rank, merge in enumerate(merges):
             ranks.setdefault("".join(merge), rank)
         scores = [-float(ranks.get(token, len(merges))) for token in tokens]
         return {"model": "llama", "pre": "default", "scores": scores}
 
-    def _space_prefix(
+    def _choose_space_prefix(
         self, tokenizer: Any, template: ChatTemplate | None, is_adapter: bool
     ) -> bool:
         """Return whether llama.cpp should put a space before a text and after each special token.
@@ -157,7 +161,7 @@ class Vocabulary:
         schemes = {step.get("prepend_scheme", step["type"]) for step in steps}
         if not schemes & {"Prepend", "first", "always"}:
             return False
-        chats = [_added_spaces(tokenizer, text) for text in _prompts(template)]
+        chats = [_count_added_spaces(tokenizer, text) for text in _render_probe_prompts(template)]
         if not chats:
             if "first" in schemes:
                 self.notes.append(
@@ -185,7 +189,9 @@ class Vocabulary:
             )
         return prefix
 
-    def _special(self, tokenizer: Any, size: int, stops: Sequence[int | None]) -> dict[str, Any]:
+    def _special_token_metadata(
+        self, tokenizer: Any, size: int, stops: Sequence[int | None]
+    ) -> dict[str, Any]:
         ends = [i for i in dict.fromkeys([tokenizer.eos_token_id, *stops]) if i in range(size)]
         if len(ends) > len(_STOP_ROLES):
             self.notes.append(f"llama.cpp takes only the first {len(_STOP_ROLES)} stop tokens")
@@ -205,22 +211,22 @@ class Vocabulary:
         }
 
 
-def _refusal(reason: str) -> ConfigError:
+def _unsupported_error(reason: str) -> ConfigError:
     return ConfigError(f"the tokenizer can't be written as GGUF, since it {reason}; use --to hf")
 
 
-def _prompts(template: ChatTemplate | None) -> list[str]:
+def _render_probe_prompts(template: ChatTemplate | None) -> list[str]:
     """Return the prompts of a first and of a third question, as far as a template writes them."""
     turn = [{"role": role, "content": "a"} for role in ("user", "assistant")]
     prompts = []
     if template is not None:
         with contextlib.suppress(TemplateError):  # The Modelfile's note reports it.
-            prompts.append(template.text(turn[:1], prompt=True))
-            prompts.append(template.text([*turn, *turn, turn[0]], prompt=True))
+            prompts.append(template.render(turn[:1], prompt=True))
+            prompts.append(template.render([*turn, *turn, turn[0]], prompt=True))
     return prompts
 
 
-def _added_spaces(tokenizer: Any, text: str) -> list[int]:
+def _count_added_spaces(tokenizer: Any, text: str) -> list[int]:
     """Return how many spaces the tokenizer puts before each text between special tokens."""
     marks = [mark for mark in tokenizer.get_added_vocab() if mark.strip(f" {_SPACE}")]
     marks.sort(key=len, reverse=True)
@@ -228,21 +234,29 @@ def _added_spaces(tokenizer: Any, text: str) -> list[int]:
     ids = tokenizer(text, add_special_tokens=False)["input_ids"]
     spelled = "".join(tokenizer.convert_ids_to_tokens(ids))
     pairs = zip(re.split(pattern, text), re.split(pattern, spelled), strict=False)
-    return [_indent(found) - _indent(given) for given, found in pairs if given]
+    return [
+        _count_leading_spaces(after) - _count_leading_spaces(before)
+        for before, after in pairs
+        if before
+    ]
 
 
-def _indent(text: str) -> int:
+def _count_leading_spaces(text: str) -> int:
     return len(text) - len(text.lstrip(f" {_SPACE}"))
 
 
-def _steps(rule: Any, key: str) -> list[Any]:
+def _flatten_steps(rule: Any, key: str) -> list[Any]:
     """Return the steps of a normalizer or a pre-tokenizer, which may be a nested sequence."""
     if rule is None:
         return []
-    return [step for part in rule[key] for step in _steps(part, key)] if key in rule else [rule]
+    return (
+        [step for child in rule[key] for step in _flatten_steps(child, key)]
+        if key in rule
+        else [rule]
+    )
 
 
-def _pattern(step: Any) -> str | None:
+def _split_pattern(step: Any) -> str | None:
     """Return the regular expression whose matches a step isolates, or else the step's type."""
     if step["type"] == "ByteLevel":
         return _GPT2 if step.get("use_regex", True) else None

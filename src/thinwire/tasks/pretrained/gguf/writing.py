@@ -18,7 +18,7 @@ from torch import Tensor
 
 from thinwire.config.config import ConfigError
 from thinwire.models.tensor_files import check_space
-from thinwire.tasks.pretrained.gguf import _MIXES, _NARROW, llama_quantize
+from thinwire.tasks.pretrained.gguf import MIXED_TYPES, NARROW_TYPES, llama_quantize
 from thinwire.utils.console.bar import Bar
 
 _CHUNK = 2**20  # The number of values that are converted at once.
@@ -55,19 +55,19 @@ def write_gguf(
         ConfigError: The disk has too little space, a value is too large for ``dtype``, or
             ``llama-quantize`` has failed.
     """
-    if dtype not in _MIXES:
-        return _write(path, architecture, metadata, layout, tensors, dtype)
+    if dtype not in MIXED_TYPES:
+        return _write_file(path, architecture, metadata, layout, tensors, dtype)
     # llama-quantize reads a whole file, and refuses one that is quantized already.
-    check_space(path.parent, _file_bytes(layout, "f16") + _file_bytes(layout, dtype))
+    check_space(path.parent, estimate_file_size(layout, "f16") + estimate_file_size(layout, dtype))
     source = path.with_name(".unquantized.gguf")
     try:
-        _write(source, architecture, metadata, layout, tensors, "f16")
+        _write_file(source, architecture, metadata, layout, tensors, "f16")
         return llama_quantize.quantize(source, path, dtype)
     finally:
         source.unlink(missing_ok=True)
 
 
-def _write(
+def _write_file(
     path: Path,
     architecture: str,
     metadata: Mapping[str, Any],
@@ -76,10 +76,10 @@ def _write(
     dtype: str,
 ) -> list[str]:
     """Write a file in a type that the gguf package can encode."""
-    wanted = Type[dtype.upper()]
+    requested = Type[dtype.upper()]
     writer = gguf.GGUFWriter(path, architecture)
     writer.add_file_type(
-        gguf.LlamaFileType["ALL_F32" if dtype == "f32" else f"MOSTLY_{wanted.name}"]
+        gguf.LlamaFileType["ALL_F32" if dtype == "f32" else f"MOSTLY_{requested.name}"]
     )
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     for key, value in metadata.items():
@@ -87,7 +87,7 @@ def _write(
             writer.add_uint32(key, value)
         elif value != []:
             writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
-    types = _types(layout, dtype)
+    types = _choose_types(layout, dtype)
     offsets = {}
     end = 0
     for name, tensor in layout.items():
@@ -107,30 +107,32 @@ def _write(
         for name, tensor in tensors:
             assert tensor.shape == layout[name].shape, name
             file.seek(start + offsets.pop(name))
-            for chunk in _encoded(name, tensor, types[name]):
+            for chunk in _encode_tensor(name, tensor, types[name]):
                 bar.advance(file.write(chunk))
             del tensor  # It is freed before the next one is computed.
         file.truncate(start + end)  # This pads the last tensor.
     assert not offsets, [*offsets]
     count = [*types.values()].count(Type.F16)
-    if count and wanted not in _FLOATS:
+    if count and requested not in _FLOATS:
         reason = f"{dtype} needs rows of 32 × n values"
         return [f"{count} of {len(types)} tensors are f16, since {reason}"]
     return []
 
 
-def _head(layout: Mapping[str, Tensor]) -> str:
+def _head_name(layout: Mapping[str, Tensor]) -> str:
     """Return the name of the matrix that gives the logits, which is the embedding if it is tied."""
     return "output.weight" if "output.weight" in layout else "token_embd.weight"
 
 
-def _types(layout: Mapping[str, Tensor], dtype: str) -> dict[str, Type]:
+def _choose_types(layout: Mapping[str, Tensor], dtype: str) -> dict[str, Type]:
     """Return the type of each tensor in a file of ``dtype``."""
-    types = {name: _type_of(name, tensor, Type[dtype.upper()]) for name, tensor in layout.items()}
-    head = _head(layout)
-    if dtype in _NARROW and head in layout:
+    types = {
+        name: _choose_type(name, tensor, Type[dtype.upper()]) for name, tensor in layout.items()
+    }
+    head = _head_name(layout)
+    if dtype in NARROW_TYPES and head in layout:
         # Its errors go straight into the logits. llama.cpp keeps it in q6_k, or else in q8_0.
-        types[head] = _type_of(head, layout[head], Type.Q8_0)
+        types[head] = _choose_type(head, layout[head], Type.Q8_0)
     return types
 
 
@@ -138,29 +140,31 @@ def _tensor_bytes(tensor: Tensor, kind: Type) -> int:
     return math.prod(gguf.quant_shape_to_byte_shape(tensor.shape, kind))
 
 
-def _file_bytes(layout: Mapping[str, Tensor], dtype: str) -> int:
+def estimate_file_size(layout: Mapping[str, Tensor], dtype: str) -> int:
     """Return the bytes of a file's tensors; for ``llama-quantize``, that is a generous estimate."""
-    if dtype not in _MIXES:
-        return sum(_tensor_bytes(layout[name], x) for name, x in _types(layout, dtype).items())
+    if dtype not in MIXED_TYPES:
+        return sum(
+            _tensor_bytes(layout[name], x) for name, x in _choose_types(layout, dtype).items()
+        )
     total = 0
     # The head, and rows that do not fill blocks of 256 values, get other types up to q8_0.
-    for name, widest in _types(layout, "q8_0").items():
+    for name, widest in _choose_types(layout, "q8_0").items():
         tensor = layout[name]
-        if widest == Type.Q8_0 and name != _head(layout) and tensor.shape[-1] % gguf.QK_K == 0:
-            total += math.ceil(tensor.numel() * _MIXES[dtype] / 8)
+        if widest == Type.Q8_0 and name != _head_name(layout) and tensor.shape[-1] % gguf.QK_K == 0:
+            total += math.ceil(tensor.numel() * MIXED_TYPES[dtype] / 8)
         else:
             total += _tensor_bytes(tensor, widest)
     return total
 
 
-def _type_of(name: str, tensor: Tensor, wanted: Type) -> Type:
+def _choose_type(name: str, tensor: Tensor, requested: Type) -> Type:
     """Keep vectors in f32, as llama.cpp needs them, and routers, whose choices must not change."""
     if tensor.dim() == 1 or "ffn_gate_inp" in name:
         return Type.F32
-    return Type.F16 if tensor.shape[-1] % gguf.GGML_QUANT_SIZES[wanted][0] else wanted
+    return Type.F16 if tensor.shape[-1] % gguf.GGML_QUANT_SIZES[requested][0] else requested
 
 
-def _encoded(name: str, tensor: Tensor, kind: Type) -> Iterator[bytes]:
+def _encode_tensor(name: str, tensor: Tensor, kind: Type) -> Iterator[bytes]:
     """Yield the bytes of a tensor, a few rows at a time."""
     for matrix in tensor.detach() if tensor.dim() == 3 else [torch.atleast_2d(tensor.detach())]:
         for rows in matrix.split(max(1, _CHUNK // matrix.shape[1])):

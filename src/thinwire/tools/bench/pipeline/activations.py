@@ -12,7 +12,7 @@ from torch.nn import functional
 
 from thinwire.config.config import ModelConfig
 from thinwire.tasks.gpt.model import build_stage
-from thinwire.tasks.gpt.text import documents
+from thinwire.tasks.gpt.text import read_documents
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
 
@@ -42,7 +42,7 @@ def record(folder: str | None, file: Path) -> None:
 
     They come from the pretrained model in ``folder``, or else from the built-in GPT.
     """
-    text = b"".join(documents(None)[0].values())
+    text = b"".join(read_documents(None)[0].values())
     hidden, loss = _of_gpt(text) if folder is None else _of_pretrained(text, folder)
     (gradients,) = torch.autograd.grad(loss, hidden)
     save_file({"activations": hidden.detach(), "gradients": gradients.contiguous()}, file)

@@ -6,8 +6,15 @@ import statistics
 from collections.abc import Mapping
 from typing import Any
 
-from thinwire.planning.simulation import Compute, Edge, Host, Job, Message, Network, with_depth
-from thinwire.planning.simulation.widths import CHANGES, GRADIENTS, LEFT, Pair, Widths, covering
+from thinwire.planning.simulation import Compute, Edge, Host, Job, Message, Network, choose_depth
+from thinwire.planning.simulation.widths import (
+    CHANGES,
+    GRADIENTS,
+    OFF_PAIR,
+    CodecChooser,
+    Pair,
+    covering_pairs,
+)
 from thinwire.tools.bench.pipeline.driver import STOCK
 from thinwire.tools.bench.pipeline.workload import Workload
 
@@ -25,7 +32,9 @@ class PartTimes:
         hosts = [Host(*end["ways"]) for end in link]
         self.network = Network(hosts, link[0]["latency"], sending=link[0]["sending"])
         plain = {plan: Message(share * workload.nbytes) for plan, share in STOCK.items()}
-        self.edges = {plan: Edge(message, message, own=False) for plan, message in plain.items()}
+        self.edges = {
+            plan: Edge(message, message, is_managed=False) for plan, message in plain.items()
+        }
         self.overhead = dict.fromkeys(STOCK, 0.0)
 
     def add(self, plan: str, coding: dict[str, Any]) -> None:
@@ -35,7 +44,7 @@ class PartTimes:
 
     def job(self, plan: str, schedule: str) -> Job:
         """Return the step to simulate, at the best depth if the schedule has one."""
-        return with_depth(self._job(plan, schedule))
+        return choose_depth(self._job(plan, schedule))
 
     def _job(self, plan: str, schedule: str) -> Job:
         return Job(
@@ -59,9 +68,9 @@ class PartTimes:
         overhead = statistics.median(coding["overhead"] for coding in codings.values())
         job = self._job("stock fp32", schedule)
         raw = [Message(self.workload.nbytes)]
-        widths = Widths(job, LADDERS, messages, raw, overhead)
-        chosen = widths.choose({0: covering(LADDERS)[0]}, may_leave=True)
+        widths = CodecChooser(job, LADDERS, messages, raw, overhead)
+        chosen = widths.choose({0: covering_pairs(LADDERS)[0]}, can_disable=True)
         plan = " / ".join(chosen[0])
-        self.edges[plan] = widths.edge(0, chosen[0])
-        self.overhead[plan] = overhead if chosen[0] != LEFT else 0.0
+        self.edges[plan] = widths.build_edge(0, chosen[0])
+        self.overhead[plan] = overhead if chosen[0] != OFF_PAIR else 0.0
         return plan

@@ -15,7 +15,7 @@ from torch.distributed import pipelining
 import thinwire as tw
 from thinwire.pipeline import OFF
 from thinwire.pipeline.engine import SCHEDULES
-from thinwire.planning.measure.coding import coding, product_loss
+from thinwire.planning.measure.coding import measure_coding, product_loss
 from thinwire.planning.measure.link import measure_link
 from thinwire.tools.bench.hosts import serve
 from thinwire.tools.bench.pipeline.driver import FSDP, STOCK
@@ -54,7 +54,7 @@ class Host:
     def do_link(self) -> dict[str, Any]:
         """Measure the link."""
         link = measure_link([self._transport], 1 - self.rank)
-        return {**vars(link), "ways": link.ways}
+        return {**vars(link), "ways": link.effective_rates}
 
     def do_compute(self) -> list[float]:
         """Time a stage while the other host does the same."""
@@ -64,7 +64,7 @@ class Host:
     def do_coding(self, forward: str, backward: str) -> dict[str, Any]:
         """Measure the coding cost of a plan at both ends of a link."""
         work = self.workload
-        costs = coding(forward, backward, work.shape, work.microbatches, self._own_group)
+        costs = measure_coding(forward, backward, work.shape, work.microbatches, self._own_group)
         messages = {"forward": costs.edge.forward, "backward": costs.edge.backward}
         return {
             "overhead": costs.overhead,

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.planning.measure.coding import Through
+from thinwire.planning.measure.coding import BiasStage
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Delay(torch.autograd.Function):
         return gradients[0], None, None
 
 
-class Computing(Through):
+class Computing(BiasStage):
     """A stage that sleeps in its forward and backward."""
 
     def __init__(self, workload: Workload) -> None:

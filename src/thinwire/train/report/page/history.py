@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-_POINTS = 2000
-DAMAGE = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
+_MAX_POINTS = 2000
+PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
 class Tail:
@@ -66,19 +66,23 @@ class History:
     def is_rewritten(self) -> bool:
         return self._metrics.is_rewritten or self._times.is_rewritten
 
-    def update(self) -> None:
+    def read_new_records(self) -> None:
         """Read the new records; damaged lines are skipped."""
         for tail in (self._metrics, self._times):
             for line in tail:
-                with contextlib.suppress(*DAMAGE):
-                    self._take(json.loads(line, parse_constant=lambda name: None))
-        for series, most in ((self.sent, _POINTS), (self.validation, _POINTS), (self.times, 300)):
-            while len(series) > most:
+                with contextlib.suppress(*PARSE_ERRORS):
+                    self._add_record(json.loads(line, parse_constant=lambda name: None))
+        for series, limit in (
+            (self.sent, _MAX_POINTS),
+            (self.validation, _MAX_POINTS),
+            (self.times, 300),
+        ):
+            while len(series) > limit:
                 del series[-2::-2]
 
-    def _take(self, record: dict[str, Any]) -> None:
+    def _add_record(self, record: dict[str, Any]) -> None:
         step = int(record["step"])
-        self.events += [(step, text) for text in _choices(record)]
+        self.events += [(step, text) for text in _describe_events(record)]
         if "ranks" in record:
             self.times.append(record)
         if "val_loss_codec" in record:
@@ -91,11 +95,11 @@ class History:
         if "step_ms" in record:
             self._seconds += record["step_ms"] / 1e3
             if math.isfinite(record["loss"]) and record.get("tokens") != 0:
-                self._add(step, record["loss"])
+                self._add_loss_point(step, record["loss"])
         self.latest |= record
 
-    def _add(self, step: int, loss: float) -> None:
-        if not self._filled and len(self.points) == _POINTS:
+    def _add_loss_point(self, step: int, loss: float) -> None:
+        if not self._filled and len(self.points) == _MAX_POINTS:
             pairs = zip(self.points[::2], self.points[1::2], strict=True)
             self.points = [[*second[:2], (first[2] + second[2]) / 2] for first, second in pairs]
             self.width *= 2
@@ -104,9 +108,9 @@ class History:
         self._filled = (self._filled + 1) % self.width
 
 
-def _choices(record: dict[str, Any]) -> Iterator[str]:
+def _describe_events(record: dict[str, Any]) -> Iterator[str]:
     if plan := record.get("plan"):
-        yield plan_text(plan)
+        yield format_plan(plan)
     if shares := record.get("gradients"):
         yield "gradients " + ", ".join(
             f"{100 * share:.0f} % in {spec}" for spec, share in shares.items()
@@ -118,6 +122,6 @@ def _choices(record: dict[str, Any]) -> Iterator[str]:
     yield from (f"the run goes on without replica {k}" for k in record.get("lost_replicas", ()))
 
 
-def plan_text(plan: dict[str, Any]) -> str:
+def format_plan(plan: dict[str, Any]) -> str:
     names = ("merge", "forward", "backward", "edges", "gradients")
     return ", ".join(f"{n} {plan[n]}" for n in names if plan.get(n) not in (None, 0, "default"))

@@ -30,12 +30,12 @@ _PAGE = """<!doctype html>
 """
 
 
-def page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
+def render_page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
     """Return the HTML page; a ``live`` one polls its server for updates."""
-    script = f"/*\n{_joined('uplot/LICENSE')}*/\n{_joined('uplot/uPlot.iife.min.js', 'page.js')}"
+    script = f"/*\n{_read_assets('uplot/LICENSE')}*/\n{_read_assets('uplot/uPlot.iife.min.js', 'page.js')}"
     return _PAGE.format(
         digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
-        style=_joined("uplot/uPlot.min.css", "page.css"),
+        style=_read_assets("uplot/uPlot.min.css", "page.css"),
         data=json.dumps({"runs": runs, "live": live}, separators=(",", ":")).replace(
             "<", "\\u003c"
         ),
@@ -43,13 +43,13 @@ def page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
     ).encode()
 
 
-def _joined(*names: str) -> str:
+def _read_assets(*names: str) -> str:
     return "\n".join((Path(__file__).parent / name).read_text(encoding="utf-8") for name in names)
 
 
-def write(folders: Sequence[Path], out: Path) -> None:
+def write_html(folders: Sequence[Path], out: Path) -> None:
     """Write the page of some runs. Raises ConfigError."""
-    content = page(Runs(folders).content())
+    content = render_page(Runs(folders).read_all())
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         out.write_bytes(content)
@@ -69,6 +69,6 @@ def run(arguments: Sequence[str]) -> int:
     out = options.out / REPORT if options.out.is_dir() else options.out
     if out.is_file() and out.suffix.lower() not in (".html", ".htm"):
         raise ConfigError(f"{out} is there, and is no .html; name another file")
-    write(options.runs, out)
+    write_html(options.runs, out)
     print(out)
     return 0

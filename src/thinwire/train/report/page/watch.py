@@ -17,7 +17,7 @@ from typing import Any
 
 from thinwire.network import interfaces
 from thinwire.train.report.page.content import Runs
-from thinwire.train.report.page.report import page
+from thinwire.train.report.page.report import render_page
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.parser import Parser, within
 
@@ -37,7 +37,7 @@ class _Server(ThreadingHTTPServer):
     def __init__(self, runs: Runs, host: str | None, port: int) -> None:
         self._runs, self._lock = runs, threading.Lock()
         self._open: list[socket.socket] = []
-        self._content, self._read = runs.content(), time.monotonic()
+        self._content, self._read_at = runs.read_all(), time.monotonic()
         self.root = "/" if host is None else f"/{secrets.token_urlsafe(16)}/"
         self.address_family = socket.AF_INET6 if ":" in (host or "") else socket.AF_INET
         super().__init__((host or "127.0.0.1", port), _Handler)
@@ -50,10 +50,10 @@ class _Server(ThreadingHTTPServer):
                 self._open.pop(0).shutdown(socket.SHUT_RDWR)
         super().process_request(request, client_address)
 
-    def content(self) -> list[dict[str, Any]]:
+    def cached_runs(self) -> list[dict[str, Any]]:
         with self._lock:
-            if time.monotonic() > self._read + _FRESH_S:
-                self._content, self._read = self._runs.content(), time.monotonic()
+            if time.monotonic() > self._read_at + _FRESH_S:
+                self._content, self._read_at = self._runs.read_all(), time.monotonic()
             return self._content
 
 
@@ -74,11 +74,11 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(404, explain="Open the whole address that thinwire watch shows")
             return
         try:
-            runs = self.server.content()
+            runs = self.server.cached_runs()
         except ConfigError as error:
             self.send_error(503, explain=str(error))
             return
-        body = json.dumps(runs).encode() if name else page(runs, live=True)
+        body = json.dumps(runs).encode() if name else render_page(runs, live=True)
         self.send_response(200)
         self.send_header("Content-Type", "application/json" if name else "text/html")
         self.send_header("Content-Length", str(len(body)))
@@ -99,7 +99,7 @@ def run(arguments: Sequence[str]) -> int:
     )
     add("--port", type=within(0, 65535), help=f"default {_PORT}, or any if that is taken")
     options = parser.read(arguments)
-    with _listening(Runs(options.runs), options.host, options.port) as server:
+    with _bind_server(Runs(options.runs), options.host, options.port) as server:
         host = (
             interfaces.outward()
             if options.host in ("0.0.0.0", "::")
@@ -111,11 +111,11 @@ def run(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _listening(runs: Runs, host: str | None, port: int | None) -> _Server:
+def _bind_server(runs: Runs, host: str | None, port: int | None) -> _Server:
     try:
         return _Server(runs, host, _PORT if port is None else port)
     except OSError as error:
         if port is None:
-            return _listening(runs, host, 0)
+            return _bind_server(runs, host, 0)
         where = f"{host or 'localhost'}{f' port {port}' * bool(port)}"
         raise ConfigError(f"can't listen at {where}: {error.strerror}") from None
