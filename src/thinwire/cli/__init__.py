@@ -1,8 +1,8 @@
-"""The ``thinwire`` command: its table of commands, and how it handles mistakes and signals.
+"""The ``thinwire`` command: its table of commands, and how it handles errors and signals.
 
-A mistake of the user is one line on stderr, ``thinwire: error: …``, and exit code 2. An interrupt
-is exit code 130, whenever it comes. Hence nothing slow is imported before ``main``. Where nobody
-reads stdout any more, as behind ``| head``, a run goes on; all else ends with exit code 141.
+A user error is one line on stderr, ``thinwire: error: …``, and exit code 2. An interrupt is exit
+code 130 at any time, so nothing slow is imported before ``main``. If stdout is closed, as behind
+``| head``, a run continues, and every other command ends with exit code 141.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run_and_report_errors(words: list[str]) -> int:
-    """Run the command, and turn what the user has caused into a line and an exit code."""
+    """Run the command, and turn a user error or an interrupt into a message and an exit code."""
     from thinwire.utils.console.errors import ConfigError
 
     try:

@@ -211,7 +211,7 @@ def _resume_run(folder: Path, values: dict[str, Any], options: dict[str, str]) -
 
 
 def _print_next_commands(code: int, folder: Path, values: Mapping[str, Any]) -> int:
-    """Show the commands with which the model of a complete run is used."""
+    """Print the commands that use the trained model if the run has succeeded; return ``code``."""
     if not code:
         # The result may be on another machine, and the run has then said so.
         with contextlib.suppress(OSError, ValueError, KeyError):

@@ -1,4 +1,4 @@
-"""Lets ``--resume`` deliver the result of a run whose steps are done, but whose export is not."""
+"""Finish the export of a run that ``--resume`` finds with all its steps done."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from thinwire.utils.signals import handle_signals, run_cleanups
 def finish_export(
     config: Config, folder: Path, command: str, is_alone: bool = True, fetches: bool = False
 ) -> bool:
-    """Export a complete run if that is left to do; returns whether nothing is left to resume.
+    """Export a complete run if its export is pending, and return whether the run is finished.
 
-    If other machines have a part of the result, the run is reopened. Its ranks then resume after
-    the last step, and end as they should have.
+    If other machines hold shards of the result, the run is reopened instead. Its ranks then resume
+    after the last step, and end normally.
 
     Args:
         config: The settings of the resumed run.
-        folder: Its folder.
+        folder: The run's folder.
         command: The name of the command that was typed.
         is_alone: Whether this command may end by itself, since no other machine runs it too.
-        fetches: Whether the end of the run brings its result to this machine.
+        fetches: Whether the result is copied to this machine at the end of the run.
 
     Raises:
-        ConfigError: The export is there already, or can't be written.
+        ConfigError: The export exists already, or can't be written.
     """
     if not (folder / SUMMARY).exists() or not (config.export_to or fetches):
         return False
@@ -73,9 +73,9 @@ def finish_export(
 
 @contextlib.contextmanager
 def hint_resume_on_abort(folder: Path, command: str) -> Iterator[None]:
-    """If an error or a signal ends the closing export, say that ``command`` resumes it.
+    """Show how ``command`` resumes the final export, if an error or a signal interrupts it.
 
-    A signal ends the process at once, after the command's temporary folder is deleted.
+    A signal ends the process at once, after the command's temporary folder ``scratch`` is deleted.
     """
     phase = Phase("complete", folder)
 

@@ -48,7 +48,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def parse_generate_args(arguments: Sequence[str]) -> tuple[Config, Path, GenerateRequest]:
-    """Parse the arguments of ``thinwire generate``; returns the same as ``parse_eval_args``."""
+    """Parse the arguments into the settings, the run's folder, and the request."""
     values, folder, request = _build_request(_parse_options(arguments), _DEFAULTS)
     return _load_config(folder, values, request), folder, request
 

@@ -140,8 +140,10 @@ def _search_and_print_plan(
 
 
 def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:
-    """Run ``thinwire doctor`` with the same settings and return its output, which is empty on all
-    machines but the first."""
+    """Run ``thinwire doctor`` with the same settings, and return its measurements.
+
+    They are empty on all machines but the first.
+    """
     options = _remove_options(arguments, "links", "json")
     process = subprocess.run(
         [sys.executable, "-m", "thinwire", "doctor", *options, "--json"],

@@ -26,7 +26,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def parse_recalibrate_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
-    """Parse the arguments of ``thinwire recalibrate``; returns the same as ``parse_eval_args``."""
+    """Parse the arguments into the settings, the run's folder, and the request."""
     parser = build_run_parser(
         "recalibrate",
         "Re-estimate a run's batch normalization statistics for a codec that it was not trained "

@@ -1,4 +1,4 @@
-"""``thinwire relay``: lets machines meet that can only dial. It needs only the standard library."""
+"""``thinwire relay``: connect machines without open ports, using only the standard library."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _raise_file_limit(connections: int, reserved: int) -> int:
-    """Raise the limit of open files; returns how many connections fit beside so many others."""
+    """Raise the limit of open files; return how many connections fit beside ``reserved`` files."""
     if sys.platform == "win32":  # whose event loop watches 512 sockets at most
         return max(2, min(connections, 512 - reserved - _SPARE_FILES))
     import resource

@@ -1,4 +1,4 @@
-"""The words after ``thinwire start`` and ``thinwire join``."""
+"""``thinwire start`` and ``thinwire join``: train on several machines over one port."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def _split_script_args(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def should_arrange(options: Mapping[str, str], values: Mapping[str, Any]) -> bool:
-    """Return whether a command's ``options`` options have ``--arrange auto``. Raises ConfigError."""
+    """Return whether ``options`` include ``--arrange auto``. Raises ConfigError on a conflict."""
     mode = options.get("arrange", "none")
     if mode not in ("auto", "none"):
         raise ConfigError(f"--arrange {mode}: write auto or none")
@@ -161,7 +161,7 @@ def parse_nodes(text: str) -> int:
 def restore_network_options(
     folder: Path, values: Mapping[str, Any], options: Mapping[str, str]
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return a command's settings and ``options`` options, with those by which its run has met before.
+    """Return the settings and options, completed by the network options that the run has stored.
 
     An option that is given replaces the stored one, and those that contradict it.
 
@@ -213,9 +213,9 @@ def coordinate_run(
     scratch: Path | None = None,
     command: str = "start",
 ) -> int:
-    """Start a run with these settings and the ``options`` options of ``thinwire start``.
+    """Start or resume a run as its coordinator, with the ``options`` of ``thinwire start``.
 
-    ``command`` is the name that was typed, which the line that resumes the run repeats.
+    ``command`` is the name that was typed. It is repeated in the hint on how to resume the run.
     """
     from thinwire.launch.agent import meeting  # which imports torch
 
@@ -382,7 +382,7 @@ def _report_and_export(config: Config, folder: Path, command: str) -> None:
 
 
 def _validate_run(resume: Path | None, config: Config) -> None:
-    """Refuse what would end the run later, before other machines join."""
+    """Raise ConfigError for problems that would end the run later, before other machines join."""
     from thinwire.launch.local import processes
     from thinwire.train.checkpoint import base_model  # which imports torch
     from thinwire.train.jobs.export import check_destinations

@@ -28,7 +28,7 @@ def build_run_parser(
     epilog: str,
     nproc_help: str = "processes to start, each with its stages (default: all stages in one)",
 ) -> Parser:
-    """Return the parser of a command that starts ranks; ``nproc_help`` is the help of ``--nproc``."""
+    """Build the parser of a command that starts ranks for a stored run."""
     parser = Parser(
         prog=f"thinwire {command}",
         description=description,

@@ -171,8 +171,11 @@ class Integer(Codec):
     def _encode_zstd(
         self, x2: Tensor, sizes: list[int] | None, seeds: Tensor, out: Tensor
     ) -> int | None:
-        """Write a byte 0 and the plain payload, or, if that is smaller, a byte 1, the parameters of
-        all rows, and one zstd frame with all rows' codes."""
+        """Encode the rows, and compress their codes with zstd if that makes the payload smaller.
+
+        The payload is either a byte 0 and the plain payload, or a byte 1, the parameters of all
+        rows, and one zstd frame with the codes of all rows.
+        """
         count, n = x2.shape
         total = self._plain_codec.total_nbytes(count, n, sizes, x2.dtype)
         plain = out.new_empty(total)
@@ -222,8 +225,7 @@ class Integer(Codec):
     def _split_payload(
         self, plain: Tensor, count: int, n: int, sizes: list[int] | None
     ) -> list[tuple[Tensor, Tensor]]:
-        """Return views of a plain payload: (parameters, codes) for each run of rows of equal
-        length."""
+        """Split a plain payload into views (parameters, codes) for each run of equal-sized rows."""
         runs = [(n, count)]
         if sizes is not None:
             runs = [(size, len(list(run))) for size, run in itertools.groupby(sizes)]

@@ -1,6 +1,6 @@
-"""What the coordinator offers to a machine, and what a machine tells its workers.
+"""The offer that the coordinator sends to a machine, and the job that a machine gives its workers.
 
-Both cross a link or a file as JSON, in the form of ``dataclasses.asdict``.
+Both are sent or stored as JSON, in the form of ``dataclasses.asdict``.
 """
 
 from __future__ import annotations

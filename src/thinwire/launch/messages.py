@@ -1,4 +1,4 @@
-"""The lines that say how a run has ended, and how to continue it."""
+"""Messages about how a run has ended, and how to resume it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Phase(NamedTuple):
 
 @contextlib.contextmanager
 def show_activity(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[None]:
-    """Keep the screen of a training command alive wherever its workers don't, in this context."""
+    """Show a training command's status line in this context, whenever its workers don't."""
     set_verbose(is_verbose)
     with (
         lasting(),
@@ -42,7 +42,7 @@ def show_activity(to_stderr: bool, activity: str, is_verbose: bool) -> Iterator[
 
 
 def notify(line: str) -> None:
-    """Show a line of thinwire on stderr at once."""
+    """Print a message with thinwire's prefix on stderr at once."""
     if not (isinstance(line, Detail) and has_calm_screen()):
         wrapping.to_stderr(f"thinwire: {line}")
 
@@ -93,7 +93,7 @@ def resume_hint(phase: Phase | None, command: Command) -> str:
 
 
 def _discard_export(folder: Path, command: Command) -> str:
-    """Delete what ``--export-to`` has half written, and return how to make up for it.
+    """Delete an incomplete ``--export-to`` folder, and return a hint on how to finish the export.
 
     A run removes ``export_to`` from its settings once the export and the upload are done.
     """

@@ -1,4 +1,4 @@
-"""The checks and choices of a starting process, before its workers get their job."""
+"""The checks and choices that the starting process makes before its workers get their job."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def slow_imports(config: Config) -> list[str]:
 
 
 def check_setup(config: Config, request: Request) -> None:
-    """Raise ConfigError if this machine can't do its part."""
+    """Raise ConfigError if this machine can't run its part of the job."""
     if request is None:
         consistency.check_out_folder(config)
     with waiting(console(config.json), "loading torch …"), processes.lean_imports():
@@ -55,7 +55,7 @@ def check_setup(config: Config, request: Request) -> None:
 
 
 def warn_idle_device(config: Config, request: Request, is_explicit: bool) -> None:
-    """Show a note if training leaves an accelerator idle. ``is_explicit``: the device was typed."""
+    """Warn if training leaves an accelerator idle. ``is_explicit`` means the device was typed."""
     trains = request is None or isinstance(request, ArrangeRequest)
     line = device.unused_gpu_note(config.device, is_explicit) if trains else None
     if line:

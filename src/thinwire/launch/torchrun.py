@@ -1,7 +1,7 @@
 """Runs one of the ranks that torchrun has started.
 
-On several machines, the ranks use torch's store until gloo joins them, to tell each other where
-they can be reached, and why one of them ends early.
+On several machines, the ranks use torch's store until gloo connects them. Through it they share
+their addresses, and the reason if one of them exits early.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Rendezvous:
         self._prefixed = PrefixStore(_PREFIX, self.store)
 
     def publish_failure(self, text: str, code: int) -> None:
-        """End the ranks that wait for this one."""
+        """Store this rank's failure, which ends the ranks that are waiting for it."""
         if not self._joined:
             fault = {"text": f"{socket.gethostname()}: {text}"[: _MAX_BYTES // 8], "code": code}
             self._prefixed.set(_FAULT, json.dumps(fault))
@@ -167,7 +167,7 @@ class Rendezvous:
         return {"store": self.store}
 
     def _local_address_for(self, rank: int) -> str | None:
-        """Return this machine's address on the way to a rank, if that has told its own."""
+        """Return this machine's address on the route to a rank, if that rank has stored its own."""
         try:
             address = ipaddress.ip_address(self._prefixed.get(str(rank))[:_MAX_BYTES].decode())
         except ValueError:
@@ -190,7 +190,7 @@ class Rendezvous:
             time.sleep(0.1)
 
     def _raise_peer_failure(self) -> None:
-        """Leave for the reason of another rank, which has told it to all."""
+        """Raise the error that another rank has published."""
         self._joined = True  # This keeps ``publish_failure`` from overwriting that reason.
         try:
             fault = json.loads(self._prefixed.get(_FAULT)[:_MAX_BYTES])

@@ -69,10 +69,10 @@ class _RankReport(NamedTuple):
 
 
 class _Fault(NamedTuple):
-    """Where the numbers of a dropped step stopped being finite.
+    """The place where the values of a skipped step became non-finite.
 
     Attributes:
-        stage: The first stage whose output could not be coded, if there is one.
+        stage: The first stage whose output could not be encoded, if there is one.
         rows: The rows of the affected micro-batches. It is empty if they are not known.
     """
 
@@ -235,18 +235,17 @@ class Pipeline:
         )
 
     def tolerate_nonfinite(self) -> None:
-        """Set ``overflow`` for any number that is not finite from now on, instead of raising.
+        """Report non-finite values through ``overflow`` from now on, instead of raising an error.
 
-        If an activation can't be coded, the loss of the step or evaluation is NaN. All ranks of all
-        replicas must call this method.
+        If an activation can't be encoded, the loss of the step or evaluation is NaN. All ranks of
+        all replicas must call this method.
         """
         self._skips_bad_steps = True
         for end in self._ends:
             end.outgoing.zeroes_nonfinite = True
 
     def _find_frozen_stages(self, stage_ranks: Mapping[int, int], skip: bool) -> Frozen:
-        """Find the constant stages: they precede edges with a single tensor, of which receivers
-        keep references."""
+        """Find the constant stages before single-tensor edges whose receivers keep references."""
         edges = [
             edge
             for edge, pair in enumerate(self.link_schemes.pairs)
@@ -268,7 +267,7 @@ class Pipeline:
     def _compare_rank_setups(
         self, schedule: str, tied: Mapping[str, nn.Parameter], skip_frozen: bool
     ) -> Setup:
-        """Compare the arguments of all ranks, or tell them that this one has failed."""
+        """Compare the arguments of all ranks, and notify them if a link of this rank fails."""
         routers = getattr(self.stages[0].submod, "routers", None)
         settings = {
             "schedule": schedule,
@@ -720,7 +719,7 @@ class Pipeline:
         return [place.edge for place in places if place.direction == Direction.FORWARD]
 
     def locate_nonfinite(self) -> _Fault:
-        """Locate the fault of the step that has just been dropped (collective)."""
+        """Find the stage and the rows that made the last step non-finite (collective)."""
         affected = {k for k, loss in enumerate(self._losses) if not math.isfinite(loss)}
         affected.update(*(end.outgoing.nonfinite for end in self._ends))
         affected = set(self._all_gather_list(sorted(affected)))
@@ -854,7 +853,7 @@ class Pipeline:
         return [_RankReport(*values) for values in self._control.gather_result(list(report))]
 
     def _extend_timeout(self) -> None:
-        """Wait longer than for a single message if no gradient is sent back.
+        """Extend the timeout of control messages if no gradient is sent back.
 
         A rank may then be done at once, while the others still have the whole step to run.
         """
@@ -863,8 +862,7 @@ class Pipeline:
             self._control.deadline = max(self._control.deadline, turns * self.deadline)
 
     def _flush_and_reset_timeout(self) -> None:
-        """Free the sent buffers, as all ranks have received everything, and end the longer timeouts
-        of the first step."""
+        """Free the sent buffers, which all ranks have received, and restore the usual timeout."""
         self.transport.flush(self.deadline)
         self._set_timeout(self.deadline)
 
@@ -875,7 +873,7 @@ class Pipeline:
 
     @contextlib.contextmanager
     def preserve_step_state(self) -> Iterator[None]:
-        """Let evaluations in this context change neither the seeds nor the timeouts of steps."""
+        """Keep evaluations in this context from changing the seeds and timeouts of later steps."""
         step = self._agreement.step
         timeout = self._control.deadline
         yield
@@ -895,7 +893,6 @@ def _to_stage_device(x: Tensor | None, stage: PipelineStage) -> Tensor | None:
 
 
 def _reduce_replicas(replicas: Sequence[Sequence[Any]]) -> tuple[float, int, bool]:
-    """Combine the replicas' results: loss, number of valid targets, and whether to stop after the
-    step."""
+    """Combine the replicas' losses, numbers of valid targets, and requests to stop."""
     losses, tokens, stops = zip(*replicas, strict=True)
     return math.fsum(losses) / len(replicas), sum(tokens), any(stops)

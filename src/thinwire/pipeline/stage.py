@@ -1,8 +1,8 @@
-"""The pipeline stage: torch's own, but connected to its neighbours by compressed links.
+"""PyTorch's pipeline stage, connected to its neighbours by compressed links.
 
-To the schedule a neighbour behind an edge looks as if it were on this rank: the hooks for send and
-receive operations return none, and inputs and output gradients are set from decoded messages just
-before they are used. Only hooks without a leading underscore are overridden.
+The schedule treats a neighbour behind a compressed link as if it were on this rank: the hooks for
+send and receive operations return none, and inputs and output gradients are set from decoded
+messages just before they are used. Only hooks without a leading underscore are overridden.
 """
 
 from __future__ import annotations
@@ -147,12 +147,11 @@ class PipelineStage(pipelining.PipelineStage):
             self.resting = frozenset() if following is None else following.resting
 
     def _is_unused(self, chunk: int) -> bool:
-        """Return whether the step has fewer micro-batches than the schedule, and not this one."""
+        """Return whether the schedule has this micro-batch, but the current step does not."""
         return chunk >= len(self.step_plan.microbatches) > 0
 
     def _is_skipped(self, chunk: int) -> bool:
-        """Return whether a micro-batch skips this stage; inputs that torch has received must be
-        processed."""
+        """Return whether a micro-batch skips this stage. It can't if torch receives its inputs."""
         return chunk in self.resting and (self.previous is not None or self._has_local_inputs)
 
     @property

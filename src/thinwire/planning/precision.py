@@ -55,9 +55,10 @@ def _to_float32(x: Tensor) -> Tensor:
 
 
 class LossScale:
-    """A dynamic loss scale, lowered when a gradient overflows; its value is None unless ``enabled``.
+    """A dynamic loss scale that is lowered when a gradient overflows.
 
-    All ranks see the same overflows, and so have the same scale.
+    Its value is None unless it is ``enabled``. All ranks see the same overflows, and so have the
+    same scale.
     """
 
     def __init__(self, enabled: bool) -> None:
@@ -70,7 +71,7 @@ class LossScale:
         return result.overflow and not (can_lower and math.isfinite(result.loss))
 
     def update(self, overflow: bool) -> bool:
-        """Update the scale after a step; returns whether to apply its gradients."""
+        """Update the scale after a step, and return whether to apply the step's gradients."""
         if self.value is None:
             return True
         self._good_steps = 0 if overflow else self._good_steps + 1
@@ -82,7 +83,7 @@ class LossScale:
         return not overflow
 
     def to_tensor(self) -> Tensor:
-        """Return the state for ``load_state``, float64 [2]."""
+        """Return the state for ``load_state``, as a float64 tensor of shape [2]."""
         return torch.tensor([self.value or 0.0, float(self._good_steps)], dtype=torch.float64)
 
     def load_state(self, state: Tensor) -> None:

@@ -41,8 +41,11 @@ def default_threads(config: Config, local_world_size: int) -> int:
 
 
 def share_idle_cores(config: Config, local_world_size: int) -> int:
-    """Like ``default_threads``, but of idle cores, among all ranks that use them: containers and
-    namespaces of one host may look like machines of their own (collective)."""
+    """Return this rank's number of threads, as its share of the idle cores (collective).
+
+    A requested number takes precedence. The cores are divided among all ranks that use them, since
+    containers and namespaces of one host may look like separate machines.
+    """
     cores = _allowed_cores()
     host_id = socket.gethostname()
     # The containers of a host have their own host names, but the same boot ID.
@@ -68,7 +71,10 @@ def count_idle_threads(config: Config) -> int:
 
 
 def _stages_in_process(config: Config) -> int:
-    """Stages that share a process get the threads that one of them would have alone."""
+    """Return the number of stages that divide this process's share of the cores.
+
+    Stages that share a process get the threads that one of them would have alone.
+    """
     return config.num_stages if config.link.transport == "memory" else 1
 
 
@@ -83,7 +89,7 @@ def _allowed_cores() -> set[int]:
 
 
 def _count_idle_cores(cores: set[int]) -> int:
-    """Return how many of ``cores`` are idle; all where the system doesn't tell."""
+    """Return how many of ``cores`` are idle, or all of them if the system does not report it."""
     try:
         before = _read_cpu_times(cores)
         time.sleep(_SAMPLE_S)
@@ -94,7 +100,7 @@ def _count_idle_cores(cores: set[int]) -> int:
 
 
 def _read_cpu_times(cores: set[int]) -> tuple[float, float]:
-    """Return the seconds for which these cores have been busy, and all."""
+    """Return the busy seconds and the total seconds of these cores."""
     times = [spent for core, spent in enumerate(psutil.cpu_times(percpu=True)) if core in cores]
     busy = sum(spent.user + getattr(spent, "nice", 0) + spent.system for spent in times)
     return busy, busy + sum(spent.idle + getattr(spent, "iowait", 0) for spent in times)

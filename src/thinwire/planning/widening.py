@@ -35,7 +35,10 @@ _HALF_DTYPES = (torch.bfloat16, torch.float16)
 
 
 def upcast_if_slow(config: Config) -> contextlib.AbstractContextManager[Any]:
-    """Return the context in which a run computes; ``torch.compile`` chooses its own kernels."""
+    """Return a context that multiplies in float32 if the CPU is slow in half precision.
+
+    The context does nothing under ``torch.compile``, which chooses its own kernels.
+    """
     precision = config.train.precision
     has_bf16 = precision == "bf16" or config.model.dtype == "bfloat16"
     if not config.is_on_cpu or config.train.compile or not (has_bf16 or precision == "fp16"):

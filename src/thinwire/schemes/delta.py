@@ -48,9 +48,16 @@ FIRST_VISIT = codec("int8")
 @register("scheme", "delta")
 @dataclasses.dataclass(frozen=True)
 class Delta(LoopScheme):
-    """``change`` codes later visits, ``first`` each sample's first, ``second`` the one after;
-    ``ref`` is the format of references; ``by`` predicts values and changes; with ``weighted``,
-    errors are weighted by their effect on the loss."""
+    """A scheme that sends the change of a sample's values since its last visit.
+
+    Attributes:
+        change: The codec of the third and later visits.
+        first: The codec of a sample's first visit.
+        second: The codec of its second visit. Default: ``change``.
+        ref: The format in which references are stored.
+        by: The sources from which values and changes are predicted.
+        weighted: Whether errors are weighted by their effect on the loss.
+    """
 
     change: Codec
     first: Codec = FIRST_VISIT

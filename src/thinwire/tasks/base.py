@@ -196,15 +196,17 @@ class Model(ABC):
 
     @abstractmethod
     def build_stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
-        """Return some stages on the CPU. Their initial weights do not depend on the cuts."""
+        """Build the stages at ``indices`` on the CPU; initial weights do not depend on the cuts."""
 
     def build_stages_on(self, indices: Sequence[int], device: torch.device) -> list[BuiltInStage]:
-        """Return the same as ``build_stages``, on ``device``."""
+        """Build the stages at ``indices`` on ``device``."""
         return [stage.to(device) for stage in self.build_stages(indices)]
 
     def estimate_weights(self, indices: Sequence[int]) -> tuple[int, int] | None:
-        """Return the bytes of the weights of some stages, and how many of their parameters learn;
-        None if this kind of model has no estimate."""
+        """Return the bytes of the stages' weights and their number of trainable parameters.
+
+        Returns None if this kind of model has no estimate.
+        """
         return None
 
     def estimate_activations(self, index: int, load: Load) -> Activations:
@@ -212,15 +214,15 @@ class Model(ABC):
         return Activations()
 
     def block_range(self, stage_index: int) -> range:
-        """Return the numbers of a stage's blocks, or none if they have no numbers."""
+        """Return the indices of a stage's blocks, or an empty range if they are not numbered."""
         return range(0)
 
     def math_attention_dtypes(self, device: torch.device) -> tuple[str, ...]:
-        """Return the value of ``Load.math_attention``, for which this computes on ``device``."""
+        """Return the dtypes without a fused attention kernel, by a trial on ``device``."""
         return ()
 
     def copy_for_length(self, positions: int) -> Model:
-        """Return the same model for samples of so many tokens, if their length may vary."""
+        """Return the same model for samples of ``positions`` tokens, if their length may vary."""
         return self
 
     def build_dummy_stage(self, index: int, device: torch.device) -> BuiltInStage:
@@ -228,7 +230,7 @@ class Model(ABC):
         return self.build_stages_on([index], device)[0]
 
     def reduce_memory(self, stages: Sequence[BuiltInStage]) -> None:  # noqa: B027  optional
-        """Prepare stages with weights to need less memory in a pipeline."""
+        """Configure loaded stages to use less memory in a pipeline."""
 
     @property
     def vocab_size(self) -> int:
@@ -373,8 +375,7 @@ class Task(ABC):
         """Refuse a number of stages that the model cannot be split into, once it is known."""
 
     def parse_cuts(self, config: Config) -> tuple[int, ...]:
-        """Return the number of blocks before each cut that the settings name. Raises
-        ConfigError."""
+        """Return the number of blocks before each cut in ``pipeline.cuts``. Raises ConfigError."""
         text = config.pipeline.cuts
         return () if text is None else cuts.parse_cuts(text)
 
@@ -408,7 +409,7 @@ class Task(ABC):
         raise NotImplementedError
 
     def decode_outline(self, message: bytes) -> Data:
-        """Return the data of such a rank from the result of ``encode_outline``."""
+        """Rebuild the data on a rank that does not read them, from ``encode_outline``'s result."""
         raise NotImplementedError
 
     @abstractmethod

@@ -93,7 +93,7 @@ class Samples(ABC):
 
     @abstractmethod
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
-        """Return the samples with these numbers (1-D int64), as they are in ``epoch``."""
+        """Return the samples at ``indices`` (1-D int64), as they are in ``epoch``."""
 
     @abstractmethod
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
@@ -109,7 +109,7 @@ class Samples(ABC):
         return ()
 
     def measure_extent(self, batch_size: int) -> Extent:
-        """Return the size of the samples, from a few batches of ``batch_size`` of them."""
+        """Estimate the size of the samples from a few batches."""
         if not len(self) or not (longest := self.max_width()):
             return Extent()
         rows = min(batch_size, _PROBE_ROWS)
@@ -126,11 +126,11 @@ class Samples(ABC):
         )
 
     def sample_ids(self, indices: Tensor, epoch: int) -> Tensor:
-        """The ``sample_ids`` of a batch of these numbers in ``epoch``."""
+        """Return the ids under which links cache the samples at ``indices`` in ``epoch``."""
         return indices
 
     def count_targets(self, indices: Tensor) -> int:
-        """How many valid targets the samples of these numbers have."""
+        """Return the number of valid targets in the samples at ``indices``."""
         return len(indices)
 
     def count_tokens(self, indices: Tensor) -> int:
@@ -161,21 +161,24 @@ def spaced_indices(count: int, limit: int | None) -> Tensor:
 
 
 def epoch_order(count: int, seed: int, epoch: int) -> Tensor:
-    """The sample numbers of one epoch in a shuffled order, 1-D int64; the same on every rank."""
+    """Return the shuffled sample indices of an epoch, 1-D int64; the same on every rank."""
     return torch.randperm(count, generator=seeded_generator(f"order:{seed}:{epoch}"))
 
 
 @dataclass(frozen=True)
 class BatchSampler:
-    """The batches of a run with ``count`` samples; ``replicas`` share the ``batch`` of each step.
+    """Chooses the samples of each step, and divides them among the replicas.
 
-    A short last batch is kept, unless a replica would get fewer than ``min_last_batch`` samples of it, which
-    may be a number for each. With 0 it is always kept, even if a replica gets none of it. With
-    ``fixed``, every epoch has the batches of the first epoch in a new order. With ``shards``, each
-    replica has the same samples in all epochs. ``shares`` are the samples of a step in each
-    replica, if they are not equal. If the replicas have separate data,
-    ``local_counts`` has their numbers of samples. An epoch then lasts until all have seen theirs, and a
-    replica that is done earlier begins again.
+    Attributes:
+        count: The number of samples.
+        batch: The samples of a step, in all replicas together.
+        min_last_batch: A short last batch is dropped if a replica would get fewer samples of it.
+            This may be a number for each replica. With 0, the batch is always kept.
+        fixed: Whether every epoch has the batches of the first epoch in a new order.
+        shards: Whether each replica has the same samples in all epochs.
+        shares: The samples of a step in each replica, if they are not equal.
+        local_counts: The samples of each replica, if they have separate data. An epoch then lasts
+            until all have seen theirs, and a replica that finishes earlier begins again.
     """
 
     count: int

@@ -46,5 +46,5 @@ def split_evenly(blocks: int, stages: int) -> tuple[int, ...]:
 
 
 def stage_blocks(ends: Sequence[int], stage: int) -> range:
-    """The blocks of a stage."""
+    """Return the indices of a stage's blocks."""
     return range(ends[stage - 1] if stage else 0, ends[stage])

@@ -208,7 +208,7 @@ class Microbatching(NamedTuple):
         return groups
 
     def _can_group(self, group: Sequence[Size], limit: int, prefix_len: int) -> bool:
-        """Return whether samples may share a micro-batch, beside a prefix of so many tokens."""
+        """Return whether samples may share a micro-batch with a prefix of ``prefix_len`` tokens."""
         by_input = list(zip(*group, strict=True))
         if sum(map(sum, group)) > limit:
             return False
@@ -361,7 +361,7 @@ def measure_run_extent(config: Config, samples: Samples, model: Model | None = N
 
 
 def make_timing_setup(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:
-    """Return settings and a model whose equal micro-batches stand for those of a typical step."""
+    """Return settings and a model whose equal micro-batches approximate a typical step."""
     microbatching = Microbatching.from_config(config, model)
     if microbatching.tokens is not None:
         count = len(microbatching.estimate_step_tokens(extent))

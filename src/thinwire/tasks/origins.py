@@ -1,4 +1,4 @@
-"""Says where training samples stand in the user's data: by file and line, if they have those."""
+"""Traces training samples back to their files and lines in the user's data, where possible."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _NUMBERED = re.compile(r"(\w+) (\d+)")
 
 
 def describe_origins(data: Data, samples: Samples, indices: Sequence[int]) -> str:
-    """Describe the training samples with these ``indices``, as ``a.jsonl lines 3, 7-9``.
+    """Describe where the training samples at ``indices`` come from, as ``a.jsonl lines 3, 7-9``.
 
     Samples that can't be traced to their files, such as images, are named by their numbers.
     """

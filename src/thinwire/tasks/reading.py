@@ -1,4 +1,4 @@
-"""How the texts of a run are read, for every kind of model and for ``thinwire data``."""
+"""Builds the requests that read a run's texts, for every model and for ``thinwire data``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def make_gpt_request(data: DataConfig) -> Request:
 
 
 def make_pretrained_request(config: Config, classes: Sequence[str] | None = None) -> Request:
-    """Return the request for the texts of a pretrained model that has the ``classes`` classes."""
+    """Return the request for the texts of a pretrained model that already has ``classes``."""
     data, kind, form = config.data, KINDS[config.model.kind], config.data.format
     assert data.path is not None
     is_legacy = not switches(data.rules).detects_columns and kind != SEQ2SEQ

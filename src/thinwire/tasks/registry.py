@@ -33,5 +33,5 @@ _TASKS: dict[str, Task] = {
 
 
 def task_of(config: Config) -> Task:
-    """The task of a run with these settings."""
+    """Return the task of a run with these settings."""
     return _TASKS[KINDS[config.model.kind]]

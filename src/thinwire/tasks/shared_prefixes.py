@@ -37,9 +37,9 @@ def extract_prompts(batch: Batch) -> list[Prefix]:
 
 
 def choose_prefixes(texts: Sequence[Prefix], batch_size: int) -> list[Prefix]:
-    """Return the prefixes that save most if steps draw ``batch_size`` samples that begin like these.
+    """Return the prefixes that save the most tokens in steps of ``batch_size`` such texts.
 
-    The first is the one that all texts have.
+    The first is the prefix that all texts have.
     """
 
     def search(group: Sequence[Prefix]) -> tuple[float, list[Prefix]]:
@@ -79,7 +79,7 @@ def match_prefixes(texts: Iterable[Prefix], prefixes: Iterable[Prefix]) -> list[
 def split_off_prefixes(
     batch: Batch, groups: Sequence[Sequence[int]], prefixes: Sequence[Prefix]
 ) -> tuple[Batch, list[int]]:
-    """Let each micro-batch begin with rows that hold its prefix, which its samples then lack.
+    """Move the prefix of each micro-batch out of its samples and into leading rows.
 
     Args:
         batch: The samples of a step.
@@ -114,7 +114,7 @@ def split_off_prefixes(
 
 
 def _count_prefix_rows(prefix_len: int, suffixes: Sequence[int]) -> int:
-    """Return into how many rows a prefix is cut, so that it leaves little padding beside ``suffixes``.
+    """Return the number of prefix rows that needs the least padding beside ``suffixes``.
 
     It is a power of two, so that the same rows recur in other steps.
     """

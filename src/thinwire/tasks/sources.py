@@ -23,9 +23,9 @@ from thinwire.utils.errors import DataError
 
 
 def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[str]:
-    """Return the files on disk that it takes to read a run's data. Raises ConfigError.
+    """Return the files on disk that are needed to read a run's data. Raises ConfigError.
 
-    ``cache_dir`` is the argument of ``Task.load_data``, which spares large files a second reading.
+    ``cache_dir`` is the argument of ``Task.load_data``, with which large files are read only once.
     """
     data = config.data
     kind = KINDS[config.model.kind]

@@ -31,7 +31,7 @@ _HIGH_LR_FACTOR = 100
 
 
 class NotFinite(tw.NonFiniteError):
-    """Ends the run in ``folder``, which can go on after ``step`` if it is given ``options``."""
+    """Ends the run in ``folder``, which can resume after ``step`` if it is given ``options``."""
 
     def __init__(self, text: str, folder: Path, step: int, options: Sequence[str]) -> None:
         super().__init__(text)

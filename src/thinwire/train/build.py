@@ -99,7 +99,7 @@ class Run:
         weights.load_entries(local, tensors, self.optimizer)
 
     def annotate_oom(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which a failed allocation says what holds the memory."""
+        """Return a context that adds a breakdown of the memory to an out-of-memory error."""
         return out_of_memory.annotate_oom(self.place.device, self.stages, self.optimizer)
 
     @functools.cached_property

@@ -44,8 +44,11 @@ def _needs_tokens(config: Config) -> bool:
 def share_outline(
     config: ResolvedConfig, data: Data | None, rank: int, world_size: int
 ) -> tuple[ResolvedConfig, Data]:
-    """Return the settings and data on every rank (collective). Ranks that have not read the data
-    receive its outline, and the plan chosen by it, from rank 0."""
+    """Return the settings and data on every rank (collective).
+
+    Ranks that have not read the data receive its outline from rank 0, together with the plan that
+    was chosen for it.
+    """
     task = task_of(config)
     ranks_without_data = [r for r in range(world_size) if not needs_data(config, r, world_size)]
     if rank in ranks_without_data:

@@ -1,8 +1,8 @@
 """Elastic training: replicas join a running group, and catch up with it.
 
-Each replica is a run of its own, with its own process group and run folder, except for its
-exchanges. The ``ReplicaGroup`` handles losses. At fixed steps its members ask the hub for a roster
-with the replicas that wait, and the oldest member sends those what they lack.
+Apart from its exchanges, each replica is a separate run with its own process group and run folder.
+The ``ReplicaGroup`` handles lost replicas. At fixed steps its members ask the coordinator for a
+roster that includes the waiting replicas, and the oldest member sends them the state they lack.
 """
 
 from __future__ import annotations

@@ -170,7 +170,7 @@ def fit(
     steps_done: int,
     automatic: AutoPlanner | None = None,
 ) -> None:
-    """Run the training steps after the first ``steps_done``.
+    """Run the training loop from step ``steps_done + 1`` to the end.
 
     Raises:
         Stopped: A stop was requested, and the last step has been saved.
@@ -285,7 +285,7 @@ def _should_stop_early(run: Run, journal: Journal) -> bool:
 
 
 def _merge_replicas(run: Run, bad_steps: BadSteps) -> None:
-    """Make one model of the replicas, as the closing evaluation needs it (collective).
+    """Merge the replicas into one model for the final evaluation (collective).
 
     Raises NonFiniteError if no step has changed the weights.
     """

@@ -62,9 +62,9 @@ def annotate_oom(
     stages: Sequence[nn.Module] = (),
     optimizer: torch.optim.Optimizer | None = None,
 ) -> Iterator[None]:
-    """Add to a failed allocation inside the block what holds the memory of ``device``.
+    """Add a breakdown of the memory of ``device`` to an out-of-memory error inside the block.
 
-    Without ``stages``, they are being loaded.
+    Pass no ``stages`` while they are being loaded.
     """
     try:
         yield
@@ -167,9 +167,10 @@ def _suggest_new_run_options(config: Config) -> list[str]:
 
 
 def next_memory_saving(config: Config) -> dict[str, Any]:
-    """Return the next settings that need less memory for the same gradient; none if none is left.
+    """Return the next settings that save memory for the same gradient, or {} if none are left.
 
-    Those come first that keep every bit. Smaller micro-batches change the order of sums.
+    Settings that keep results bit-identical come first. Smaller micro-batches change the order of
+    sums.
     """
     pipeline = config.pipeline
     train = config.train
@@ -190,12 +191,12 @@ def next_memory_saving(config: Config) -> dict[str, Any]:
 
 
 def format_relief(cause: str, changes: Mapping[str, Any]) -> str:
-    """Say that a run goes on with the ``changes`` of ``next_memory_saving``, after a failure's ``cause``."""
+    """Return the message that a run resumes with ``changes`` after ``failure``."""
     return f"{cause}; the run goes back to its last checkpoint, with {_format_options(changes)}"
 
 
 def format_interruption(host: str, changes: Mapping[str, Any]) -> str:
-    """Return the cause of an interruption, after which a run goes on with these ``changes``."""
+    """Return the cause of an interruption, after which a run resumes with ``changes``."""
     return f"{host} ran out of memory, so {_format_options(changes)} is set"
 
 

@@ -27,7 +27,7 @@ class Roster(NamedTuple):
 
 
 class Coordinator(Protocol):
-    """The hub, as a rank of an elastic replica sees it.
+    """The coordinator, as a rank of an elastic replica sees it.
 
     Attributes:
         slot: The number of the replica.

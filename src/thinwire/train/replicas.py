@@ -1,4 +1,4 @@
-"""Data parallelism of a run: the replicas of this rank's stages, and what they average."""
+"""Data parallelism of a run: the replicas of this rank's stages, and the tensors they average."""
 
 from __future__ import annotations
 

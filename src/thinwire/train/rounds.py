@@ -1,7 +1,7 @@
 """Rounds of local steps that end by time, for replicas of unequal speed.
 
-All replicas count the same steps, so that learning rates, epochs and checkpoints stay together. One
-that runs out of time leaves out steps, and goes on with the last one of the round.
+All replicas count the same steps, so that learning rates, epochs and checkpoints stay aligned. A
+replica that runs out of time skips steps, and continues with the last step of the round.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class TimedRounds:
             self._taken = 0
 
     def record_exchange(self, sent: Effort, efforts: Sequence[Effort]) -> None:
-        """Take in the ``efforts`` that an exchange has carried, of which one is this replica's."""
+        """Record the ``efforts`` that an exchange has carried; ``sent`` is this replica's."""
         steps, targets, step_s = self.effort
         self.effort = Effort(steps - sent.steps, targets - sent.targets, step_s)
         if self._follows_fastest:

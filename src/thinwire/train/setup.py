@@ -117,7 +117,7 @@ def print_overview(run: Run, screen: Console, is_resumed: bool) -> None:
 def record_interruption(
     run: Run, run_folder: RunFolder, screen: Console, step: int, cause: str
 ) -> None:
-    """Say in one line that the run resumes after ``step``, and record that for the report."""
+    """Print that the run resumes after ``step``, and record that for the report."""
     if run.place.is_follower:  # It has said that it goes on with the others.
         return
     line = f"the run resumes after step {step}" if step else "the run begins again"

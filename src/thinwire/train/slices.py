@@ -1,7 +1,7 @@
-"""Tensor parallelism of a run: the ranks of a stage each hold a slice of its matrices.
+"""Tensor parallelism of a run: the ranks of a stage each hold a shard of its matrices.
 
-Each of them is in a pipeline and among replicas of its own. Checkpoints hold whole matrices, so
-that whatever reads one need not know of slices.
+Each of these ranks has its own pipeline and replicas. Checkpoints hold whole matrices, so that
+their readers need not know about shards.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Entries = Mapping[str, Entry]
 
 
 class Slices:
-    """Cuts ``layers`` down to this rank's slices, among the ranks of ``transport`` (collective)."""
+    """Splits ``layers`` into shards among the ranks of ``transport`` (collective)."""
 
     def __init__(
         self, config: Config, layers: Sequence[ShardedLayer], transport: tw.Transport
@@ -84,11 +84,11 @@ class Slices:
         self.collective.peers.abort(kind, why)
 
     def gather_entries(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
-        """Return the entries of ``tensors`` with the slices of all ranks joined (collective)."""
+        """Return the entries of ``tensors`` with the shards of all ranks joined (collective)."""
         return self._map_sharded(self._gather_shards, entries, tensors)
 
     def shard_entries(self, entries: Entries, tensors: Mapping[str, Tensor]) -> dict[str, Entry]:
-        """Return this rank's slices of what ``gather_entries`` has given, on any number of ranks."""
+        """Return this rank's shards of entries that were gathered from any number of ranks."""
         return self._map_sharded(self._local_shard, entries, tensors)
 
     def save_counters(self) -> list[dict[str, Any]]:
@@ -96,7 +96,7 @@ class Slices:
         return [counters.state() for counters in self.collective.counters.values()]
 
     def load_counters(self, state: Sequence[Mapping[str, Any]]) -> None:
-        """Go on counting from ``state``."""
+        """Resume counting from ``state``."""
         for saved in state:
             self.collective.counter(saved["direction"], saved["codec"]).add(saved)
 

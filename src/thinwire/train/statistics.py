@@ -48,8 +48,10 @@ def find_batch_norms(modules: Iterable[nn.Module]) -> list[BatchNorm]:
 
 
 def recompute_running_stats(run: Run, codec: bool, num_samples: int) -> None:
-    """Replace the running statistics of all stages by those of ``num_samples`` training samples, with
-    or without the plan's codecs on the links (collective)."""
+    """Re-estimate the running statistics of all stages on ``num_samples`` samples (collective).
+
+    ``codec`` says whether the links use the plan's codecs.
+    """
     training = run.samples.training
     norms = find_batch_norms(run.stages)
     sums = [_ChannelSums() for _ in norms]

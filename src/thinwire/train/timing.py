@@ -22,8 +22,10 @@ def measure_links_in_turn(
     pairs: Iterable[tuple[int, int]],
     announce: Callable[[int, int, int], None] = lambda number, first, second: None,
 ) -> dict[tuple[int, int], measure.MeasuredLink]:
-    """Measure the links between pairs of ranks one after the other (collective); returns those
-    whose first rank is this one."""
+    """Measure the links between pairs of ranks one after the other (collective).
+
+    Return the measurements of the pairs whose first rank is this one.
+    """
     rank = transports[0].address
     measured = {}
     for number, (first, second) in enumerate(pairs, 1):

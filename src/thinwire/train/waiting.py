@@ -50,7 +50,7 @@ def wait_for_all_ranks(timeout: float) -> Iterator[None]:
 
 
 def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout: float) -> None:
-    """Tell the other ranks how far this one is, until all have ended."""
+    """Exchange this rank's progress with the other ranks, until all have finished."""
     try:
         while True:
             # A rank that has ended goes straight on, and waits in the exchange for the others.
@@ -80,7 +80,7 @@ def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout:
 
 
 def _check_progress(rank: int, progress: dict[str, Any], timeout: float) -> str:
-    """Describe the progress of a rank; raises LinkError if it will not end."""
+    """Return a line on a rank's progress. Raises LinkError if it has failed or is stalled."""
     if "failed" in progress:
         raise LinkError(f"rank {rank} has failed before the first step")
     who = f"rank {rank} on {printable(str(progress['host']))[:64]}"

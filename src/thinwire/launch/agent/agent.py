@@ -1,4 +1,4 @@
-"""A machine's agent, which greets the coordinator, and starts and ends its ranks as that says."""
+"""A machine's agent, which connects to the coordinator, and starts and ends ranks on its orders."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _LEAVE_S = 1.0
 
 
 def get_versions() -> dict[str, str]:
-    """Return the releases here. Those of torch may differ, since each gives the golden bytes."""
+    """Return the installed versions. That of torch may differ, as each gives the golden bytes."""
     return {"thinwire": thinwire.__version__, "torch": metadata.version("torch").partition("+")[0]}
 
 
@@ -81,14 +81,14 @@ class Agent(Conversation, ABC):
 
     @abstractmethod
     def check_coordinator(self) -> None:
-        """Say so if the coordinator does not answer, and leave if it is gone."""
+        """Print a message if the coordinator does not answer, and leave the run if it is gone."""
 
     @abstractmethod
     def resume_line(self, folder: Path) -> str:
         """Return the command that resumes the run in ``folder``."""
 
     async def serve(self) -> int:
-        """Take part until the run ends for this machine; returns the exit code."""
+        """Follow the coordinator's orders until the run ends here, and return the exit code."""
         loop = asyncio.get_running_loop()
         self.task = spawn(self.handshake())
         # The loop has no signal handlers of its own on Windows.
@@ -121,7 +121,7 @@ class Agent(Conversation, ABC):
 
     @property
     def phase_name(self) -> str | None:
-        """How far this machine's ranks have come, as ``Stop`` notes it."""
+        """The name of the phase that this machine's ranks have reached, as ``Stop`` records it."""
         phase = self._current_phase()
         return phase.name if phase else None
 
@@ -129,7 +129,7 @@ class Agent(Conversation, ABC):
         return self._completion or (self.workers.phase if self.workers else None)
 
     async def fetch_greeting(self) -> dict[str, Any]:
-        """Return the coordinator's greeting; raises ConfigError if its thinwire is another."""
+        """Return the coordinator's greeting. Raises ConfigError if its thinwire version differs."""
         offer: dict[str, Any] = await self.request("machine", host=socket.gethostname())
         for name, ours in get_versions().items():
             theirs = offer["versions"][name]
@@ -175,7 +175,7 @@ class Agent(Conversation, ABC):
                 self.leave_run(128 + signum, format_aborted(signum, phase, self.resume_line))
 
     def request_stop(self, signum: int) -> bool:
-        """Return whether a signal makes the run save a checkpoint and stop."""
+        """Ask the run to save and stop after a signal, and return whether it does so."""
         workers = self.workers
         if workers and (self.result is None or workers.signal) and workers.handle_signal(signum):
             if workers.signal:

@@ -278,8 +278,7 @@ class Joiner(Agent):
         self._send_ready()
 
     def _claim_run_folder(self, name: str, run_id: str) -> Path:
-        """Return the run's folder here: that of an earlier time, or a new one. Machines that share
-        a disk have one each."""
+        """Lock and return the run's existing or new folder. Machines on one disk get one each."""
         from thinwire.store import FolderInUseError, FolderLock
         from thinwire.train.checkpoint import run_folder
 
@@ -312,8 +311,10 @@ class Joiner(Agent):
         return Path(self.config.checkpoint.dir or self.folder)
 
     def on_files(self, step: int, ranks: list[int]) -> dict[str, int]:
-        """Offer these ranks' parts of a checkpoint, with their references, and keep them until
-        ``on_release``; returns the files' sizes, none if a part is gone."""
+        """Offer these ranks' checkpoint shards and references, and hold them until ``on_release``.
+
+        Return the size of each file, or an empty dict if a shard is gone.
+        """
         from thinwire.train.checkpoint import checkpoint_part
 
         with contextlib.suppress(KeyError, OSError):
@@ -400,10 +401,9 @@ class Joiner(Agent):
 
 
 def preload_and_check(config: Config, trains: bool, keep_device: bool = True) -> Config:
-    """Import what the ranks need, and refuse a machine that can't do its part, whose device does
-    not work, or whose codecs give other bytes than everybody's.
+    """Import the modules that the ranks need, and check this machine, its device and its codecs.
 
-    Returns the settings, with ``auto`` for a device that is another machine's and is missing here.
+    Return the settings. Without ``keep_device``, a device that is missing here becomes ``auto``.
     """
     processes.preload_modules(["numpy", "thinwire.launch.local.rank"])
     if processes.can_fork():  # Otherwise the workers have to import the rest by themselves.

@@ -1,4 +1,4 @@
-"""What ``thinwire start`` and ``thinwire join`` do before and around their event loop."""
+"""The setup and cleanup of ``thinwire start`` and ``thinwire join`` around their event loop."""
 
 from __future__ import annotations
 
@@ -97,10 +97,10 @@ class Result(NamedTuple):
 
 @lasting()
 def start_run(config: Config, request: StartRequest, check: Callable[[Config], None]) -> Result:
-    """Lead a run that other machines join.
+    """Coordinate a run that other machines join.
 
-    The caller shows the summary of a complete run, since only now all its traffic is known.
-    ``check`` is given the resolved settings. Raises ConfigError.
+    The caller shows the summary of a complete run, since its traffic is known only at the end.
+    ``check`` is called with the resolved settings. Raises ConfigError.
     """
     has_no_key = request.generates and request.resume and not (request.resume / _KEY_FILE).exists()
     key = _load_or_create_key(None if has_no_key else request.resume)
@@ -203,7 +203,7 @@ def _run_coordinator(
 
 
 def _finish_run(code: int, coordinator: Coordinator, setup: Setup, request: StartRequest) -> Result:
-    """Show or keep the traffic of a run that has ended."""
+    """Show or store the traffic of a run that has ended, and return its result."""
     from thinwire.launch.coordinator.scripts import ScriptPolicy
     from thinwire.launch.script import closing
     from thinwire.train.checkpoint import run_folder
@@ -284,7 +284,7 @@ def _format_relay_error(point: MeetingPoint, error: OSError) -> str:
 
 
 def _make_relay_reporter(point: MeetingPoint) -> Callable[[OSError | None], None]:
-    """Return a function that says when the relay is lost, and when it is back."""
+    """Return a function that prints a message when the relay is lost, and when it is back."""
     shown: OSError | None = None
 
     def report_relay_state(error: OSError | None) -> None:
@@ -343,7 +343,7 @@ def _save_key(key: Key, path: Path) -> None:
 
 
 def _save_connection_options(folder: Path, request: StartRequest) -> None:
-    """Record how the machines meet, so that a resumed run needs neither options nor the token."""
+    """Save how the machines connect, so that a resumed run needs neither options nor the token."""
     from thinwire.train.checkpoint import run_folder
 
     # An empty --send is stored too, or finetune would resume with its default, which sends files.

@@ -1,4 +1,4 @@
-"""Tells a mistake in one machine's command to the machines that wait for it."""
+"""Sends an error in one machine's command to the machines that wait for it."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ def share_config_errors(argv: Sequence[str]) -> Iterator[None]:
 
 
 def _find_address(argv: Sequence[str]) -> str | None:
-    """Return the address at which the machines were to meet, from words that can't be parsed.
+    """Return the coordinator's address from a command line that can't be parsed.
 
-    It is the value of ``--address``, or else that in a settings file or a run folder among them.
+    It is the value of ``--address``, or else that in a settings file or run folder in ``argv``.
     """
     for arg, following in zip(argv, [*argv[1:], ""], strict=True):
         name, _, value = arg.partition("=")

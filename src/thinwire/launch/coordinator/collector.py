@@ -1,4 +1,4 @@
-"""Brings the checkpoints of the other machines to the starting one, and at the end the result."""
+"""Copies the other machines' checkpoints, and finally the result, to the starting machine."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Collector:
         self._makes_copies = folder is not None and config.checkpoint.copy and is_spread
 
     def saved_step(self, field: str = "committed") -> int:
-        """Return a step of ``run.json``, or 0."""
+        """Return the step that ``run.json`` records under ``field``, or 0."""
         return (
             0 if self._folder is None else int(run_folder.read_run_info(self._folder).get(field, 0))
         )
@@ -51,7 +51,7 @@ class Collector:
         return self.saved_step("best") or self.saved_step()
 
     def pending_slots(self) -> range:
-        """Return the other machines that have a part of the result, while that is not here."""
+        """Return the slots of other machines whose shards of the result are still to be fetched."""
         if not self._makes_copies or self._run.agent.phase_name != "complete":
             return range(0)
         if self.copies.step == self.result_step():  # It was copied during training.
@@ -66,7 +66,7 @@ class Collector:
         ]
 
     def start_due_copy(self) -> None:
-        """Begin to copy a new checkpoint, if the link has had its rest since the last copy."""
+        """Start to copy a new checkpoint, if the pause after the last copy is over."""
         running = [machine for machine in self._group_machines() if machine.state is State.RUNNING]
         if not self._makes_copies or len(running) < self._run.group_size:
             return
@@ -78,12 +78,12 @@ class Collector:
             self._copying = sockets.spawn(self._copy_checkpoint(step))
 
     def cancel_copy(self) -> None:
-        """Give up the copy that is under way."""
+        """Cancel the copy that is in progress."""
         if self._copying is not None:
             self._copying.cancel()
 
     async def stop_copy(self) -> None:
-        """Give up the copy that is under way, and wait until it has removed its files."""
+        """Cancel the copy that is in progress, and wait until it has removed its files."""
         self.cancel_copy()
         if self._copying is not None:
             await asyncio.wait([self._copying])
@@ -109,7 +109,7 @@ class Collector:
             self._run.agent.on_say(_NO_COPY)
 
     async def fetch_result(self, poll: Poll) -> None:
-        """Bring the result here; raises Over if a machine that has a part of it stays away."""
+        """Fetch the result. Raises RunOver if a machine that has a shard of it does not return."""
         config = self._run.config
         if not self._makes_copies:
             if self._folder is not None and config.ranks > len(config.ranks_on(0)):
@@ -127,9 +127,9 @@ class Collector:
         LOG.info("the result, step %d, is on this machine", step)
 
     def _available_senders(self) -> list[MachineRecord]:
-        """Return the first machines in the order of their ranks, up to one that can't send.
+        """Return the first machines in rank order, up to the first one that can't send.
 
-        A machine with a part of the result counts while it is silent, since its link may come back.
+        A silent machine with a shard of the result is included, since its link may come back.
         """
         slots = self._run.slots
         holders = self.pending_slots()

@@ -1,14 +1,14 @@
-"""The coordinator, at which the machines and ranks of a run meet. All runs have one protocol.
+"""The coordinator, to which the machines and ranks of a run connect. All runs have one protocol.
 
-1. A machine's agent says "machine", and is greeted with the offer of the run.
-2. It compares or fetches its files, and says "ready". It gets a slot, which stands for its ranks.
-3. On "go" it starts its ranks. These say "rank", and learn from "cards" where the others listen.
-4. The agent says "stopping" if a signal makes its ranks save and stop the run. In the end it says
-   "ended" or "failed". After "halt" it ends its ranks, and says "ready" again.
+1. A machine's agent sends "machine", and receives a greeting with the offer of the run.
+2. It compares or fetches its files, and sends "ready". It gets a slot, which determines its ranks.
+3. On "go" it starts its ranks. These send "rank", and learn from "cards" where the others listen.
+4. The agent sends "stopping" if a signal makes its ranks save and stop the run. Finally it sends
+   "ended" or "failed". After "halt" it ends its ranks, and sends "ready" again.
 5. "end" gives it its exit code.
 
-Every link carries heartbeats, so that the coordinator can name whoever falls silent. A ``Policy``
-decides who takes part, and what follows when a machine is lost.
+Every link carries heartbeats, so that the coordinator can report who falls silent. A ``Policy``
+decides which machines take part, and what happens when one is lost.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class RunState(enum.Enum):
 
 
 class RunOver(Exception):
-    """Ends the run on all machines with an exit code and a line."""
+    """Raised to end the run on all machines with an exit code and a message."""
 
     def __init__(self, code: int, line: str) -> None:
         super().__init__(line)
@@ -86,11 +86,11 @@ class Policy(ABC):
 
     @abstractmethod
     def make_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
-        """Return the JSON values that a machine is told once it has said its name."""
+        """Return the JSON values to send to a machine once it has sent its host name."""
 
     @abstractmethod
     def tick(self) -> None:
-        """Handle losses and arrivals, start ranks, and forget those that have left; raises Over."""
+        """Handle lost and new machines, start ranks, and drop stale records. Raises RunOver."""
 
     @abstractmethod
     def result_machine(self) -> MachineRecord | None:
@@ -98,7 +98,7 @@ class Policy(ABC):
 
     @abstractmethod
     def silence_hint(self, slot: int, is_machine: bool) -> str:
-        """Return what follows from the silence of a machine or one of its ranks."""
+        """Return the words that explain what happens while a machine or its rank is silent."""
 
     @abstractmethod
     def pending_waits(self) -> Iterator[Wait]:
@@ -108,7 +108,7 @@ class Policy(ABC):
         """Prepare the record of a new machine or rank, before its first message."""
 
     def format_alert(self) -> str:
-        """Return a short line on the lost machine for which the run stands still, if any."""
+        """Return a short line about the lost machine that blocks the run, if there is one."""
         return ""
 
     def next_policy(self) -> Policy | None:
@@ -116,10 +116,10 @@ class Policy(ABC):
         return None
 
     async def finalize_run(self, machine: MachineRecord) -> None:  # noqa: B027  It is optional.
-        """Do what is left after the ranks have ended."""
+        """Finish the run after its ranks have ended; ``machine`` has the result."""
 
     def failure_hint(self, code: int) -> str:
-        """Return the end of the line with which a failure ends the run."""
+        """Return the advice to append to the error message that ends the run."""
         return ""
 
     def completion_line(self, result: MachineRecord) -> str:
@@ -179,7 +179,7 @@ class Coordinator:
         return Door(listener, key, accept)
 
     async def serve(self) -> None:
-        """Serve until the run is over, and all machines that can be reached know it."""
+        """Serve until the run is over, and then send the exit code to all reachable machines."""
         result: MachineRecord | None = None
         try:
             ended = await self._run_job()
@@ -239,7 +239,7 @@ class Coordinator:
         return {**greeting, "host": self.host, "versions": self._versions}
 
     def prune_records(self) -> None:
-        """Drop the records of those that have left without a slot."""
+        """Drop the records of machines and ranks that have disconnected and have no slot."""
         for name, record in [*self.records.items()]:
             if record.link.ended and record not in self.slots.values():
                 del self.records[name]
@@ -311,7 +311,7 @@ class Coordinator:
         machine.send("go", attempt=self.attempt, slot=slot, host=host, follows=follows, **orders)
 
     def check_silence(self, slot: int) -> Iterator[str]:
-        """Name a machine or its ranks when they fall silent or are back.
+        """Announce when a machine or one of its ranks falls silent or is back.
 
         Yields:
             The names of those that have been silent for longer than ``pipeline.deadline``.
@@ -339,7 +339,7 @@ class Coordinator:
     # What is the same under every policy.
 
     def _send_rank_cards(self) -> None:
-        """Tell all ranks of each other, whenever the ranks of a process group are all there."""
+        """Send each rank the others' addresses, whenever a process group becomes complete."""
         size = self.config.ranks_on(self.group_size - 1).stop
         firsts = range(0, self.config.machines or 1, self.group_size)
         present = ([*self.live_ranks(self.group_slots(first)).values()] for first in firsts)
@@ -364,7 +364,7 @@ class Coordinator:
                 )
 
     def _announce_waits(self) -> None:
-        """Say once what has made no progress for ten seconds."""
+        """Announce, once each, the waits that have made no progress for ten seconds."""
         now = time.monotonic()
         before = self._awaited_since
         self._awaited_since = {key: before.get(key, now) for key in self.policy.pending_waits()}

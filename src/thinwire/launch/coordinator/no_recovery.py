@@ -19,7 +19,7 @@ _MESSAGE_BYTES = 1 << 20  # from a machine, which anybody can pretend to be
 
 
 class NoRecovery(Policy):
-    """Starts the ranks once. With ``parallel.keep_going``, they go on without a machine themselves.
+    """Starts the ranks once. With ``parallel.keep_going``, they survive a lost machine themselves.
 
     Args:
         run: The coordinator.
@@ -44,7 +44,7 @@ class NoRecovery(Policy):
         return self._expected
 
     def _live_machines(self) -> list[MachineRecord]:
-        """Return the machines that are there: this one, then the others as they have come."""
+        """Return the connected machines: this one first, then the others in order of arrival."""
         active = (r for r in self.run.records.values() if r.host and r.state is not State.ENDED)
         connected = (m for m in active if not m.link.ended and m.link.down < GONE_S)
         return sorted(connected, key=lambda machine: not self.run.is_local(machine))
@@ -85,9 +85,9 @@ class NoRecovery(Policy):
                     run.announce(f"the output is on {run.slots[0].host}", [machine])
 
     def _check_setup_errors(self) -> bool:
-        """Return whether a machine has left for a mistake, which ends the run after a moment.
+        """Return whether a machine has left with an error, and end the run after a short wait.
 
-        A code from 128 on stands for a signal, with which only this machine ends the run.
+        A code of 128 or more means a signal, which ends the run only if this machine received it.
         """
         has_waited = time.monotonic() > self._opened + _REDIAL_S
         for record in self.run.records.values():

@@ -1,4 +1,4 @@
-"""The lines that say what a run under ``thinwire start`` waits for, and how it is connected."""
+"""Messages about what a run under ``thinwire start`` waits for, and how it is connected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from thinwire.utils.console.words import Detail, counted
 
 
 def find_waits(run: Coordinator, quorum: Quorum, nodes: int) -> Iterator[Wait]:
-    """Yield the results of ``Policy.pending_waits`` for a run that begins with ``nodes`` machines."""
+    """Yield the waits for ``Policy.pending_waits`` in a run that begins with ``nodes`` machines."""
     machines = [r for r in run.records.values() if r.host and r.link.connection]
     for machine in machines:
         if machine.state is State.BUSY:
@@ -57,9 +57,9 @@ def _find_rank_waits(run: Coordinator) -> Iterator[Wait]:
 
 
 def announce_routes(run: Coordinator, announced: dict[tuple[int, int], bool]) -> None:
-    """Say of two machines when their bytes go through a relay, and with ``--via`` when not.
+    """Announce which pairs of machines are relayed, and with ``--via`` also which are not.
 
-    ``announced`` has for pairs of slots whether they are relayed, as far as that has been said.
+    ``announced`` maps each pair of slots that has been announced to whether it is relayed.
     """
     ranks = run.live_ranks()
     slots = {record.card[0]: run.config.machine_of(rank) for rank, record in ranks.items()}

@@ -62,7 +62,7 @@ class Quorum:
         self._admit_replicas(sorted(waiting, key=lambda slot: -waiting[slot]), is_first=True)
 
     def decide_roster(self, step: int) -> dict[str, Any] | None:
-        """Return the group after ``step`` if replicas join then; the first question decides it."""
+        """Return the group after ``step`` if replicas join then. The first call decides it."""
         if step not in self._answers:
             now = time.monotonic()
             self._round_s = now - self._round_began

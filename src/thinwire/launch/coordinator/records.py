@@ -188,7 +188,7 @@ class MachineRecord(Conversation):
         self.stop_cause = _STOP_CAUSES.get(int(number), "it has received a signal")
 
     def halt_ranks(self) -> None:
-        """Let a machine end its ranks, and say when it is ready again."""
+        """Order the machine to end its ranks, and to report when it is ready again."""
         if self.state in (State.RUNNING, State.ENDED):
             self.state = State.BUSY
             self.failure = None

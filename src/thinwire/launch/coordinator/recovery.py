@@ -1,7 +1,7 @@
 """The policy of ``thinwire start``, which keeps a run going when ranks or machines are lost.
 
-The ranks of a process group are started together, as an *attempt*, and go back to a checkpoint
-together. In elastic training each replica is a process group, and the others go on meanwhile.
+The ranks of a process group are started together, as an *attempt*, and return to a checkpoint
+together. In elastic training each replica is a process group, and the others continue meanwhile.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class Recovery(Policy):
         self._update_totals()
 
     def _update_totals(self) -> None:
-        """Take in the bytes of all links, and only then forget those that have left."""
+        """Record the bytes of all links, and only then drop the records of those that left."""
         for record in self.run.records.values():
             is_local = self.run.is_local(record) or record.rank in self.config.ranks_on(0)
             self._setup.totals.update_counts(record, not is_local)
@@ -155,7 +155,7 @@ class Recovery(Policy):
         return f"; go on from step {step} on {self.run.host} with: {self._offer.again}"
 
     def is_dispensable(self, slot: int) -> bool:
-        """Return whether the run can go on without a machine."""
+        """Return whether the run can continue without a machine."""
         if slot in self._collector.pending_slots():
             return False
         if slot > 0 and (not self.run.attempt or self._is_complete()):
@@ -211,7 +211,7 @@ class Recovery(Policy):
             self.handle_failure(slot, machine, machine.failure)
 
     def handle_failure(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
-        """Start the ranks of a machine again, if their failure may have been chance."""
+        """Restart the ranks of a machine if their failure may be transient, or else give it up."""
         reason = f"{machine.host}: {failure.why}"
         LOG.info("%s", reason)
         key = self.run.slot_name(slot), self._collector.saved_step()
@@ -233,7 +233,7 @@ class Recovery(Policy):
             self.drop_or_fail(slot, failure.code, reason, failure.is_resumable)
 
     def _handle_oom(self, slot: int, failure: Failure, reason: str) -> None:
-        """Go on with settings that need less memory, or without a newcomer that is too small."""
+        """Restart with settings that need less memory, or drop a new machine that is too small."""
         shortage = f"{self.run.slots[slot].host}: {failure.cause}"
         changes = {}
         if failure.memory == out_of_memory.PASS:
@@ -260,7 +260,7 @@ class Recovery(Policy):
         self._vacate_slot(slot, reason)
 
     def _vacate_slot(self, slot: int, reason: str, is_detail: bool = False) -> None:
-        """Free a slot. If ``is_detail``, the alert says all that there is to know."""
+        """Free a slot. With ``is_detail``, the alert in the status line is message enough."""
         hint = self.silence_hint(slot)
         if not self.is_dispensable(slot):
             self._interruption = f"{self.run.slots[slot].host} had left"
@@ -328,7 +328,7 @@ class Recovery(Policy):
             run.fail(1, "no replica that has the model is left")
 
     def _rejoin_hint(self, slot: int) -> str:
-        """Say when the replica of a slot is started again, and where progress shows until then."""
+        """Return a hint on when a slot's replica restarts, and where progress shows until then."""
         if not self._count_missing(slot):
             return "it is started again"
         line = "it rejoins when its lost machine is back, or another runs thinwire join"
@@ -549,7 +549,7 @@ class Recovery(Policy):
         self._update_totals()
 
     def _report_remote_result(self, machine: MachineRecord) -> None:
-        """Say where the model is, if this machine's replica was absent at the end."""
+        """Report where the model is, if this machine's replica was absent at the end."""
         agent = self.run.agent
         if machine.code:
             hint = f"the last checkpoint is on {machine.host}, which has to join again"

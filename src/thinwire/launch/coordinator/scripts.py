@@ -58,7 +58,7 @@ class ScriptPolicy(Recovery):
             super().tick()
 
     def _propagate_stop(self) -> bool:
-        """Return whether a machine has got a signal, which the scripts on the others get too."""
+        """Forward a machine's stop signal to the others, and return whether the run is stopping."""
         machines = self.run.slots.values()
         signaled = next((m for m in machines if m.stop_signal in SIGNALS), None)
         if signaled is not None and not self._signal:

@@ -169,7 +169,7 @@ def _run_job(
 
 
 def _oom_overrides(workers: Workers, job: Job, result: int | Failure) -> dict[str, Any]:
-    """Return the settings with which a job goes on that has run out of memory, or none."""
+    """Return the settings to change before a job is retried after running out of memory, if any."""
     from thinwire.train import out_of_memory
 
     if not isinstance(result, Failure) or result.memory != out_of_memory.PASS:

@@ -133,7 +133,7 @@ def _is_arrange_job(job: Job) -> bool:
 
 
 def should_stay_alive(job: Job) -> bool:
-    """Return whether this worker waits for another job, having done this one."""
+    """Return whether this worker should wait for another job after this one."""
     if not _is_arrange_job(job):
         return False
     # A process that has measured several GPUs holds memory on each of them until it ends.

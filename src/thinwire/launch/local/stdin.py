@@ -45,12 +45,12 @@ def _preserve_terminal() -> Iterator[None]:
 
 
 def shared_fd() -> int | None:
-    """Return the descriptor that has been lent, or on Windows its handle."""
+    """Return the descriptor of the shared stdin, or its handle on Windows."""
     return int(os.environ[_VARIABLE]) if _VARIABLE in os.environ else None
 
 
 def use_shared() -> None:
-    """Make the copy this worker's stdin, if there is one."""
+    """Make the shared stdin this worker's stdin, if there is one."""
     fd = shared_fd()
     if fd is None:
         return

@@ -147,8 +147,8 @@ def run_request(
 ) -> None:
     """Join the other ranks, check that settings and data agree, and execute the request.
 
-    ``folder``: of the run, known on rank 0, and on all ranks if it is ``resumed``. ``scratch``: a
-    temporary folder shared by the processes of this machine.
+    The run's ``folder`` is known on rank 0, and on all ranks if the run is ``resumed``.
+    ``scratch`` is a temporary folder that the processes of this machine share.
     """
     needs_data = not isinstance(request, GenerateRequest)
     if resumed:  # An error before the first step is then one of a run with checkpoints.
@@ -180,7 +180,7 @@ def arrange_machines(
 def _set_up_rank(
     config: ResolvedConfig, context: WorkerContext, scratch: Path | None, needs_data: bool
 ) -> tuple[ResolvedConfig, Any, RankPlace]:
-    """Take a device, read the data, and meet the other ranks (collective)."""
+    """Select a device, read the data, and join the process group (collective)."""
     # On any error torch logs the whole schedule, page after page. The error itself says more.
     logging.getLogger("torch.distributed.pipelining.schedules").setLevel(logging.CRITICAL)
     set_verbose(config.verbose)

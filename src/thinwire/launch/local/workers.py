@@ -1,4 +1,4 @@
-"""The worker processes of one machine: starting them, passing signals on, and why they ended."""
+"""Starts one machine's worker processes, forwards signals to them, and finds out why they ended."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
 
     @property
     def arrangement(self) -> dict[str, Any]:
-        """The result of ``preparing.finalize_arrangement``, if the first worker has arranged a run."""
+        """The result of ``finalize_arrangement``, if the first worker has arranged a run."""
         path = self.scratch / ARRANGED
         return json.loads(path.read_bytes()) if path.exists() else {}
 

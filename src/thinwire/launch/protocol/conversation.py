@@ -214,7 +214,7 @@ class Conversation:
         return not link.ended
 
     def record_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
-        """Take note that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
+        """Record that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
 
 
 def _partial_path(path: Path) -> Path:

@@ -116,7 +116,7 @@ class RankClient:
         self._send("kinds", kinds=kinds)
 
     def init_group(self) -> None:
-        """Wait for the other ranks of this one's process group, and create that."""
+        """Wait for the other ranks, and create this rank's process group."""
         conn = self._conn
         names = self.wait_for_group()
         if not self._uses_gloo:

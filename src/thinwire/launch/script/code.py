@@ -24,10 +24,10 @@ _MAX_SHOWN = 3  # files and folders of those that stay
 
 
 def list_code_files(script: Path, requested: Iterable[Path] = ()) -> list[Path]:
-    """Return the files in the folder of ``script`` that are sent, and say which ones stay.
+    """Return the files to send from the folder of ``script``, and print which are left out.
 
-    Ignored files, hidden files and run folders stay, unless they are ``requested`` for. A folder that
-    is asked for is listed by the same rules. Raises ConfigError.
+    Ignored files, hidden files and run folders are left out, unless they are ``requested``. A
+    requested folder is listed by the same rules. Raises ConfigError.
     """
     folder = script.parent
     explicit = [_resolve_inside(folder, path) for path in requested]

@@ -1,4 +1,4 @@
-"""What the ranks run: a file, a module, or the console script of an installed package.
+"""The program that the ranks run: a file, a module, or an installed package's console script.
 
 A program is named by one word: the path of the file, ``-m MODULE``, or ``-e ENTRY_POINT``.
 """
@@ -85,7 +85,7 @@ def display_name(program: str) -> str:
 
 
 def check_program(program: str, config: Config) -> list[str]:
-    """Do what ``checks.check_script`` does for a file; another program only has to be there."""
+    """Check a file with ``checks.check_script``, or that any other program is installed."""
     from thinwire.launch.script import checks
 
     if is_file(program):

@@ -1,7 +1,7 @@
-"""Notices in a script's first optimizer steps that its ranks are not training one model.
+"""Detects in a script's first optimizer steps that its ranks are not training one model.
 
-The ranks compare notes in the shared store. That takes no collective, so it works whatever the
-script does on each rank: the first to come leaves its facts, and the later ones compare.
+The ranks compare their states in the shared store. That needs no collective, so it works whatever
+the script does on each rank: the first rank stores its state, and the later ones compare theirs.
 """
 
 from __future__ import annotations
@@ -107,11 +107,11 @@ class Guard:
     # Whether all ranks have a process group.
 
     def record_group(self) -> None:
-        """Note that the script creates a process group."""
+        """Record that the script creates a process group."""
         self._declare_state(_GROUPED)
 
     def _declare_state(self, state: str) -> None:
-        """Say what this rank has done first, and refuse a run in which only some train alone."""
+        """Publish this rank's first state, and abort a run in which only some ranks train alone."""
         if self._state:
             return
         self._state = state
@@ -228,7 +228,7 @@ class Guard:
     # The end.
 
     def record_end(self) -> None:
-        """Note that the script has ended without an error."""
+        """Record that the script has ended without an error."""
         self._declare_state(_ENDED)
         self._store.set(f"thinwire/ended/{self._world.rank}", self._label)
         if not self._has_stepped and self._world.rank == 0:

@@ -1,13 +1,13 @@
-"""Local steps for a script that knows nothing of them, and that may lose or gain machines.
+"""Local steps for an unmodified script, in a run that may lose or gain machines.
 
-The *founders* are the ranks that have started together. Wherever one of them has to wait for the
-others, it first tells them why: its round has ended, it reads the weights to save or evaluate
-them, it calls a collective, or it has finished. Unless all call a collective after as many steps,
+The *founders* are the ranks that have started together. Before one of them waits for the others,
+it sends them the reason: its round has ended, it reads the weights to save or evaluate them, it
+calls a collective, or it has finished. Unless all call a collective after the same number of steps,
 they average their progress. So no rank waits in a collective for one that waits in an exchange,
 whatever the script does and however many steps each rank takes.
 
 A rank that joins later starts the script from its first line, so its collectives can't match those
-of the founders. It answers them alone, and takes part only in the exchanges.
+of the founders. It completes them alone, and takes part only in the exchanges.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Tells a script's saving of its weights from its frequent reading, as for a moving average.
+"""Distinguishes a script's saves of its weights from frequent reads, as for a moving average.
 
 A save has to get the average of all ranks, which ends the round of local steps. Both begin with
-``state_dict()``, so they are told apart by the place in the script that calls it.
+``state_dict()``, so they are distinguished by their call site in the script.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ WRITERS = (
 
 
 class ReadTracker:
-    """Remembers when each place has read the weights, with rounds of ``every`` steps."""
+    """Records when each call site has read the weights, with rounds of ``every`` steps."""
 
     def __init__(self, every: int) -> None:
         self._every = every
@@ -37,7 +37,7 @@ class ReadTracker:
         self._saved: dict[int, int] = {}  # the step of each thread's last save
 
     def record_read(self, step: int) -> bool:
-        """Note a read; returns whether its place has read within a round, and has not saved."""
+        """Record a read, and return whether its call site has read within a round, unsaved."""
         # The callers count too, since one function of a script may serve both purposes.
         call_site = tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(None))
         before = self._steps.get(call_site)
@@ -51,7 +51,7 @@ class ReadTracker:
         return before is not None and step - before < self._every
 
     def record_save(self, step: int) -> bool:
-        """Note a call of a writer; returns whether it may be writing weights that were read."""
+        """Record a call of a writer, and return whether it may write weights that were read."""
         thread = threading.get_ident()
         self._saved[thread] = step
         if self._last != (step, thread):

@@ -67,7 +67,7 @@ class StoreServer:
 
 
 class SharedStore(dist.Store):  # type: ignore[name-defined,misc]  # public, but not exported
-    """A rank's side of the store; ``request`` puts a question to the coordinator.
+    """A rank's side of the store; ``request`` sends a request to the coordinator.
 
     The methods are those of ``torch.distributed.Store``, and each takes a round trip.
     """

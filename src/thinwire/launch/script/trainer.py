@@ -1,4 +1,4 @@
-"""What a script's rank has to know of a ``Trainer`` of transformers, if the script has one."""
+"""Gives a script's rank access to the ``Trainer`` of transformers, if the script has one."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ class Weighting:
         return float(scale * samples * len(active) / sum(counts))
 
     def report_imbalance(self, counts: Sequence[int], rank: int) -> None:
-        """Say how ranks are weighted, when their ``counts`` of samples first differ."""
+        """Print how ranks are weighted, the first time that their sample ``counts`` differ."""
         if self._has_reported or rank or not self._is_enabled or len({*counts} - {0}) < 2:
             return
         self._has_reported = True

@@ -10,7 +10,7 @@ import torch
 
 
 def patch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function or a method for good by ``wrapper``, which is given the original first."""
+    """Permanently replace a function or method by ``wrapper``, which gets the original first."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
@@ -21,7 +21,7 @@ def patch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 
 
 def skip_when_compiling(wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a wrapper for ``patch`` in whose place ``torch.compile`` sees the original."""
+    """Return a wrapper for ``patch`` that calls just the original under ``torch.compile``."""
     untraced = torch.compiler.disable(wrapper)
 
     def call_unless_compiling(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The blocks in which a file is sent: each is compressed without loss, or said to be unchanged."""
+"""The blocks in which a file is sent: each is compressed losslessly, or marked as unchanged."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def compress_block(block: bytes, path: Path) -> bytes:
 
 
 def decompress_block(message: bytes | bytearray) -> bytes:
-    """Return the block that ``compress_block`` has packed; raises OSError if the message is no block."""
+    """Return the block in a message of ``compress_block``. Raises OSError if it is damaged."""
     kind = bytes(message[:1])
     content = bytes(message[1:])
     try:

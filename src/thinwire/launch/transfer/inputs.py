@@ -186,7 +186,7 @@ def _absolute_path(path: str | Path) -> str:
 
 
 def _names_under_root(paths: list[str], root: Path) -> list[str]:
-    """Return the names below ``root`` of the sorted files that are ``paths``, "." being itself."""
+    """Return those sorted ``paths`` that are below ``root``, relative to it; "." is the root."""
     is_folder = root.is_dir()
     start = _absolute_path(root).rstrip("/") + "/" if is_folder else _absolute_path(root)
     first = bisect.bisect_left(paths, start)

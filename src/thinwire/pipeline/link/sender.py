@@ -53,7 +53,10 @@ class _Draft:
 
 
 class _DeferredMessage:
-    """A micro-batch on its way to the host, as the sender thread takes it: event and message."""
+    """A micro-batch that is being copied to the host, to be encoded by the sender thread.
+
+    It gives the transport both the message and the event to wait for.
+    """
 
     def __init__(self, link: LinkSender, microbatch: int, tensors: Sequence[Tensor | None]) -> None:
         self._link, self._microbatch = link, microbatch
@@ -65,7 +68,7 @@ class _DeferredMessage:
         """Do nothing: ``encode`` waits for the copy, so that it can report an error of it."""
 
     def encode(self) -> Any:
-        """Return the message or, after an error, the frame that tells the receiver about it."""
+        """Encode the message or, after an error, build the frame that reports it."""
         link, tensors, self._tensors = self._link, self._tensors, []
         try:
             if link.thread_error is None:
@@ -262,8 +265,7 @@ class LinkSender(LinkEnd):
         return sections
 
     def _check_declared_shape(self, boundary: Boundary, x: Tensor, microbatch: int) -> None:
-        """Refuse a tensor that exceeds the declared size: gloo would abort the receiver's
-        process."""
+        """Raise ValueError for a tensor beyond its declared size: gloo would abort the receiver."""
         rows = self.plan.microbatches[microbatch].rows
         limit = self.plan.max_shape(boundary, microbatch)
         same_kind = x.dtype.is_floating_point == boundary.dtype.is_floating_point
@@ -309,8 +311,7 @@ class LinkSender(LinkEnd):
         return sections
 
     def _count_values(self, section: Section, boundary: Boundary, microbatch: int) -> int:
-        """Return the number of tensor values in a section, without padding; residuals do not
-        count."""
+        """Return the number of tensor values in a section, without padding and residuals."""
         if section.kind == Kind.RESIDUAL:
             return 0
         if section.kind == Kind.ABSENT:
@@ -322,8 +323,7 @@ class LinkSender(LinkEnd):
         return visit.values if rows is None else sum([visit.lengths[r] for r in rows])
 
     def abort(self, kind: str, reason: str) -> None:
-        """Tell the receiver, in place of every message that it still expects, that none will
-        come."""
+        """Send an abort frame in place of every message that the receiver still expects."""
         for microbatch in sorted(self._unsent):
             parts = self.build_abort_frame(microbatch, kind, reason)
             self.transport.send(self.peer, self.channel_of(microbatch), parts)
@@ -352,8 +352,7 @@ def _is_packed_in_place(sections: list[Section], message: Message, offset: int) 
 
 
 def _copy_to_host(place: Place, sections: list[Section]) -> tuple[Content, torch.Event | None]:
-    """Return the message of ``sections``, and the event after which a device's payloads are on the
-    host."""
+    """Start copying the payloads to the host; return the message and the copy's event."""
     payloads, copied = devices.download([section.payload for section in sections])
     for section, payload in zip(sections, payloads, strict=True):
         assert payload is not None

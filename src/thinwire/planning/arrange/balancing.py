@@ -331,7 +331,7 @@ class Balancer:
                 yield option
 
     def _split_batch(self, layout: Layout, min_rows: int, rows: float) -> tuple[int, ...]:
-        """Give each sample to the replica that is done with it first."""
+        """Divide the batch among replicas: each sample goes to the one that finishes it first."""
         whole = range(len(self.work.blocks))
         rates = []
         for replica in range(layout.replicas):
@@ -381,8 +381,10 @@ class Balancer:
     def _balance_cuts(
         self, candidate: Candidate, missing: Callable[[Candidate], float]
     ) -> Candidate:
-        """Move blocks between stages until the least memory is missing, and then the least time
-        is needed. The slowest ranks are relieved first, since several may hold up a step."""
+        """Move blocks between stages to minimize the missing memory first, and then the time.
+
+        The slowest ranks are relieved first, since several may hold up a step.
+        """
         costs: list[Callable[[Candidate], object]] = [
             lambda option: (missing(option), sorted(self.busy_seconds(option), reverse=True)),
             lambda option: (missing(option), self.estimate_step_time(option)),

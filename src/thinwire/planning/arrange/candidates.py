@@ -53,7 +53,7 @@ class Constraints(NamedTuple):
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any], starter: bool = False) -> Constraints:
-        """Return what the ``settings`` settings fix."""
+        """Return the constraints that follow from the user's ``settings``."""
         microbatches = settings.get("pipeline.microbatches")
         offload = bool(settings.get("train.offload"))
         schedule = settings.get("pipeline.schedule", "default")
@@ -122,7 +122,7 @@ class Candidate:
         return self.shares[replica] * (1 - self.saving) / self.num_microbatches(replica)
 
     def recompute_above(self, rank: int) -> int | None:
-        """Return the same as ``Config.kept_tokens``."""
+        """Return the tokens above which a rank uses activation checkpointing; None if never."""
         if not self.recompute:
             return None
         return self.thresholds[rank] if self.thresholds else 0

@@ -72,7 +72,7 @@ def fit_to_memory(
     can_narrow: bool,
     fewer_targets: str | None = None,
 ) -> Fit:
-    """Return the run with its own dtype, or if that ``can_narrow``, with the widest that fits.
+    """Return the run with its own dtype, or if ``can_narrow``, with the widest dtype that fits.
 
     If none does, the same is tried with adapters on ``fewer_targets``.
 
@@ -141,7 +141,7 @@ def replace_targets(config: Config, targets: str) -> Config:
 
 
 def _count_parameters(config: Config) -> tuple[int, int]:
-    """Return the values that a run with adapters surely holds, and those of adapters on experts."""
+    """Return a lower bound of a LoRA run's parameters, and those of the adapters on experts."""
     from thinwire.tasks.pretrained.adapters import count_expert_lora
     from thinwire.tasks.pretrained.model import build_meta_model
 
@@ -228,7 +228,7 @@ def list_plans(
 def add_caching_plans(
     plans: list[tuple[str, str]], fit: Fit, data: Data, sites: Sites, free: storage.FreeSpace
 ) -> list[tuple[str, str]]:
-    """Add the budgets of AQ-SGD to ``plans``, if these have the others and the references fit."""
+    """Add the AQ-SGD budgets to ``plans`` if it has the other budgets and the references fit."""
     if not {*budgets.PAIRS} <= {*plans} or min(len(sites.sites), len(fit.work.blocks)) < 2:
         return plans
     # Each device of a machine may get a stage between two others.

@@ -52,7 +52,7 @@ def _candidate_to_dict(
 def print_results(
     screen: Console, sites: Sites, candidates: Sequence[Candidate], best: Candidate, arguments: str
 ) -> None:
-    """Print the results; ``arguments``: those of the command line, to repeat for the run."""
+    """Print the results. The command line's ``arguments`` are repeated in the run's commands."""
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False)
     for name in ("way", "on", "sent"):
         table.add_column(name, overflow="fold")
@@ -281,7 +281,7 @@ def format_duration(seconds: float) -> str:
 
 
 def compare_for_lora(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
-    """Say how replicas compare with a pipeline where adapters learn alone."""
+    """Compare data parallelism with pipeline parallelism for a run that trains only adapters."""
     size = (sum(b.weights for b in work.blocks) - work.shared - 4 * work.parameters) / 1e9
     seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}
     line = f"Replicas send only the gradients of {work.parameters:,} parameters"

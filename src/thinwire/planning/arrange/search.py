@@ -95,9 +95,11 @@ class Search:
         return sorted(ways, key=lambda candidate: candidate.seconds)
 
     def choose_simplest(self, candidates: Sequence[Candidate]) -> Candidate:
-        """Return the simplest of the candidates that are about as fast as the fastest: fewer
-        machines before more, and less lossy before more. Local steps change the result, so they
-        are taken only on request."""
+        """Return the simplest of the candidates that are about as fast as the fastest.
+
+        Fewer machines are preferred, and then less lossy codecs. Local steps change the result, so
+        they are chosen only on request.
+        """
         allowed = [option for option in candidates if option.every <= 1 or self.fixed.every]
         fast = [option for option in allowed if option.seconds <= allowed[0].seconds * _TOLERANCE]
         plans = [OFF, *self.plans]

@@ -60,8 +60,12 @@ class Site:
 
 @dataclass(frozen=True)
 class Sites:
-    """The machines and the network between them. ``latency``: one-way seconds between each pair;
-    ``rates``: in bit/s, of links slower than the machines at their ends."""
+    """The machines and the network between them.
+
+    Attributes:
+        latency: The one-way seconds between each pair of sites.
+        rates: The bandwidths, in bit/s, of links that are slower than the machines at their ends.
+    """
 
     sites: Sequence[Site]
     latency: Sequence[Sequence[float]]
@@ -81,8 +85,10 @@ class Sites:
     def to_network(
         self, order: Sequence[int], unlimited: bool = False, no_latency: bool = False
     ) -> Network:
-        """Return the network of the machines in ``order``. ``unlimited``: with unlimited rates;
-        ``no_latency``: without latency."""
+        """Return the simulator's network for the sites in ``order``.
+
+        ``unlimited`` removes the limits on bandwidth, and ``no_latency`` removes the latency.
+        """
         position = {site: k for k, site in enumerate(order)}
 
         def reindex_rates(rates: Mapping[tuple[int, int], float]) -> dict[tuple[int, int], float]:

@@ -64,8 +64,11 @@ def min_step_seconds(
     stages: Sequence[BuiltInStage],
     device: torch.device,
 ) -> float:
-    """Return a lower bound for the seconds of a step at later visits, from this rank's ``stages``
-    and the emulated link; ``cached``: the share of samples with stored references."""
+    """Return a lower bound for the seconds of a step at later visits.
+
+    It is based on this rank's ``stages`` and the emulated link. ``cached`` is the share of samples
+    with stored references.
+    """
     compute = [Compute(0.0, 0.0)] * config.num_stages
     for stage, cost in zip(stages, time_stages(config, model, stages, device), strict=True):
         compute[stage.stage_index] = cost
@@ -178,8 +181,10 @@ def _trainable_share(stage: nn.Module) -> float:
 
 
 def sample_bytes(values: int, scheme: Scheme, cached: float) -> float:
-    """Return the average bytes of a sample's activation at later visits; ``cached``: the share of
-    samples with stored references."""
+    """Return the average bytes of a sample's activation at later visits.
+
+    ``cached`` is the share of samples with stored references.
+    """
     later = scheme.nbytes_at(LATER, values)
     first = scheme.nbytes_at(0, values)
     return cached * later + (1 - cached) * first if scheme.has_first else later

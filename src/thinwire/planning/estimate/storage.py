@@ -55,11 +55,13 @@ def has_references(spec: str) -> bool:
 
 @dataclass(frozen=True)
 class StorageNeed:
-    """The references that one rank would store; each variant of a sample counts as a sample.
+    """The references that one rank would store. Each variant of a sample counts as a sample.
 
-    ``ends``: link ends on this rank that store references. ``sample_bytes``: over all of them;
-    ``sample_slots``: the same in slots on disk, which limits apply to. ``step_bytes``: of all
-    samples in a step.
+    Attributes:
+        ends: The number of link ends on this rank that store references.
+        sample_bytes: The bytes of one sample, summed over these ends.
+        sample_slots: The same, rounded up to slots on disk. Limits apply to this size.
+        step_bytes: The bytes of all samples in a step.
     """
 
     samples: int
@@ -109,7 +111,7 @@ def estimate_storage(
 
 
 def _rows_per_step(config: Config) -> int:
-    """Return the rows for which a pipeline makes room in a step."""
+    """Return the number of rows that a pipeline reserves in a step."""
     microbatching = Microbatching.from_config(config)
     return microbatching.count_slots() * microbatching.declared_rows
 
@@ -172,11 +174,11 @@ def has_space(config: Config, need: StorageNeed, free: FreeSpace | None) -> bool
 def choose_storage(
     config: Config, need: StorageNeed, folder: Path, local_ranks: int, is_on_disk: bool = False
 ) -> tw.Storage:
-    """Return where this rank stores its references, for ``tw.Pipeline``; ``folder``: this rank's.
+    """Choose where this rank stores its references, for ``tw.Pipeline``.
 
-    ``is_on_disk``: a resumed run has references in another folder. The limit for the disk applies
-    to references in RAM too, so that the RAM budget doesn't change results. Raises ConfigError with
-    the setting to change if they don't fit.
+    ``folder`` belongs to this rank. ``is_on_disk`` means that a resumed run has references in
+    another folder. The limit for the disk applies to references in RAM too, so that the RAM budget
+    doesn't change results. Raises ConfigError with the setting to change if they don't fit.
     """
     if not need.ends:
         return tw.Storage()
@@ -210,8 +212,10 @@ def choose_storage(
 
 
 def _default_ram_budget(config: Config, need: StorageNeed, local_ranks: int) -> int | None:
-    """Return the RAM for references of a default plan, which the user has not asked to make room
-    for. It is None for other plans, and if all references fit."""
+    """Return the RAM budget for the references of a default plan, if the user has set none.
+
+    The result is None for other plans, and if all references fit.
+    """
     available = available_memory()
     if available is None or config.plan.forward not in dict(budgets.CACHING_PAIRS):
         return None
@@ -293,8 +297,7 @@ def describe_references(
 ) -> str | None:
     """Describe a rank's references, their location and its daily writes; None if it has none.
 
-    ``stages``: those of this rank, which are timed on ``device``. ``ref_device``: where references
-    are.
+    The rank's ``stages`` are timed on ``device``. The references are stored on ``ref_device``.
     """
     if not need.ends or not need.samples:
         return None

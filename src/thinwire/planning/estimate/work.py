@@ -51,7 +51,7 @@ class Timing(NamedTuple):
 
 
 class CodingTimes(NamedTuple):
-    """The seconds that a machine takes for a plan: to code one sample, and besides in a step."""
+    """A plan's seconds on one machine: the coding of one sample, and the overhead of a step."""
 
     encode_forward: float
     decode_forward: float
@@ -239,8 +239,10 @@ class MachineCosts:
         first: bool,
         ends: Sequence[int] = (0, 0),
     ) -> Edge:
-        """Return the messages after ``cut`` blocks, for micro-batches of ``rows`` samples, which
-        are new if ``first``. ``ends`` are the sites before and after the cut."""
+        """Return the messages after ``cut`` blocks, for micro-batches of ``rows`` samples.
+
+        The samples are new if ``first`` is true. ``ends`` are the sites before and after the cut.
+        """
         block = self._work.blocks[cut - 1]
         values = rows * math.prod(block.shape)
         if plan[0] == "off":

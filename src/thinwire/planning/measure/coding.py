@@ -70,8 +70,9 @@ def measure_coding(
 ) -> CodingCost:
     """Measure how long a plan takes to code activations and their gradients at later visits.
 
-    ``shape``: of a micro-batch's float32 activations, [rows, positions, features]. ``group``: a
-    process group of this rank alone; None creates one if torch.distributed is not initialized.
+    ``shape`` is that of a micro-batch's float32 activations: [rows, positions, features].
+    ``group`` is a process group of this rank alone. If it is None and torch.distributed is not
+    initialized, one is created.
     """
     rows = shape[0] * microbatches
     x = torch.randn(rows, *shape[1:], generator=torch.Generator().manual_seed(0))

@@ -60,11 +60,14 @@ _LANES_GAIN = 1.5
 class MeasuredLink:
     """A link as measured at one end. Rates are bit/s of payload, without packet headers.
 
-    ``latency``: one-way seconds, half the round trip of a small message; ``jitter``: the 90th
-    percentile minus the median. ``message``: fixed seconds per message. ``rate_out_both`` and
-    ``rate_in_both``: with both directions busy. ``burst_out`` and ``burst_in``: of a single
-    message. ``sending``: seconds that a rank is busy per byte it sends. ``rate_lanes``: in the
-    faster direction over several connections at once; None if there was only one.
+    Attributes:
+        latency: The one-way seconds, which are half the round trip of a small message.
+        jitter: The 90th percentile of the latency minus its median.
+        message: The fixed seconds per message.
+        rate_out_both: The rate out, and ``rate_in_both`` the rate in, with both directions busy.
+        burst_out: The rate out, and ``burst_in`` the rate in, of a single message.
+        sending: The seconds that a rank is busy per byte that it sends.
+        rate_lanes: The faster direction's rate over several connections; None with only one.
     """
 
     latency: float
@@ -335,7 +338,7 @@ class _LinkEnd:
         return numbers
 
     def time_one_way(self, sends: bool, count: int, size: int) -> float:
-        """Stream in one direction, from the end that begins; returns the seconds at both ends."""
+        """Time a stream from the end that ``sends``; both ends return the same seconds."""
         seconds = self.time_stream(count, 0, size) if sends else self.time_stream(0, count, size)
         (peer_seconds,) = self.swap_numbers(seconds)
         return max(seconds, peer_seconds)
@@ -391,8 +394,7 @@ class _LinkEnd:
         return None
 
     def time_stream(self, outgoing: int, incoming: int, size: int, lanes: int = 1) -> float:
-        """Send ``outgoing`` and receive ``incoming`` messages, back to back; returns the seconds in which
-        the timed ones arrived."""
+        """Send and receive so many messages back to back; return the timed ones' seconds."""
         handles = [self._post_receive(size, 1, number % lanes) for number in range(incoming)]
         self.swap_numbers()
         posted = start = end = time.perf_counter()

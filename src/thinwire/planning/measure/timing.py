@@ -88,7 +88,7 @@ def _time_block(
     free: float,
     window: float,
 ) -> Timing:
-    """Time a block on a small and a large micro-batch, and draw a line through both."""
+    """Time a block on a small and a large micro-batch, and fit a line through both times."""
     stage = model.build_dummy_stage(index, device)
     model.reduce_memory([stage])
     eager = dataclasses.replace(config, train=dataclasses.replace(config.train, compile=None))

@@ -42,7 +42,7 @@ def is_applicable(config: Config) -> bool:
 
 
 def has_enough_bits(pair: Pair, stages: int) -> bool:
-    """Return False if ``pair`` is a budget for fewer stages."""
+    """Return whether ``pair`` has enough bits for so many stages. Only a budget may not."""
     return stages <= _MAX_STAGES.get(pair, math.inf)
 
 

@@ -121,9 +121,9 @@ def should_cache(
     ends: int,
     free: storage.FreeSpace | None = None,
 ) -> bool:
-    """Return whether a run with a budget of bits gains from AQ-SGD, and has room for it.
+    """Return whether a run with a budget of bits gains from AQ-SGD, and its references fit.
 
-    ``ends`` is the number of ends of links that share the ``free``, which is None if not measured.
+    ``ends`` link ends share the ``free`` space, which is None if it has not been measured.
     """
     # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
     if not ends or model.is_stochastic or _count_visits(config, training)[1] < _MIN_VISITS:

@@ -39,10 +39,10 @@ _NEEDS_FULL_PIPELINE = ("1F1B", "InterleavedZeroBubble", "ZBV")
 
 
 def complete_config(config: Config, world_size: int | None = None) -> Config:
-    """Return ``config`` with nproc and the stage counts filled in, after checking all settings.
+    """Validate all settings, and return ``config`` with nproc and the stage counts filled in.
 
-    ``world_size``: as set by torchrun; None without it. Raises ConfigError. Launchers call
-    ``resolve.resolve``, which also expands aliases and checks codec strings.
+    ``world_size`` is the value that torchrun has set, or None without torchrun. Launchers call
+    ``resolve.resolve``, which also expands aliases and checks codec strings. Raises ConfigError.
     """
     if config.parallel.inprocess:
         config = dataclasses.replace(
@@ -113,8 +113,10 @@ def _fill_in_stages(config: Config, world_size: int | None, task: Task) -> Confi
 
 
 def _fill_in_schedule(config: Config, requested: PipelineConfig, task: Task) -> Config:
-    """Fill in the default schedule if none was set, and whether a V schedule with two stages per
-    process may still replace it."""
+    """Fill in the default schedule if none was set.
+
+    Also record whether a V schedule with two stages per process may still replace it.
+    """
     if requested.schedule != BY_MODEL:
         return config
     has_explicit_stages = (

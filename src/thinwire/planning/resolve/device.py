@@ -74,11 +74,11 @@ def probe_device(name: str) -> None:
 
 
 def unused_gpu_note(name: str, is_explicit: bool = False) -> str | None:
-    """Return a line if the run is on the CPU although this machine has an accelerator.
+    """Return a note if the run is on the CPU although this machine has an accelerator.
 
     Args:
         name: The setting ``device``.
-        is_explicit: Whether the user has typed it. Who asks for the CPU needs no note.
+        is_explicit: Whether the user has set it. A user who asks for the CPU gets no note.
     """
     from thinwire.utils import nvidia
 

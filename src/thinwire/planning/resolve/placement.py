@@ -28,8 +28,10 @@ TILE_ON_A_V = "tile:bits=6"
 
 
 def to_data_parallel(config: Config) -> Config:
-    """Return the settings with the whole model in each process. Raises ConfigError where these
-    can't share a batch."""
+    """Return the settings for data parallelism, with the whole model in each process.
+
+    Raises ConfigError if the processes can't share a batch.
+    """
     replicas = config.processes
     count = math.gcd(config.pipeline.microbatches, max(1, config.train.batch // replicas))
     config = dataclasses.replace(
@@ -44,8 +46,11 @@ def to_data_parallel(config: Config) -> Config:
 
 
 def place_tied_stages(config: Config, data: Data, log: Callable[[str], None]) -> Config:
-    """Put two stages on each process if no schedule was set and this sends less, since stages that
-    share a matrix are in one then; ``log`` gets a line with the choice and its reason."""
+    """Put two stages on each process if no schedule was set and this sends fewer bytes.
+
+    Stages that share a matrix are then in one process. ``log`` is called with the choice and its
+    reason.
+    """
     if not config.pipeline.is_open or config.train.frozen or config.lora.rank is not None:
         return config  # the embedding is not trained
     names = [V_SCHEDULE]

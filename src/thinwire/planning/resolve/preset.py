@@ -129,9 +129,10 @@ def _describe_method(config: Config) -> str:
 
 
 def _choose_moe_targets(config: Config, is_arranged: bool, defaults: Values) -> str:
-    """Add the layers to adapt in place of a model's experts; returns the end of a line.
+    """Choose the layers to adapt instead of a model's experts, and return a note on the choice.
 
-    An arrangement finds them under ``FEWER_TARGETS``, and decides by the machines and their links.
+    If the run is arranged, they are stored under ``FEWER_TARGETS``, and the arrangement decides by
+    the machines and their links.
     """
     if not getattr(load_hf_config(config).get_text_config(), "num_experts_per_tok", None):
         return ""
@@ -217,7 +218,7 @@ def _set_text_defaults(
 
 
 def _set_validation_share(samples: int, explicit: Mapping[str, Any], defaults: Values) -> int:
-    """Add the share of so many ``samples`` that is kept for validation; returns their number."""
+    """Set the default validation share, and return the number of held-out samples."""
     share = min(0.05, _MAX_HELD_OUT / samples)
     share = max(share, min(0.2, _EXAMPLES / samples))  # The examples are held-out prompts.
     defaults["data.validation"] = round(share, 6) if samples > 1 else 0.0
@@ -251,7 +252,7 @@ def _choose_chat_loss(config: Config, tokenizer: Tokenizer, records: Sequence[Re
 def _add_untrained_tokens(
     config: Config, tokenizer: Tokenizer, tokens: Tokens, defaults: Values
 ) -> list[str]:
-    """Give trainable rows to the tokens that the model can't learn otherwise; returns a line."""
+    """Make the rows of tokens trainable that the model can't learn otherwise, and describe them."""
     untrained = find_untrained_tokens(config, tokenizer, tokens)
     if not untrained:
         return []
@@ -266,7 +267,7 @@ def _longest_records(records: Sequence[Record]) -> list[Record]:
 
 
 def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values) -> str:
-    """Add the batch size, the epochs and the validations for ``count`` samples; returns a line."""
+    """Set the default batch size, epochs and validations for ``count`` samples; describe them."""
     count = min(
         count, explicit.get("train.samples") or (256 if explicit.get("train.quick") else count)
     )

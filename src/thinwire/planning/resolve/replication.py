@@ -59,7 +59,7 @@ def check_replicas(config: Config) -> None:
 
 
 def unused_sync_settings(config: Config) -> list[str]:
-    """Return the settings of local steps that were set though replicas take none."""
+    """Return the settings of local steps that were set although the run has no local steps."""
     names = _LOCAL_STEP_SETTINGS.values()
     if config.parallel.sync_every is not None:
         return []
@@ -68,8 +68,10 @@ def unused_sync_settings(config: Config) -> list[str]:
 
 
 def _check_tied_weights(config: Config, setting: str) -> None:
-    """Raise ConfigError where replicas that average parameters, as ``setting`` has them do, would
-    average the ends of a tied model apart."""
+    """Raise ConfigError if replicas would average the two copies of a tied matrix separately.
+
+    ``setting`` is the option that makes the replicas average their parameters.
+    """
     together = config.pipeline.schedule in V_SHAPED or config.pipeline.is_open
     if config.model.tied and config.ranks > 1 and not together:
         raise ConfigError(
@@ -79,18 +81,14 @@ def _check_tied_weights(config: Config, setting: str) -> None:
 
 
 def build_spec_error(setting: str, spec: str, error: Exception) -> ConfigError:
-    """The error for a ``spec`` that can't be read; it may have been meant to be ``auto``, which is
-    none."""
+    """Return the error for an invalid ``spec``, with a hint if it looks like a typo of ``auto``."""
     if find_closest(spec.partition(":")[0], (AUTO,)):
         return ConfigError(f"--{setting}: unknown '{spec}'; did you mean '{AUTO}'?")
     return ConfigError(f"--{setting}: {one_line(error)}")
 
 
 def expand_local_steps(config: Config) -> Config:
-    """Return the settings with local steps in one spelling, whichever was given.
-
-    That is ``parallel.sync_every`` with an exchange in ``plan.gradients``, and not ``local(…)``.
-    """
+    """Rewrite ``local(…)`` as ``parallel.sync_every`` with an exchange in ``plan.gradients``."""
     from thinwire.data_parallel.exchanges import Local, exchange
     from thinwire.utils.errors import SpecError
 

@@ -27,10 +27,10 @@ from thinwire.utils.console.words import Detail
 
 
 class Launcher(NamedTuple):
-    """How the processes of a run come about; by default, ``thinwire train`` starts them.
+    """Describes what starts the processes of a run. By default, ``thinwire train`` does.
 
     Attributes:
-        world_size: The number of processes that torchrun or ``start`` has made.
+        world_size: The number of processes that torchrun or ``start`` has created.
         local_world_size: How many of them are on this machine.
         nodes: The number of machines that ``thinwire start`` begins with.
     """

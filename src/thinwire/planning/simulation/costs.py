@@ -39,10 +39,12 @@ class Message:
 
 @dataclass(frozen=True)
 class Edge:
-    """The messages on an edge for each micro-batch; ``backward`` None: no gradient is sent.
+    """The messages on an edge for each micro-batch.
 
-    ``is_managed``: sent by thinwire, with receives posted ahead; else by torch's own operations, which the
-    schedule starts and waits for.
+    Attributes:
+        backward: The gradient's message, or None if no gradient is sent.
+        is_managed: Whether thinwire sends them, with receives posted ahead. Otherwise torch's own
+            operations do, which the schedule starts and waits for.
     """
 
     forward: Message
@@ -77,10 +79,11 @@ class Route(NamedTuple):
 class Network:
     """Hosts, and the connections between them.
 
-    ``latency``: one-way seconds between any two, or a table [from][to]. ``rates``: bit/s by (from,
-    to), for connections that are slower than both hosts. ``busy``: the same while the opposite
-    direction is in use, if that makes a difference. ``sending``: seconds of a rank's time for each
-    byte that it sends.
+    Attributes:
+        latency: The one-way seconds between any two hosts, or a table indexed by [from][to].
+        rates: The bit/s by (from, to), for connections that are slower than both hosts.
+        busy: The same while the opposite direction is in use, if that makes a difference.
+        sending: The seconds of a rank's time for each byte that it sends.
     """
 
     hosts: Sequence[Host]
@@ -138,12 +141,18 @@ class ReplicaExchange:
 class Job:
     """A step to simulate: ``replicas`` pipelines of ``ranks`` processes under one schedule.
 
-    ``compute`` by stage, ``edges`` by upper stage. Process k of replica r runs on host ``r * ranks
-    + k``. ``slowness``: by process, the factor on compute times. ``overhead``: additional seconds
-    of each rank's step. ``window``: the number of receives posted ahead. ``together``: whether
-    ranks exchange the result of each step. ``tied``: bytes of gradients of tied parameters that the
-    first and last process of a replica exchange. ``ahead``: the depth of ``Ahead1F1B``. ``sizes``:
-    by micro-batch, the factor on its compute and messages, if they are not all alike.
+    Process k of replica r runs on host ``r * ranks + k``.
+
+    Attributes:
+        compute: The compute times of each stage.
+        edges: The messages of each edge, indexed by its upper stage.
+        slowness: The factor on the compute times of each process.
+        overhead: The additional seconds of each rank's step.
+        window: The number of receives that are posted ahead.
+        together: Whether ranks exchange the result of each step.
+        tied: The bytes of tied parameters' gradients that a replica's two ends exchange.
+        ahead: The depth of ``Ahead1F1B``.
+        sizes: The factor on the compute and messages of each micro-batch, if they differ.
     """
 
     schedule: str

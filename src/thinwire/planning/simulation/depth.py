@@ -18,8 +18,11 @@ _DEPTHS = (USUAL_DEPTH, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
 
 
 def choose_depth(job: Job, capacity: Sequence[float] | None = None) -> Job:
-    """Return ``job`` at the least depth that is about as fast as the best; as it is where there is
-    none to choose. ``capacity``: by stage, how many micro-batches it has memory for."""
+    """Return ``job`` at the smallest depth that is about as fast as the best one.
+
+    A job without a depth to choose is returned unchanged. ``capacity`` is the number of
+    micro-batches for which each stage has memory.
+    """
     if job.schedule != AHEAD or not 1 < job.ranks == len(job.compute):
         return job
     seconds: dict[int, float] = {}

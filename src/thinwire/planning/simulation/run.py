@@ -350,8 +350,7 @@ class _Simulator:
 
 
 def _send_seconds(bits: float, rate: float, busy_rate: float | None, busy_s: float) -> float:
-    """Return the seconds for sending ``bits`` at a rate that is ``busy_rate`` for the first ``busy_s``
-    seconds."""
+    """Return the seconds for sending ``bits``, at ``busy_rate`` for the first ``busy_s``."""
     if busy_rate is None or bits <= busy_s * busy_rate:
         return bits / (busy_rate or rate)
     return busy_s + (bits - busy_s * busy_rate) / rate

@@ -72,13 +72,17 @@ OFF_PAIR: Pair = OFF, OFF
 
 @dataclasses.dataclass
 class CodecChooser:
-    """The measurements of a pipeline's edges, from which the codecs follow.
+    """Chooses the codecs of a pipeline's edges from their measurements.
 
-    ``job``: a step, whose edges are filled in. ``ladders``: the forward and backward schemes to
-    choose from, the finest first. ``coded``: by scheme, a micro-batch's message at each edge, and
-    ``raw`` the uncompressed one; ``overhead``: seconds that compressed messages add to a step.
-    ``errors``: by edge and direction (``order.FORWARD`` or ``BACKWARD``), a scheme and its measured
-    error; ``first_errors``: the same for first visits.
+    Attributes:
+        job: The step to simulate, whose edges are filled in for each choice.
+        ladders: The forward and backward schemes to choose from, the finest first.
+        coded: For each scheme, a micro-batch's message at each edge.
+        raw: The uncompressed message at each edge.
+        overhead: The seconds that compressed messages add to a step.
+        errors: A scheme and its measured error, by edge and direction (``order.FORWARD`` or
+            ``BACKWARD``).
+        first_errors: The same for first visits, by edge.
     """
 
     job: Job
@@ -91,7 +95,7 @@ class CodecChooser:
     _counts_first: bool = False
 
     def step_seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
-        """Return the duration of a step under these pairs; ``first``: all samples are new."""
+        """Return the duration of a step under these pairs. With ``first``, all samples are new."""
         return simulate(self.build_job(pairs, first)).seconds
 
     def build_job(self, pairs: Mapping[int, Pair], first: bool = False) -> Job:
@@ -120,10 +124,10 @@ class CodecChooser:
     def choose(
         self, pairs: Mapping[int, Pair], can_disable: bool = False, is_first: bool = True
     ) -> Pairs:
-        """Return better pairs than these.
+        """Return the best pair of schemes for each edge, starting from ``pairs``.
 
-        ``can_disable``: edges may be switched to torch's own operations, or back; ``is_first``:
-        samples are new, else the codec of their first visits stays.
+        With ``can_disable``, edges may be switched to torch's own operations, or back. Unless
+        ``is_first`` says that samples are new, the codec of their first visits is kept.
         """
         # A budget comes with the bits of its first visits, which are not chosen apart.
         self._counts_first = is_first and all(map(budgets.parse_budget, self.ladders[0]))
@@ -222,8 +226,10 @@ class CodecChooser:
                 index += step
 
     def _minimize_bytes(self, chosen: Pairs) -> Pairs:
-        """Send less where that loses next to nothing beside what the whole plan loses, by the
-        choice that L-GreCo makes for gradients. No message becomes larger."""
+        """Choose smaller messages where that adds a negligible error to that of the whole plan.
+
+        This is the choice that L-GreCo makes for gradients. No message becomes larger.
+        """
         rows = []
         for edge, pair in chosen.items():
             if pair == OFF_PAIR:
@@ -339,8 +345,10 @@ def _replace_first_codec(pair: Pair, spec: str) -> Pair:
 
 @functools.cache
 def _split_first_codec(spec: str) -> tuple[str, str | None]:
-    """Return a scheme with the default codec for first visits, and its own one; None if it is
-    stateless."""
+    """Split a scheme into itself with the default first-visit codec, and its first-visit codec.
+
+    The second result is None for a stateless scheme.
+    """
     parsed = None if spec == OFF else scheme(spec)
     if parsed is None or not parsed.has_first:
         return spec, None

@@ -1,4 +1,4 @@
-"""Whether the built-in GPT can fit into this machine's memory, from its settings alone."""
+"""Checks from its settings alone whether the built-in GPT fits into this machine's memory."""
 
 from __future__ import annotations
 

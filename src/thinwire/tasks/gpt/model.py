@@ -142,7 +142,7 @@ def freeze_blocks(stage: GptStage, frozen: int, tied: bool) -> None:
 
 
 def tie_embeddings(stages: list[GptStage]) -> None:
-    """Let an embedding and a head in the same process be one parameter."""
+    """Tie the head's weight to the embedding if both are in this process."""
     embedding = next((s.embedding for s in stages if s.embedding is not None), None)
     head = next((s.head for s in stages if s.head is not None), None)
     if embedding is not None and head is not None:
@@ -150,7 +150,7 @@ def tie_embeddings(stages: list[GptStage]) -> None:
 
 
 def _init_parameter(name: str, parameter: nn.Parameter, config: ModelConfig, seed: int) -> None:
-    """GPT-2's scales, drawn from a uniform distribution."""
+    """Initialize a parameter from a uniform distribution with GPT-2's scales."""
     if name.endswith("norm.weight"):
         parameter.fill_(1.0)
     elif name.endswith("bias"):
@@ -165,7 +165,7 @@ def _init_parameter(name: str, parameter: nn.Parameter, config: ModelConfig, see
 
 
 def parameter_count(config: ModelConfig) -> int:
-    """Parameters of the whole model, a tied weight counted once."""
+    """Return the number of parameters of the whole model; a tied weight counts once."""
     with torch.device("meta"):
         total = sum(p.numel() for p in GptStage(config, 0, 1, range(config.layers)).parameters())
     return total - VOCABULARY * config.dim if config.tied else total
@@ -218,7 +218,7 @@ class Gpt(Model):
         return torch.empty(shape, device="meta", requires_grad=True)
 
     def named_tensors(self, stages: Sequence[BuiltInStage]) -> dict[str, Tensor]:
-        """A tied head's weight has the embedding's name, on every process that holds a copy."""
+        """Return the tensors by name; a tied head has the embedding's name in every process."""
         tensors: dict[str, Tensor] = {}
         for stage in stages:
             for name, tensor in stage.state_dict(keep_vars=True).items():

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class _GptGeneration(Generation):
-    """The GPT, to which bytes are tokens."""
+    """Text generation with the built-in GPT, whose tokens are bytes."""
 
     eos_token = None
 
@@ -41,7 +41,7 @@ class _GptGeneration(Generation):
 
 
 class GptTask(Task):
-    """A GPT on the bytes of files; ``text`` and ``build_model`` do the work."""
+    """The task of training the built-in GPT on the bytes of text files."""
 
     unit, noun = "tokens", "text"
     mismatch_message = "the text is not the one that it was trained on"

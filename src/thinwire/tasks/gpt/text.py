@@ -49,7 +49,7 @@ _BUILT_IN_FILE = "python-3.11-reference.json.zst"
 
 
 class StreamTokens:
-    """The bytes of stored texts, read where they are asked for."""
+    """The bytes of stored texts, which are read from disk on demand."""
 
     def __init__(self, stream: TextStream) -> None:
         self._stream = stream
@@ -119,7 +119,7 @@ class ChunkSamples(batches.Samples):
         return int(self.valid_lengths(indices).sum())
 
     def valid_lengths(self, indices: Tensor) -> Tensor:
-        """The tokens of each sample that have a next one."""
+        """Return the number of tokens in each sample that have a next token."""
         return (len(self.tokens) - 1 - indices * self.context).clamp(max=self.context)
 
     def pad_batch(self, batch: Batch, rows: int) -> Batch:
@@ -242,7 +242,7 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
 
 
 def _corpus_from_documents(contents: Contents, root: str) -> _Corpus:
-    """Texts by their names; those that a card puts in other splits are not trained on."""
+    """Return the texts by name, split as a dataset card says; test texts are not used."""
     splits: dict[str, dict[str, bytes]] = {"train": {}, "validation": {}, "test": {}}
     for doc in contents.documents:
         name = "/".join(below(doc.path, root)) + (f"#{doc.span.first}" if doc.span.first else "")
@@ -252,7 +252,7 @@ def _corpus_from_documents(contents: Contents, root: str) -> _Corpus:
 
 
 def _texts_by_name(rows: Iterable[Record], root: str) -> dict[str, bytes]:
-    """Texts by their number or their file below ``root``, the same wherever the data are."""
+    """Return the texts by row number or path below ``root``, wherever the data are stored."""
     texts: dict[str, bytes] = {}
     for number, record in enumerate(rows):
         name = str(number) if record.place else "/".join(below(record.path, root))
@@ -261,7 +261,7 @@ def _texts_by_name(rows: Iterable[Record], root: str) -> dict[str, bytes]:
 
 
 def read_documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
-    """All UTF-8 files of ``--data.path`` by name, and how many others there are, by the reason."""
+    """Return the UTF-8 files of ``--data.path`` by name, and counts of skipped files by reason."""
     if path is None:
         return _read_built_in_text(), {}
     root = Path(path)
@@ -299,8 +299,10 @@ def read_documents(path: str | None) -> tuple[dict[str, bytes], dict[str, int]]:
 
 
 def _read_built_in_text() -> dict[str, bytes]:
-    """The topics of Python's language reference: one release's, so that every Python trains on the
-    same text."""
+    """Return the topics of Python's language reference.
+
+    They come from one fixed release, so that every Python version trains on the same text.
+    """
     packed = resources.files("thinwire.tasks.gpt").joinpath("texts", _BUILT_IN_FILE).read_bytes()
     topics = json.loads(zstandard.ZstdDecompressor().decompress(packed))
     return {name: topics[name].encode() for name in sorted(topics)}
@@ -322,7 +324,7 @@ def rejection_reason(content: bytes) -> str | None:
 def _split_documents(
     documents: dict[str, bytes], fraction: float, seed: int
 ) -> tuple[bytes, bytes]:
-    """Training and validation text; whole documents where they are many and differ."""
+    """Return the training and validation text; many distinct documents are held out whole."""
     sizes = {name: _unix_length(text) for name, text in documents.items()}
     quota = fraction * sum(sizes.values())
     if len(documents) >= _MIN_DOCUMENTS:
@@ -351,7 +353,7 @@ def _split_documents(
 
 
 def _unix_length(text: bytes, end: int | None = None) -> int:
-    """How long a text is, up to ``end``, with the line ends of Unix."""
+    """Return the length of a text up to ``end``, counting each CRLF as one byte."""
     return (len(text) if end is None else end) - text.count(_CRLF, 0, end)
 
 

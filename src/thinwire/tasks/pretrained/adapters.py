@@ -121,7 +121,7 @@ def attention_targets(model: nn.Module) -> str:
 
 
 def count_expert_lora(model: nn.Module, rank: int) -> int:
-    """Return the least number of values in the adapters of a model's fused experts."""
+    """Return a lower bound on the number of LoRA parameters on a model's fused experts."""
     stacks = (x for name, x in model.named_parameters() if x.dim() == 3 and "experts" in name)
     return rank * sum(len(x) * sum(x.shape[1:]) for x in stacks)
 

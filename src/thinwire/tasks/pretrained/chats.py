@@ -96,12 +96,12 @@ class ChatTemplate:
         self._ending = functools.cache(self._probe_ending)
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
-        """Return the text of a chat, with ``prompt`` followed by the generation prompt."""
+        """Render a chat as text. With ``prompt``, append the generation prompt."""
         text: str = self._apply_template(messages, tokenize=False, add_generation_prompt=prompt)
         return text
 
     def render_checked(self, messages: Sequence[Message]) -> str:
-        """Return the text of a chat; many templates would leave out its calls without a word."""
+        """Render a chat, and raise TemplateError if the template silently drops a tool call."""
         text = self.render(messages)
         for message in messages:
             for call in message.get("tool_calls", ()):
@@ -320,7 +320,7 @@ class ChatTemplate:
         return "".join(parts), answers
 
     def _split_at_answers(self, messages: Sequence[Message]) -> Iterator[tuple[str, range]]:
-        """Cut the text of a chat into pieces, each with the places of the answers in it."""
+        """Cut the text of a chat into pieces, each with the indices of the answers in it."""
         answers = [message["role"] == ASSISTANT for message in messages]
         chat, runs = list(messages), {}
         for is_answer, group in itertools.groupby(range(len(chat)), answers.__getitem__):
@@ -413,7 +413,7 @@ def _pin_template_date(template: str, day: datetime.date | None) -> str:
 
 
 def _prefilled_length(body: str, thought: str) -> int:
-    """Return how many characters of an answer the generation prompt stands for."""
+    """Return the number of an answer's first characters that the generation prompt supplies."""
     if thought.rstrip().endswith(_THOUGHT_END):  # the prompt turns thinking off
         prefill = _THOUGHT_END + thought.rpartition(_THOUGHT_END)[2]
         return len(_split_after(body, prefill)[0]) if _THOUGHT.match(body) else 0

@@ -55,7 +55,7 @@ def _read_adapter_file(source: str) -> dict[str, Tensor]:
 def _pop_token_deltas(
     model: Pretrained, stored: dict[str, Tensor], source: str
 ) -> dict[str, Tensor]:
-    """Take PEFT's rows of trainable tokens out of ``stored``, and return them as changes."""
+    """Remove PEFT's trainable token rows from ``stored``, and return their deltas from the base."""
     indices: Any = configuration_of(source, "adapter_config.json").get("trainable_token_indices")
     changes: dict[str, Tensor] = {}
     seen = set()

@@ -218,9 +218,9 @@ def is_base_readable(base: Files) -> bool:
 def _untrained_weights(
     config: Config, weights: Mapping[str, Tensor], folder: Path, new_names: Sequence[str]
 ) -> dict[str, Tensor]:
-    """Return the ``new_names`` layers that a run of earlier rules has drawn but not trained whole.
+    """Return the weights of new layers that a run under older rules initialized but did not train.
 
-    They are named as if it had, and adapters on them are merged.
+    They are named like layers that were trained whole, and adapters on them are merged.
     """
     saved = _saved_layer_names(weights)
     if not (layers := [layer for layer in new_names if not is_within(layer, saved)]):

@@ -174,7 +174,7 @@ class Footprint:
 def _guess_saved_bytes(
     stage: Any, values: int, positions: int, config: Config, is_mixed: bool
 ) -> tuple[float, float]:
-    """Return the same as ``_trace_saved_bytes``, from the ``values`` that enter and leave the matrices."""
+    """Estimate the result of ``_trace_saved_bytes`` from the values that pass the matrices."""
     text, is_narrow = stage.model_config.get_text_config(), config.model.dtype == "bfloat16"
     width, active = getattr(text, "hidden_size", 0), getattr(text, "num_experts_per_tok", None) or 1
     saved = values * (_SAVED_NARROW if is_narrow and not is_mixed else _SAVED_BYTES[is_mixed])
@@ -221,7 +221,7 @@ def _trace_saved_bytes(
 
 
 class _FakeKernel(torch.autograd.Function):
-    """Stands for a kernel with the given output, which keeps the first ``kept`` of its tensors."""
+    """A fake kernel that returns its last tensor and saves the first ``num_saved``."""
 
     @staticmethod
     def forward(ctx: Any, num_saved: int, *tensors: Tensor) -> Tensor:

@@ -60,8 +60,10 @@ class PretrainedGeneration(Generation):
         return bool(self._make_processors(torch.zeros(1, 1, dtype=torch.int64), 1))
 
     def _make_processors(self, prompt: Tensor, max_tokens: int) -> Any:
-        """Return the logits processors that ``generate`` applies to greedy tokens. It prepares them
-        for a decoding loop of ours, which only hands them back: the model does not run."""
+        """Return the logits processors that ``generate`` applies in greedy decoding.
+
+        A custom decoding loop receives them and only returns them, so the model does not run.
+        """
 
         def return_processors(
             model: Any, input_ids: Tensor, logits_processor: Any, **others: Any

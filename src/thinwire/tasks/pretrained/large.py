@@ -88,7 +88,7 @@ class StoredSplit:
         return Packs(self.records, self.builder)
 
     def build_samples(self, pad: int, limit: int | None) -> batches.Samples:
-        """Its samples, or the first ``limit``."""
+        """Return the samples of the split, at most ``limit`` of them."""
         if self.windows:
             apart = switches(self.builder.config.data.rules).keeps_texts_apart
             return WindowSamples(self.stream, limit, self.builder.tokenizer.end if apart else None)
@@ -121,8 +121,7 @@ def make_stored_split(
 class TokenStream:
     """Stored texts as one stream, with an estimate of its bytes per token.
 
-    ``size`` is in bytes, ``bytes_per_token`` is the bytes per token, and ``step`` is the bytes from one
-    sample to the next.
+    ``size`` is in bytes, and ``step`` is the number of bytes from one sample to the next.
     """
 
     def __init__(self, records: StoredRecords, builder: SplitBuilder) -> None:
@@ -140,7 +139,7 @@ class TokenStream:
         self.num_samples = max(1, self.size // self.step - 1)  # behind the last one there is more
 
     def _read_sample(self, index: int) -> list[int]:
-        """The tokens of a sample, and the one that follows it."""
+        """Return the tokens of a sample, followed by the next token."""
         first, length = index * self.step, int(_READ_MARGIN * self.step)
         while True:
             ids = self._tokenize_range(first, first + length)
@@ -151,7 +150,7 @@ class TokenStream:
             length *= 2
 
     def _tokenize_range(self, first: int, last: int) -> list[int]:
-        """The tokens between two places, without the rest of a word that begins before."""
+        """Tokenize the text between two byte offsets, skipping a partial word at the start."""
         texts = [*self.texts.parts(first, last)]
         if first:
             content, ends = texts[0]
@@ -232,9 +231,9 @@ class RecordSamples(TextSamples):
 
 
 class Packs:
-    """Stored conversations in samples, by their estimated number of tokens.
+    """Groups stored conversations into samples by their estimated number of tokens.
 
-    Those that follow each other share a sample, and a long one gets several.
+    Consecutive conversations share a sample, and a long one gets several.
     """
 
     def __init__(self, records: StoredRecords, builder: SplitBuilder) -> None:
@@ -255,7 +254,7 @@ class Packs:
         return int(self.starts[-1])
 
     def _estimate_lengths(self) -> np.ndarray:
-        """Return the tokens of each record, by a line through some shorter and some longer ones."""
+        """Estimate the tokens of each record by a linear fit to the sizes of a few records."""
         sizes = self._records.sizes.astype(np.int64)
         probes = np.arange(_NUM_PROBES) * len(sizes) // _NUM_PROBES
         (x1, y1), (x2, y2) = (

@@ -56,9 +56,9 @@ from thinwire.utils.console.words import Detail, counted, one_line
 
 
 def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
-    """The configuration in ``source``, else in ``model.path``, with the names of ``classes``.
+    """Load the configuration in ``source`` or else ``model.path``, with ``classes`` as labels.
 
-    Raises ConfigError where there is none.
+    Raises ConfigError if there is none.
     """
     source = source or config.model.source
     names = dict(enumerate(classes))
@@ -77,7 +77,7 @@ def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | No
 
 
 def dropout_rates(hf_config: Any) -> dict[str, float]:
-    """The rates of dropout in a configuration, by name."""
+    """Return the dropout rates of a configuration by name."""
     return {
         name: value
         for name, value in vars(hf_config).items()
@@ -88,9 +88,9 @@ def dropout_rates(hf_config: Any) -> dict[str, float]:
 def build_meta_model(
     config: Config, classes: Sequence[str] = (), source: str | None = None, example: Any = None
 ) -> Any:
-    """The model of ``load_hf_config``, with the run's dropout, and without memory for its weights.
+    """Build the model with the run's dropout, without memory for its weights.
 
-    Raises ConfigError where it can't be cut.
+    Raises ConfigError if the model can't be split into stages.
     """
     import transformers
 
@@ -237,7 +237,7 @@ def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
 
 
 def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
-    """NEFTune (arXiv 2310.05914): uniform noise of one norm, whatever the length and the width."""
+    """Add NEFTune's uniform noise (arXiv 2310.05914), whose norm does not depend on the shape."""
     bound = alpha / x[0].numel() ** 0.5
     return x + torch.empty_like(x).uniform_(-bound, bound) if embedding.training else x
 
@@ -321,7 +321,7 @@ class Pretrained(Model):
         return None
 
     def _blocks_per_stage(self, config: Config) -> Balance:
-        """The blocks of each stage, where cuts were named."""
+        """Return the number of blocks in each stage if cuts were named, or else ``"params"``."""
         if config.pipeline.cuts is None:
             return "params"
         model = base_of(self.module)
@@ -487,7 +487,7 @@ class Pretrained(Model):
                 print(f"note: {error}, so all logits are held in memory", file=sys.stderr)
 
     def allocate_stages(self, indices: Sequence[int]) -> list[Any]:
-        """Stages with memory, but without values."""
+        """Return the stages at ``indices`` with uninitialized memory for their weights."""
         stages = [self.stages[index] for index in indices]
         allocate(stages)
         return stages
@@ -531,7 +531,7 @@ class Pretrained(Model):
         return {name: tensor for name, tensor in tensors.items() if tensor.requires_grad}
 
     def assemble_model(self) -> Any:
-        """The whole model, whose only stage has its weights."""
+        """Return the whole model with the weights that were loaded into its only stage."""
         stage, base = self.only_stage, base_of(self.module)
         # The stage shares its submodules with the model, but not the tensors of the root module.
         for tensors in ("_parameters", "_buffers"):

@@ -112,7 +112,10 @@ def _join_batches(encoder: Batch, decoder: Batch) -> Batch:
 
 
 def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
-    """The pairs of a run whose ``model`` takes ``limit`` tokens at most. Raises ConfigError."""
+    """Read, split and tokenize the pairs of a run, at most ``limit`` tokens a text.
+
+    Raises ConfigError.
+    """
     data, limit = config.data, min(limit, config.model.context or limit)
     assert data.path is not None
     dataset = read_records(config)
@@ -163,7 +166,7 @@ class PairBuilder:
     cut: int = 0
 
     def tokenize_pairs(self, records: Sequence[Record]) -> tuple[list[list[int]], list[list[int]]]:
-        """Return the tokens that the model is given, and those that it is to write."""
+        """Return the token ids of the source texts and of the target texts."""
         pairs = [_source_and_target(record) for record in records]
         inputs = self._tokenize_side(records, text=[question for question, _ in pairs])
         return inputs, self._tokenize_side(records, text_target=[answer for _, answer in pairs])
@@ -179,7 +182,7 @@ class PairBuilder:
         )
 
     def _tokenize_side(self, records: Sequence[Record], **texts: list[str]) -> list[list[int]]:
-        """The tokens of texts that the model reads, or writes."""
+        """Tokenize source or target texts, and truncate long ones before their end token."""
         ids: list[list[int]] = self.tokenizer.hf(**texts, verbose=False)["input_ids"]
         if cut := count_truncated(self.config, records, [*map(len, ids)], self.limit):
             self.cut += cut

@@ -24,7 +24,7 @@ from thinwire.utils.console.words import counted
 class TextSplit:
     """A split of tokenized texts, with one int64 label for each if they have labels.
 
-    ``places`` says where the texts stand in their files; see ``_places.pack_places``.
+    ``places`` holds the locations of the texts in their files; see ``_places.pack_places``.
     """
 
     tokens: Tokens
@@ -110,7 +110,7 @@ class SplitBuilder:
         return short
 
     def _fit_to_context(self, records: Sequence[Record], tokens: Tokens) -> TextSplit:
-        """Return the split of texts to be continued, long ones as ``data.long_texts`` says."""
+        """Return a language-modelling split, treating long texts as ``data.long_texts`` says."""
         policy, context, sizes = self.config.data.long_texts, self.context, tokens.starts.diff()
         if tokens.loss_mask is not None and self.packed and policy in (None, "split"):
             totals = functional.pad(tokens.loss_mask.long().cumsum(0), (1, 0))
@@ -162,7 +162,7 @@ class SplitBuilder:
 
 
 def _select_spans(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
-    """Return the tokens between each first place and end as a text of its own."""
+    """Return the tokens of each ``(start, end)`` span as a separate text."""
 
     def gather_spans(values: Tensor) -> Tensor:
         return torch.cat([values[:0], *(values[first:end] for first, end in spans)])

@@ -22,6 +22,6 @@ def pack_places(records: Iterable[Record]) -> Tensor:
 
 
 def unpack_places(places: Tensor, indices: Iterable[int]) -> list[Place]:
-    """Return the places of the texts with these ``indices`` from the result of ``pack_places``."""
+    """Return the places of the texts at ``indices`` from the result of ``pack_places``."""
     pairs = json.loads(zlib.decompress(places.numpy().tobytes()))
     return [(pairs[index][0], pairs[index][1]) for index in indices]

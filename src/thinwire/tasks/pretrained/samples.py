@@ -1,4 +1,4 @@
-"""Texts of any length as samples: one a row, in batches as wide as their longest."""
+"""Samples of texts of any length: one per row, in batches as wide as their longest text."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ class TextSamples(batches.Samples):
         return tuple(self._lengths.topk(min(count, len(self))).values.tolist())
 
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
-        """``inputs`` int64 [rows, positions]; ``target`` int64 of the same shape, or [rows]."""
+        """Return int64 ``inputs`` [rows, positions], and a ``target`` of that shape or [rows]."""
         lengths = self._lengths[indices]
         width = min(self.context, round_to_bucket(int(lengths.max())))
         positions = torch.arange(width)

@@ -23,7 +23,7 @@ def _token_type_ids(ids: Tensor, separator: int) -> Tensor:
 
 
 def add_token_type_hooks(model: Any, separator: int) -> None:
-    """Let the embedding of token types take those of the tokens that the model is given."""
+    """Add hooks that derive the token types from the input ids and pass them to the embedding."""
     types: list[Tensor] = []
 
     def record_types(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:

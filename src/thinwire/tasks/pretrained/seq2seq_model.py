@@ -52,8 +52,7 @@ class _Generator:
         self._model, self._sampling = model.assemble_model().eval(), sampling
 
     def tokens(self, prompt: Tensor, most: int, end: Collection[int] = ()) -> Iterator[Token]:
-        """Up to ``most`` tokens that answer ``prompt``, int64 [positions]; none after one of
-        ``end``."""
+        """Yield up to ``most`` tokens that answer ``prompt``, stopping after one of ``end``."""
         times = _TokenTimer()
         settings = {"max_new_tokens": most, "max_length": None, **self._sampling}
         settings |= {"eos_token_id": sorted(end)} if end else {}

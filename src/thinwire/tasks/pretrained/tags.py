@@ -57,7 +57,7 @@ def tokenize_tagged(
 def _align_tags(
     record: Record, offsets: Sequence[tuple[int, int]], tag_ids: Mapping[str, int]
 ) -> Iterator[int]:
-    """The tag's number for the first token of each word, ``IGNORED`` for others."""
+    """Yield the tag's index for the first token of each word, and ``IGNORED`` for other tokens."""
     ends, last = [end for _, end, _ in record.tags], -1
     for start, stop in offsets:
         piece = record.content[start:stop]
@@ -82,5 +82,5 @@ def _tag_index(record: Record, tag: str, tag_ids: Mapping[str, int]) -> int:
 
 
 def sort_tags(tags: Iterable[str]) -> list[str]:
-    """Tags by their types, ``O`` first."""
+    """Sort tags by their entity type, with ``O`` first."""
     return sorted(tags, key=lambda tag: (tag != OUTSIDE, *reversed(tag.partition("-"))))

@@ -95,7 +95,7 @@ class CausalTask(Task):
     def load_texts(
         self, config: Config, cache_dir: Path | None, tokenizer: Tokenizer | None
     ) -> Data:
-        """Tokenize the data, unless a process of the command has left the tokens in ``cache_dir``."""
+        """Tokenize the data, unless another process has cached the tokens in ``cache_dir``."""
         from thinwire.models.model_inputs import pools_last_token
         from thinwire.tasks.pretrained import outline, texts
         from thinwire.tasks.pretrained.large import StoredSplit
@@ -261,7 +261,7 @@ class TextClassifier(CausalTask):
     head: ClassVar[str] = "SequenceClassification"
 
     def model_classes(self, config: Config, hf_config: Any) -> list[str] | None:
-        """The classes that were named, or those of a model that has a head for them already."""
+        """Return the classes in ``data.classes``, or those of the model's existing head."""
         if config.data.classes:
             return list(config.data.classes)
         settings = hf_config

@@ -298,7 +298,7 @@ def make_builder(
     limit: int,
     model_classes: Sequence[str] | None,
 ) -> SplitBuilder:
-    """Return what turns these records into tokens; the other arguments are those of ``load_texts``."""
+    """Return the builder that tokenizes ``dataset``; the arguments are as in ``load_texts``."""
     is_causal = KINDS[config.model.kind] == CAUSAL
     packed = is_causal and config.data.pack
     classes = () if is_causal else _resolve_classes(config, dataset, model_classes)
@@ -360,7 +360,10 @@ def _split_records(
 def _hold_out_tail(
     split: TextSplit, fraction: float, separate: bool
 ) -> tuple[TextSplit, TextSplit]:
-    """Return the beginning and the end of few texts; unless they stay ``separate``, as one each."""
+    """Split off the last ``fraction`` of the tokens for validation, and return both splits.
+
+    Each split is a single text, unless ``separate`` keeps the boundaries between texts.
+    """
     ids, mask = split.tokens.ids, split.tokens.loss_mask
     cut = len(ids) - round(fraction * len(ids))
 

@@ -1,4 +1,4 @@
-"""Texts as tokens, by the tokenizer that a model comes with."""
+"""Tokenizes texts and chats with the tokenizer of a pretrained model."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def tokens_from_lists(
     masks: Sequence[Sequence[bool]] | None = None,
     targets: Tensor | None = None,
 ) -> Tokens:
-    """The tokens of texts that are lists of ids."""
+    """Concatenate texts that are given as lists of token ids."""
     lengths = torch.tensor([0, *map(len, texts)])
     return Tokens(
         torch.tensor(list(itertools.chain.from_iterable(texts)), dtype=torch.int32),
@@ -64,7 +64,7 @@ def tokens_from_lists(
 
 
 def concat_tokens(chunks: Sequence[Tokens]) -> Tokens:
-    """The tokens of all texts of ``chunks``."""
+    """Concatenate the texts of several ``Tokens``."""
     sizes = torch.cat([chunk.starts.diff() for chunk in chunks])
     masks = [chunk.loss_mask for chunk in chunks if chunk.loss_mask is not None]
     targets = [chunk.targets for chunk in chunks if chunk.targets is not None]
@@ -188,7 +188,7 @@ class Tokenizer:
         return concat_tokens([tokenize(chunk, loss) for chunk in iter_chunks(records)])
 
     def enable_cache(self) -> None:
-        """Keep the results of ``encode_for_lm`` from now on, so that no text is tokenized twice."""
+        """Cache the results of ``encode_for_lm``, so that no text is tokenized twice."""
         self._cache = {}
 
     def _encode_cached(self, records: Sequence[Record], loss: str) -> Tokens:
@@ -234,7 +234,7 @@ class Tokenizer:
         return "the chat template does not write that"
 
     def encode_stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
-        """The tokens of texts that follow each other, with a mark behind those that end."""
+        """Tokenize consecutive texts, and append the EOS token to those flagged as complete."""
         ids: list[int] = []
         for piece, (_, ends) in zip(
             self.encode_texts([text for text, _ in texts]), texts, strict=True
@@ -284,7 +284,7 @@ class Tokenizer:
         return tokens_from_lists(encoded), sizes
 
     def encode_texts(self, texts: list[Any], **options: Any) -> list[list[int]]:
-        """The tokens of each text; all at once, which is many times as fast."""
+        """Tokenize texts in one call, which is many times faster than one by one."""
         encoded = self.hf(texts, verbose=False, **options)["input_ids"] if texts else []
         return [ids[1:] if self._has_double_bos(ids) else ids for ids in encoded]
 
@@ -302,15 +302,15 @@ class Tokenizer:
         return self._render_chat(record, record.content)
 
     def _append_eos(self, ids: list[int]) -> list[int]:
-        """A text's tokens with the mark at its end."""
+        """Return ``ids`` with the EOS token at the end."""
         return ids if self.end is None or ids[-1:] == [self.end] else [*ids, self.end]
 
     def _is_plain_exchange(self, record: Record) -> bool:
-        """Whether a question and its answer are one text, since no template writes them."""
+        """Return whether a question and its answer are joined as text, for lack of a template."""
         return record.exchange and not self.hf.chat_template
 
     def _encode_exchange(self, record: Record) -> tuple[list[int], list[bool]]:
-        """The tokens of a question and its answer, and which are the answer's."""
+        """Return the tokens of a question and its answer, and a mask of the answer."""
         question, answer = _question_and_answer(record)
         encoded = self.hf(question + answer, return_offsets_mapping=True, verbose=False)
         ids = self._append_eos(encoded["input_ids"])
@@ -356,12 +356,12 @@ class Tokenizer:
             raise ConfigError(f"{record.where}: {error}") from None
 
     def _render_chat(self, record: Record, messages: Any, prompt: bool = False) -> str:
-        """Messages as the model's chat template writes them."""
+        """Render messages with the model's chat template."""
         with self._use_template(record) as template:
             return template.render(messages, prompt)
 
     def _encode_chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
-        """The tokens of a conversation, and which of them count."""
+        """Return the tokens of a conversation and their loss mask."""
         with self._use_template(record) as template:
             if loss == ASSISTANT and not self._is_legacy:
                 return template.tokenize_with_mask(record.content)
@@ -413,7 +413,7 @@ def iter_chunks(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
 
 
 def _question_and_answer(record: Record) -> tuple[str, str]:
-    """A question, with what leads to it, and its answer on a line of its own."""
+    """Return a record's question with all earlier messages, and its answer on a new line."""
     *before, answer = (message["content"] for message in record.content)
     question = "\n\n".join(before)
     has_space = question[-1:].isspace() or answer[:1].isspace()

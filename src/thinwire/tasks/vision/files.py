@@ -52,7 +52,7 @@ def read_images(
 
 
 def _read_idx_or_cifar(folder: Path, size: int | None) -> RawImages | None:
-    """The images in files of IDX or CIFAR; None where there are none."""
+    """Read the IDX or CIFAR files in ``folder``, or return None if it has none."""
     root = arrays.root_of(folder)
     if root is None:
         names = {path.name for path in folder.iterdir() if path.is_file()}

@@ -67,7 +67,7 @@ def decode_images(
 
 
 class _ImageReader:
-    """Reads images by Pillow, all in one size; those of more than 8 bits a value by one scale."""
+    """Reads images with Pillow in one size. Images of more than 8 bits share one scale."""
 
     def __init__(self, size: int | None, legacy: bool) -> None:
         self._size, self._legacy = size, legacy
@@ -75,7 +75,7 @@ class _ImageReader:
         self.shape = (0, 0) if size is None else (size, size)
 
     def inspect_header(self, file: Picture) -> bool:
-        """Whether an image is gray, by its header, whose size is checked."""
+        """Check an image's header, record its size and range, and return whether it is gray."""
         try:
             with file.open() as stream, opened(stream) as image:
                 width, height = image.size
@@ -106,7 +106,7 @@ class _ImageReader:
         return mode in _GRAY
 
     def read_pixels(self, file: Picture, gray: bool) -> Tensor:
-        """The pixels of an image, uint8 ``[channels, height, width]``."""
+        """Return the pixels of an image, uint8 ``[channels, height, width]``."""
         operations: Any = importlib.import_module("PIL.ImageOps")
         try:
             with file.open() as stream, opened(stream) as image, warnings.catch_warnings():
@@ -132,7 +132,7 @@ class _ImageReader:
 
 
 def _composite_on_white(image: Any) -> Any:
-    """An image without transparency, as on white paper."""
+    """Remove an image's transparency by pasting it on a white background."""
     if image.mode not in _TRANSPARENT and "transparency" not in image.info:
         return image
     rgba = image.convert("RGBA")

@@ -45,7 +45,10 @@ class Normalization:
     std: tuple[float, ...]
 
     def normalize(self, pixels: Tensor) -> Tensor:
-        """uint8 ``[rows, C, H, W]`` as float32, without a fused operation: alike on all CPUs."""
+        """Convert uint8 ``[rows, C, H, W]`` to normalized float32.
+
+        No fused operation is used, so that the result is the same on all CPUs.
+        """
         mean, std = (torch.tensor(stat)[:, None, None] * 255 for stat in (self.mean, self.std))
         return pixels.float().sub_(mean).div_(std)
 
@@ -74,7 +77,7 @@ class ImageSamples(batches.Samples):
         return len(self.rows)
 
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
-        """``inputs`` float32 ``[rows, C, H, W]``, ``target`` int64 ``[rows]``."""
+        """Return float32 ``inputs`` ``[rows, C, H, W]`` and an int64 ``target`` ``[rows]``."""
         rows = self.rows[indices]
         pixels, ids = self.split.pixels[rows], self.sample_ids(indices, epoch)
         if self.augmentation is not None:
@@ -106,7 +109,7 @@ class ImageSamples(batches.Samples):
 
 @dataclass(frozen=True)
 class Images(Data):
-    """The images of a run: ``training`` and ``validation`` are places in ``train``, sorted."""
+    """The images of a run. ``training`` and ``validation`` are sorted indices into ``train``."""
 
     train: ImageSplit
     training: Tensor

@@ -24,7 +24,7 @@ _DEEPER = {"resnet8": "resnet20", "resnet10": "resnet20", "resnet20": "resnet18"
 
 
 class VisionTask(Task):
-    """A ResNet on images; ``images`` and ``resnet`` do the work."""
+    """The task of training a built-in ResNet to classify images."""
 
     unit, noun = "images", "images"
     mismatch_message = "the images are not those that it was trained on"

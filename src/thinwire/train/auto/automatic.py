@@ -77,9 +77,11 @@ class Replan(Exception):
 class AutoPlanner:
     """The measurements of a run and the plan chosen from them.
 
-    ``routes``: the measured route between two ranks; ``pairs``: forward and backward scheme by edge;
-    ``restarts``: how often the run was restarted for a new plan; ``probed_at``: when links were last
-    measured.
+    Attributes:
+        routes: The measured route between each two ranks.
+        pairs: The forward and backward scheme of each edge.
+        restarts: How often the run was restarted for a new plan.
+        probed_at: When the links were last measured.
     """
 
     config: Config
@@ -145,8 +147,11 @@ class AutoPlanner:
         self.widths.job = dataclasses.replace(self.widths.job, network=network)
 
     def propose_schemes(self, steps_left: int, is_first: bool = False) -> tuple[Pairs | None, bool]:
-        """Return new pairs of schemes, if the same were chosen twice in a row, and whether they
-        need another pipeline. ``steps_left``: those remaining; ``is_first``: samples are still new."""
+        """Return new pairs of schemes, and whether they need another pipeline.
+
+        The pairs are None unless the same were chosen twice in a row. ``is_first`` says that the
+        samples are still on their first visit.
+        """
         inputs = self._choice_cache_key(is_first)
         if self._last_choice is None or self._last_choice[0] != inputs:
             chosen = self.widths.choose(self.pairs, is_first=is_first)
@@ -203,9 +208,11 @@ class AutoPlanner:
         )
 
     def vote_to_coarsen(self, exchange_s: float, step_s: float, steps_left: int) -> bool:
-        """Return whether coarser gradients would pay off, for the second time in a row, given the
-        seconds per step spent on their exchange. It never returns to finer ones, which make no step
-        shorter."""
+        """Return whether coarser gradients would pay off, for the second time in a row.
+
+        ``exchange_s`` is the time per step spent on their exchange. A run never returns to finer
+        gradients, which make no step shorter.
+        """
         bits = (_EXCHANGE_BITS | _ADAPTIVE_BITS).get(self.config.plan.gradients, 0.0)
         saved = exchange_s * (1 - min(_EXCHANGE_BITS.values()) / max(bits, 1.0))
         automatic = "gradients" in self.config.plan.auto.split() and self.config.parallel.data > 1
@@ -250,9 +257,11 @@ def choose_initial_plan(
     restarts: int = 0,
     saved_spec: str | None = None,
 ) -> tuple[ResolvedConfig, AutoPlanner | None]:
-    """Measure links, stages and codecs, and choose the first plan (collective). ``restarts``: how
-    often the run was restarted for a new plan; ``saved_spec``: what a resumed one averaged gradients
-    in."""
+    """Measure links, stages and codecs, and choose the first plan (collective).
+
+    ``restarts`` says how often the run was restarted for a new plan. ``saved_spec`` is the exchange
+    of gradients that a resumed run has used so far.
+    """
     automatic = config.plan.auto.split()
     if "gradients" in automatic and config.parallel.data == 1:
         screen.print("auto: there is one replica, so no gradients are averaged", markup=False)

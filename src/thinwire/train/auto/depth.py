@@ -122,8 +122,10 @@ class DepthTuner:
         return routes.get(rank + 1)
 
     def _max_microbatches(self) -> float:
-        """Return how many micro-batches this stage has memory for, if all that it has taken since
-        training began were theirs."""
+        """Estimate how many micro-batches this stage has memory for.
+
+        This attributes all memory that the stage has allocated since training began to them.
+        """
         pipeline = self._run.pipeline
         stages = self._run.config.num_stages
         held = in_flight(pipeline.schedule.depth, pipeline.rank, stages, pipeline.n_microbatches)

@@ -178,9 +178,9 @@ def choose_exchange(
 ) -> str:
     """Choose the exchange of the replicas' gradients (collective).
 
-    ``specs``: bits per value by spec, the finest first. Returns the first one with which a step is
-    about as fast as with the fastest; or ``saved_spec``, which a resumed run had, unless another makes
-    steps clearly faster.
+    ``specs`` has the bits per value of each spec, the finest first. The result is the first spec
+    with which a step is about as fast as with the fastest. A resumed run keeps its ``saved_spec``,
+    unless another one makes steps clearly faster.
     """
     pipeline_transport, replica_transport, _ = build_transports(config, place)
     assert replica_transport is not None

@@ -158,7 +158,7 @@ class Checkpoints:
         self._journal.is_unvalidated = False
 
     def save(self, step: int, references: bool) -> None:
-        """Save the state after ``step`` steps (collective); ``references``: those of links too.
+        """Save the state after ``step`` steps, with the links' ``references`` if set (collective).
 
         Raises OSError on a rank that can't write, and LinkError on the others.
         """
@@ -167,7 +167,7 @@ class Checkpoints:
             self.commit_pending()
 
     def save_async(self, step: int) -> None:
-        """Like ``save``, but if checkpoints are rare, write asynchronously until ``commit_pending``."""
+        """Like ``save``, but if checkpoints are rare, write until ``commit_pending`` is called."""
         if 2 * self._lag > (self._run.config.checkpoint.every or 0):
             self.save(step, references=True)
             return
@@ -200,8 +200,7 @@ class Checkpoints:
         self._pending = _Pending(step, self._journal.best.step, time.perf_counter() - start, work)
 
     def commit_pending(self, current_step: float = math.inf) -> None:
-        """Complete the checkpoint that is under way, if it is due after step ``current_step``
-        (collective)."""
+        """Complete the pending checkpoint, if that is due after ``current_step`` (collective)."""
         if self._pending is None or current_step < self._pending.step + self._lag:
             return
         step, best, spent, work = self._pending

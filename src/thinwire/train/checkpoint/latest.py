@@ -27,9 +27,11 @@ Fits = Callable[[Mapping[str, Any]], bool]
 class LatestCheckpoint:
     """A complete checkpoint, and the shards of it that this rank can read.
 
-    ``has_same_layout``: every rank has its own shard, with the stages that it has now; ``shards`` then has only
-    that shard. Otherwise ``shards`` has all intact shards on this machine, by the rank that wrote
-    them. ``first_rank``: the first rank of the first replica of which all shards are there.
+    Attributes:
+        has_same_layout: Whether every rank has its own shard, with the stages that it has now.
+        shards: The shards by the rank that wrote them: only this rank's with the same layout, and
+            otherwise all intact ones on this machine.
+        first_rank: The first rank of the first replica of which all shards are there.
     """
 
     key: Key

@@ -26,7 +26,7 @@ _NUMBERS = "numbers"  # in the metadata of an entry's bytes
 
 @dataclasses.dataclass(frozen=True)
 class Entry:
-    """A parameter or buffer; ``state``: its optimizer state, tensors and numbers by key."""
+    """A parameter or buffer, with its optimizer ``state`` as tensors and numbers by key."""
 
     value: Tensor
     state: dict[str, Any]
@@ -98,7 +98,7 @@ def write_entries(entries: Mapping[str, Entry], folder: Path) -> dict[str, Any]:
 
 
 def read_entries(folder: Path, index: Mapping[str, Any], names: Iterable[str]) -> dict[str, Entry]:
-    """Read the entries of ``names`` from ``folder``; ``index``: the result of ``write_entries``."""
+    """Read the entries of ``names`` from ``folder``; ``index`` comes from ``write_entries``."""
     entries = {}
     with (
         open_any_size(folder / MODEL_FILE) as values,

@@ -30,9 +30,9 @@ _COPY_S = 600.0
 
 
 class Arrangement(NamedTuple):
-    """The settings by name with which a run trains, and the processes of each chosen machine.
+    """The settings with which a run trains, and the number of processes on each chosen machine.
 
-    The machines have the numbers with which they were measured, and come in the order of training.
+    The machines keep the numbers under which they were measured, and are in the order of training.
     ``bandwidth`` is that of the slowest link between them, in bit/s.
     """
 
@@ -119,7 +119,7 @@ def _fit_to_machines(
     rank: int,
     screen: Console,
 ) -> tuple[fitting.Fit, Sites]:
-    """Return the run as it fits the machines and their links, and the sites with those links."""
+    """Adapt the run to the machines' memory and links; also return the sites with those links."""
     any_dtype = "model.dtype" not in request.values
     with status_line.doing("estimating the memory …"):
         fit = fitting.fit_to_memory(config, data, sites, fixed, any_dtype, request.fewer_targets)
@@ -139,7 +139,7 @@ def _fit_to_machines(
 
 
 def _estimate_copy_time(fit: fitting.Fit, sites: Sites) -> float:
-    """Return how long the other machines' part of a checkpoint would take to reach the first."""
+    """Estimate the seconds needed to copy the other machines' checkpoint shards to the first."""
     machines = len(sites.machines)
     if machines == 1 or not fit.config.checkpoint.copy:
         return 0.0

@@ -1,7 +1,7 @@
-"""``thinwire compensate``: train corrections, so that a model gives the same outputs with another
-codec as with its own.
+"""``thinwire compensate``: train corrections that let a model work with another codec.
 
-All stages are in this process. The result is a run folder whose weights include the corrections.
+The corrected model should give the same outputs as with the codec that it was trained with. All
+stages are in this process. The result is a run folder whose weights include the corrections.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ _HELP = f"""/base, /tuned   let the base model answer, or the fine-tuned one
 
 
 class ChatModel(NamedTuple):
-    """The functions of a loaded model; ``switch`` is told whether the base is to answer."""
+    """The functions of a loaded model; ``switch(True)`` selects the base model."""
 
     encode: Callable[[Sequence[dict[str, str]]], Tensor]
     answer: Answer
@@ -97,7 +97,7 @@ class Conversation:
         self._turns: list[dict[str, Any]] = []
 
     def run_loop(self, folder: Path) -> dict[str, Any]:
-        """Converse with the run in ``folder`` until the input ends; returns all turns."""
+        """Chat with the model of the run in ``folder`` until the input ends; return all turns."""
         if self._system is None:
             self._system = self._load_system_prompt(folder)
         if self._is_tty:

@@ -1,5 +1,4 @@
-"""``thinwire doctor``: measure the machines, links and stages of a run under realistic conditions,
-and report problems."""
+"""``thinwire doctor``: measure the machines, links and stages of a run, and report problems."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""``thinwire eval`` and ``thinwire recalibrate``: evaluate a trained run with any codec on its
-links.
+"""``thinwire eval`` and ``recalibrate``: evaluate a trained run with any codec on its links.
 
 Weights are read from the newest complete checkpoint; the run itself is not changed.
 """
@@ -146,8 +145,7 @@ def _replace_codec(trained: PlanConfig, codec: str) -> PlanConfig:
 
 
 def _load_predictors(run: Run, run_folder: RunFolder, latest: LatestCheckpoint) -> list[str]:
-    """Load the predictors of links from a checkpoint, if the scheme has any; returns notes on links
-    without one (collective)."""
+    """Load the links' predictors, if any, and return notes on links without one (collective)."""
     scheme = tw.scheme(run.config.plan.forward)
     if scheme == scheme.stateless():
         return []

@@ -107,8 +107,10 @@ def _train_and_export(
 def _limit_threads(
     config: Config, folder: run_folder.RunFolder, process: ProcessInfo, screen: Console
 ) -> None:
-    """Leave the cores to other work that uses them (collective). A resumed run keeps its threads,
-    on which the last digits of its losses depend."""
+    """Use fewer threads if other work occupies the cores (collective).
+
+    A resumed run keeps its number of threads, since the last digits of its losses depend on it.
+    """
     limit, count = (
         torch.get_num_threads(),
         threads.share_idle_cores(config, process.local_world_size),

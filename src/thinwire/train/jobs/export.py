@@ -119,8 +119,7 @@ def is_export_current(config: Config, folder: Path) -> bool:
 
 
 def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -> None:
-    """Bring the model of a complete run to rank 0, which writes it to ``export_to``
-    (collective)."""
+    """Gather a complete run's model on rank 0, which writes it to ``export_to`` (collective)."""
     latest, _ = find_checkpoint(run_folder, place.rank, place.world_size)
     assert latest is not None
     if place.rank == 0:

@@ -97,7 +97,7 @@ def run_generation(
 
 
 def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -> Generation:
-    """Return a run's model without its weights. Raises ConfigError if it can't be asked so."""
+    """Return a run's model without weights. Raises ConfigError if it can't serve ``request``."""
     generation = task_of(config).build_generation(config, folder)
     if request.converses or request.system:
         generation.encode_chat(conversation.build_messages(request.system, ["Hello"]))
@@ -114,7 +114,7 @@ def _load_stage(
     """Load this rank's stage (collective).
 
     Returns:
-        The stage, and a function that gives it the base's weights for 1, and the trained for 0.
+        The stage, and a function that loads the base weights for 1, and the trained ones for 0.
     """
     latest, skipped = find_checkpoint(run_folder, place.rank, place.world_size)
     if latest is None:
@@ -180,8 +180,10 @@ def _choose_codec(forward: str, is_exact: bool = False) -> str:
 
 
 class _Answer:
-    """The text generated so far. It is decoded together with the prompt, since some tokenizers drop
-    the first space of a text."""
+    """The text generated so far.
+
+    It is decoded together with the prompt, since some tokenizers drop the first space of a text.
+    """
 
     def __init__(self, generation: Generation, prompt: Tensor) -> None:
         self._generation = generation

@@ -58,8 +58,7 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
 
 
 def describe_run(folder: Path) -> dict[str, Any]:
-    """Describe the run and its checkpoints on this machine as JSON values; see
-    docs/reference/run-folder.md."""
+    """Describe the run and its local checkpoints as JSON; see docs/reference/run-folder.md."""
     facts = run_folder.read_run_info(folder)
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
     if config.compare:
@@ -120,8 +119,7 @@ def _total_traffic(
     records: Sequence[Mapping[str, Any]],
     counters: Sequence[Mapping[str, Any]],
 ) -> dict[str, Any]:
-    """Return the total traffic: as last recorded by the run, or from ``counters`` for runs of
-    earlier releases."""
+    """Return the traffic that the run last recorded, or sum ``counters`` for an older run."""
     reports = [
         record["traffic"]
         for record in (summary, *reversed(records))
@@ -136,8 +134,7 @@ def _total_traffic(
 def _find_latest_shards(
     intact: Sequence[checkpoint_part.Shard],
 ) -> list[checkpoint_part.Shard]:
-    """Return the shards, in rank order, of the newest checkpoint that is complete on this
-    machine."""
+    """Return the shards of the newest checkpoint that is complete here, in rank order."""
     by_key: dict[Any, dict[int, checkpoint_part.Shard]] = {}
     for shard in intact:
         by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard
@@ -160,7 +157,7 @@ def _read_exchange_counters(shards: Sequence[checkpoint_part.Shard]) -> list[dic
 def _read_link_counters(
     shards: Sequence[checkpoint_part.Shard], replica_size: int
 ) -> list[dict[str, Any]]:
-    """Return the counters of all links, as in a summary; ``replica_size``: per replica."""
+    """Return the counters of all links, in the format of a summary."""
     reports = []
     for shard in shards:
         for saved in shard.manifest["pipeline"]["counters"]:
@@ -178,8 +175,7 @@ def _read_link_counters(
 def _describe_references(
     shards: Sequence[checkpoint_part.Shard], links: Sequence[Mapping[str, Any]], replica_size: int
 ) -> list[dict[str, Any]]:
-    """Describe the stored references of all link ends; ``hits``: the share of values that had
-    one."""
+    """Describe the references of all link ends; ``hits`` is the share of values that had one."""
     hits = {(link["replica"], link["edge"], link["direction"]): link["hit_rate"] for link in links}
     return [
         {

@@ -36,7 +36,7 @@ MODEL_PATTERNS = (
 def write_model_card(
     config: Config, form: str, step: int, folder: Path, metadata: Mapping[str, Any] | None = None
 ) -> None:
-    """Write ``README.md`` with the metadata ``metadata``; it has no path of this machine."""
+    """Write the model card ``README.md`` with ``metadata``. It contains no local paths."""
     # A local folder has no id, and the hub refuses a path in its place.
     base = _parse_hub_id(config.model.path)[0] if KINDS[config.model.kind] in PRETRAINED else None
     train = config.train
@@ -86,7 +86,7 @@ def _parse_hub_id(source: str | None) -> tuple[str | None, str | None]:
 
 
 def update_base_path(folder: Path, out: Path) -> None:
-    """Prepare an adapter whose folder holds its base for the renaming of that folder to ``out``."""
+    """Point an adapter whose folder contains its base to ``out``, the folder's final path."""
     if _has_base_weights(folder):
         settings = json.loads((folder / _ADAPTER).read_bytes())
         (folder / _ADAPTER).write_bytes(_encode_json(settings | {_BASE: str(out.absolute())}))

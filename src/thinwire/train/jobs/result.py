@@ -1,4 +1,4 @@
-"""Finds the checkpoint that is the result of a run, and says so if another one is all there is."""
+"""Find the checkpoint that is the result of a run, or explain why it is not available."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from thinwire.utils.console.words import listed, printable
 
 
 def result_step(folder: Path) -> int:
-    """Return the step of a run's best model if it keeps that, and else of its last checkpoint."""
+    """Return the step of a run's best model if it keeps one, or else of its last checkpoint."""
     facts = run_folder.read_run_info(folder)
     return int(facts.get("best") or facts.get("committed", 0))
 
@@ -32,9 +32,9 @@ def has_local_result(folder: Path) -> bool:
 
 
 def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
-    """Return the shards of one model: that of ``step``, by default the run's result.
+    """Return the shards of the model at ``step``, by default those of the run's result.
 
-    A run that is not complete has no result yet, and gives its best or newest model that is here.
+    An incomplete run has no result yet. Its best or newest model on this machine is used instead.
 
     Raises:
         ConfigError: That model is damaged, or not on this machine.
@@ -75,7 +75,7 @@ def find_shards(folder: Path, step: int | None = None) -> list[Shard]:
 
 
 def _format_fetch_hint(folder: Path) -> str:
-    """Return the advice to fetch the result, if the run was led from this folder."""
+    """Return a hint on how to fetch the result, if this is the coordinator's run folder."""
     if not (folder / "key").exists():
         return ""
     return f", or fetch it with: {resumed_settings.resume_command(folder)}"

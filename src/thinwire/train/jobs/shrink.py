@@ -44,8 +44,10 @@ _HEADS = ("fc", "classifier*", "score")  # which other classes replace
 def shrink_model(
     source: str, overrides: Mapping[str, Any], budget: float, method: str, out: Path
 ) -> int:
-    """Shrink the model or run in ``source`` on the data that the settings ``overrides`` name, or on the
-    run's; returns the exit code. Raises ConfigError."""
+    """Shrink the model or run in ``source``, and return the exit code. Raises ConfigError.
+
+    It is calibrated on the data that ``overrides`` name, or else on the run's data.
+    """
     with (
         atomic_folder(out) as folder,
         out_of_memory.oom_as_config_error("lower --train.batch, or use --device cpu"),
@@ -67,8 +69,10 @@ def shrink_model(
 def _load_source_model(
     source: str, overrides: Mapping[str, Any], scratch: Path
 ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
-    """Return the model's settings, and its weights if it is a ResNet. The pretrained model of a run
-    is written into ``scratch`` with its adapters merged."""
+    """Return the model's settings, and its weights if it is a ResNet.
+
+    The pretrained model of a run is written into ``scratch`` with its adapters merged.
+    """
     folder = Path(source)
     if not (folder / spelling.CONFIG_FILE).is_file():
         if "data.path" not in overrides:

@@ -1,4 +1,4 @@
-"""What a job knows of the process that does it."""
+"""The information that a job has about the process that runs it."""
 
 from __future__ import annotations
 

@@ -407,7 +407,7 @@ class Journal:
         self._write_record({"step": step, "skipped": reason})
 
     def record_plan(self, step: int, plan: PlanConfig, text: str | None = None) -> None:
-        """Note the plan of the steps after this one; ``text`` is shown."""
+        """Record the plan of the steps after this one, and print ``text``."""
         self.plan = plan
         self._run_folder.update_info(plan=dataclasses.asdict(plan))
         if text is not None:
@@ -415,14 +415,14 @@ class Journal:
         self._write_record({"step": step, "plan": dataclasses.asdict(plan)})
 
     def record_depth(self, step: int, depth: int) -> None:
-        """Note how far stages run ahead in the steps after this one."""
+        """Record how many micro-batches the stages run ahead in the steps after this one."""
         if self.depth is None:  # later changes are small, and many
             say_detail(self._screen, f"from step {step + 1} stages run {depth} micro-batches ahead")
         self.depth = depth
         self._timeline.write({"step": step, "ahead": depth})
 
     def record_checkpoint(self, step: int, nbytes: int, seconds: float) -> None:
-        """Note a checkpoint: its bytes on all ranks, and the seconds that it took."""
+        """Record a checkpoint: its bytes on all ranks, and the seconds that it took."""
         self.checkpoints.add(nbytes, seconds)
         self._write_record({"step": step, "checkpoint": {"bytes": nbytes, "seconds": seconds}})
 

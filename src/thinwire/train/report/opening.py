@@ -1,4 +1,4 @@
-"""The choices of a run as a calm screen shows them, each once. A log has ``overview.format_overview``."""
+"""Shows each choice of a run once on a terminal. A log gets ``overview.format_overview``."""
 
 from __future__ import annotations
 
