@@ -70,6 +70,7 @@ dist: $(VENV)/installed-dev
 lint: $(VENV)/installed-dev
 	$(RUN) ruff check .
 	$(RUN) ruff format --check .
+	$(RUN) scripts.check_private_names
 	$(RUN) mypy
 	$(VENV)/bin/lint-imports
 

@@ -22,6 +22,7 @@ from scripts.api_pages import API_PAGES, ApiPage
 from thinwire import cli
 from thinwire.cli.arguments import format_help
 from thinwire.config import by_name
+from thinwire.utils.compatibility import has_internal_mark, is_internal
 from thinwire.utils.console.parser import Parser
 
 FOLDER = Path(__file__).parents[1] / "docs" / "reference"
@@ -65,7 +66,7 @@ def commands() -> Iterator[str]:
         yield f"## `thinwire {command}`"
         yield _cell(f"{parser.description} {remarks}")
         yield f"```text\n{textwrap.dedent(examples.partition(chr(10))[2])}\n```"
-        actions = [one for one in parser._actions if one.dest not in ("help", "help_all")]
+        actions = [one for one in parser._actions if one.dest not in ("help", "help_all")]  # noqa: SLF001
         shared = [one for one in actions if one.dest in settings and len(actions) > len(settings)]
         rows = parser.option_rows(one for one in actions if one not in shared)
         lines = (f"| `{label.replace('|', ', ')}` | {_cell(text)} |" for label, text in rows)
@@ -115,7 +116,8 @@ def _signature(name: str, thing: Any) -> Iterator[str]:
     with contextlib.suppress(ValueError, TypeError):  # exceptions and constants have none
         signature = inspect.signature(thing)
         own = [one for one in signature.parameters.values() if one.name not in ("self", "cls")]
-        bare = [one.replace(annotation=one.empty) for one in own]
+        shown = [one for one in own if not has_internal_mark(one.annotation)]
+        bare = [one.replace(annotation=one.empty) for one in shown]
         text = str(signature.replace(parameters=bare, return_annotation=signature.empty))
         text = re.sub(
             r"<function (\w+) at \w+>|<[^<>]*(<[^<>]*>[^<>]*)*>", lambda m: m[1] or "...", text
@@ -137,6 +139,7 @@ def _members(kind: type, public: set[int]) -> dict[str, Any]:
         name: member
         for name, member in members.items()
         if (isinstance(member, kinds) or inspect.isroutine(member))
+        and not is_internal(kind, name)
         and member.__doc__
         and not member.__doc__.startswith(("Alias for field", "Configure whether"))
     }

@@ -128,7 +128,7 @@ def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked)
         ),
         mock.patch.object(prefix_attention, "_by_text", wraps=prefix_attention._by_text) as split,
     ):
-        found = stage(rows, lengths=torch.tensor([10] * 4), _prefix_rows=1)[1:]
+        found = stage(rows, lengths=torch.tensor([10] * 4), prefix_rows=1)[1:]
     assert split.called == (masked == "math")
     torch.testing.assert_close(found.cpu(), expected.cpu())
     weights = [*stage.parameters()]

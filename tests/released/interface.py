@@ -10,6 +10,11 @@ import io
 import json
 import re
 
+try:
+    from thinwire.utils.compatibility import has_internal_mark, is_internal
+except ImportError:  # The releases up to bea3ee4c have no marks.
+    has_internal_mark = is_internal = lambda *_: False
+
 MODULES = (
     "thinwire",
     "thinwire.optim",
@@ -35,11 +40,11 @@ def python():
             found |= {f"{name}.{key}": getattr(module, key) for key in names}
     found["thinwire.units.parse_rate"] = importlib.import_module("thinwire.units").parse_rate
     for name, kind in [*found.items()]:
-        is_internal = name.startswith("thinwire.predict.") and not name.endswith(".Source")
-        owners = inspect.getmro(kind) if inspect.isclass(kind) and not is_internal else ()
+        is_opaque = name.startswith("thinwire.predict.") and not name.endswith(".Source")
+        owners = inspect.getmro(kind) if inspect.isclass(kind) and not is_opaque else ()
         for owner in (owner for owner in owners if owner.__module__.startswith("thinwire")):
             for key in (*vars(owner), *inspect.get_annotations(owner)):
-                if not key.startswith("_"):
+                if not key.startswith("_") and not is_internal(kind, key):
                     found[f"{name}.{key}"] = getattr(kind, key, None)
     return found
 
@@ -55,6 +60,7 @@ def parameters(thing):
     bare = [
         one.replace(annotation=one.empty, default=one.empty if one.default is one.empty else ...)
         for one in signature.parameters.values()
+        if not has_internal_mark(one.annotation)
     ]
     return str(inspect.Signature(bare))[1:-1].replace("Ellipsis", "")
 

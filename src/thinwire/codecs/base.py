@@ -23,7 +23,7 @@ from thinwire.codecs.valid import row_major
 from thinwire.native import Bound, delta_reference
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.utils import devices
-from thinwire.utils.compatibility import renamed
+from thinwire.utils.compatibility import Internal, internal, renamed
 from thinwire.utils.errors import NonFiniteError
 from thinwire.utils.spec import Named
 
@@ -59,7 +59,7 @@ class Codec(Named):
     """
 
     #: Describes the invalid contents of a payload of valid size, for the error message.
-    invalid_reason: ClassVar[str] = "an invalid scale or offset"
+    invalid_reason: ClassVar[Internal[str]] = "an invalid scale or offset"
 
     @property
     def stochastic(self) -> bool:
@@ -409,6 +409,7 @@ class Codec(Named):
             target.copy_(row)
         return payload, list(zip(*energies, strict=True))
 
+    @internal
     def row_energies(self, x: Tensor) -> list[float]:
         """Return the sum of squares of each row of ``x``, with the same bits on all machines."""
         return delta_reference.energies(x).tolist()
@@ -466,6 +467,7 @@ class Codec(Named):
         """
         return None
 
+    @internal
     def payload_buffer(self, x2: Tensor, sizes: list[int] | None, out: Tensor | None) -> Tensor:
         """Return memory for the payload of ``x2`` [rows, n], from ``out`` if given."""
         count, n = x2.shape
@@ -480,6 +482,7 @@ class Codec(Named):
             )
         return _first(out, total)
 
+    @internal
     def check_payload_size(
         self, payload: Tensor, shape: Sequence[int], least: int, total: int
     ) -> None:
@@ -495,9 +498,11 @@ class Codec(Named):
                 f"bytes, found {size} of {payload.dtype}"
             )
 
+    @internal
     def total_nbytes(self, count: int, n: int, sizes: list[int] | None, dtype: torch.dtype) -> int:
         return self._sum_over_rows(self.row_nbytes, count, n, sizes, dtype)
 
+    @internal
     def min_row_nbytes(self, n: int, dtype: torch.dtype) -> int:
         """Return the fewest bytes of a row of ``n`` values, if its size varies."""
         return 0

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.exchanges import Peers
+from thinwire.utils.compatibility import Internal
 
 
 class Replicating(ABC):
@@ -115,7 +116,7 @@ class Averages(Replicating):
     """The base class of methods that use a single ``Averager``."""
 
     def __init__(self, averager: Averager) -> None:
-        self.averager = averager
+        self.averager: Internal[Averager] = averager
 
     @property
     def agrees(self) -> bool:

@@ -35,6 +35,7 @@ from thinwire.data_parallel.reducer import (
 )
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.network import Transport
+from thinwire.utils.compatibility import Internal, internal
 
 
 class CompressedDDP(Averages):
@@ -67,7 +68,7 @@ class CompressedDDP(Averages):
         self._scale = self._weight = 1.0
         self.samples: int | None = None
         #: Returns this rank's factor for so many samples (collective).
-        self.weigh_samples: Callable[[int], float] = averager.peers.weight_of
+        self.weigh_samples: Internal[Callable[[int], float]] = averager.peers.weight_of
         self._failed: str | None = None
 
     def mark_used(self, parameter: Tensor) -> None:
@@ -89,6 +90,7 @@ class CompressedDDP(Averages):
             raise
         return future
 
+    @internal
     def take_bucket(self, bucket: GradBucket, future: Future[Tensor]) -> None:
         averager = self.averager
         if not self._waiting:

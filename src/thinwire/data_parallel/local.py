@@ -50,6 +50,7 @@ from thinwire.data_parallel.reducer import (
 from thinwire.data_parallel.synchronize import average_buffers, broadcast, say_broadcast
 from thinwire.network import Transport
 from thinwire.utils.background import Background
+from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import SpecError
 
 _END_S = 2.0  # for an exchange in the background, once the run ends
@@ -151,7 +152,9 @@ class LocalSteps(Averages):
             raise ValueError(f"seconds={seconds} is no time that a round can take")
         self._model = model_of(params)
         self._names = [name for name, _ in self._model.trained]
-        self.trained_parameters = [parameter for _, parameter in self._model.trained]
+        self.trained_parameters: Internal[list[Tensor]] = [
+            parameter for _, parameter in self._model.trained
+        ]
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._interval, self._overlap = every // fragments, overlap
         self.overlaps = overlap > 0 or fragments > 1
@@ -224,7 +227,7 @@ class LocalSteps(Averages):
         self._copy_anchors()
         self._momenta = [torch.zeros_like(a) for a in self.anchors]
         self._last_buffers = {name: x.clone() for name, x in self._buffers().items()}
-        self.steps_taken = done
+        self.steps_taken: Internal[int] = done
         self._samples = 0.0
         self._begin_round()
         self.skipped = self._compared = False
@@ -232,7 +235,7 @@ class LocalSteps(Averages):
 
     def _copy_anchors(self) -> None:
         """Copy the parameters as the common start of the next local steps."""
-        self.anchors = [*map(_wide, self.trained_parameters, self._homes)]
+        self.anchors: Internal[list[Tensor]] = [*map(_wide, self.trained_parameters, self._homes)]
 
     def before_step(self, optimizer: Optimizer) -> None:
         """If ``optimizer`` is the inner one, take the current parameters as the start.
@@ -329,6 +332,7 @@ class LocalSteps(Averages):
         self._since = 0 if self._seconds else self.steps_taken % self._interval
         self._began = time.monotonic()
 
+    @internal
     def is_round_due(self) -> bool:
         """Return whether a round ends with this step."""
         if self._since >= self._interval:

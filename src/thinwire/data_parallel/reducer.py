@@ -21,6 +21,7 @@ from thinwire.data_parallel.exchanges import Exchange, Peers, exchange_of_gradie
 from thinwire.data_parallel.synchronize import begin_alike, local, module_of
 from thinwire.network import Transport, TransportError
 from thinwire.network.tls.group import transport_of
+from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError
 
 #: For gradients. No error feedback: the errors that it returns later would inflate Adam's variance.
@@ -81,14 +82,14 @@ class GradientReducer(Averages):
         self.exchange = self.parse_exchange(spec)
         check_seed(seed)
         model = model_of(params)
-        self.trained_parameters = [parameter for _, parameter in model.trained]
+        self.trained_parameters: Internal[list[nn.Parameter]] = [p for _, p in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
         peers = peers_of(group, transport, deadline)
         super().__init__(Averager(local_parts, peers, self.exchange, seed, bucket))
         self.averager.form()
         begin_alike(self.peers, model.parameters, model.module)
 
-    parse_exchange = staticmethod(exchange_of_gradients)
+    parse_exchange: Internal[Any] = staticmethod(exchange_of_gradients)
 
     @property
     def reducer(self) -> Self:
@@ -147,6 +148,7 @@ class GradientReducer(Averages):
         """
         return self.average_gradients(scale, told).messages
 
+    @internal
     def average_gradients(self, scale: float, message: Any) -> Averaged:
         if not 0 < scale < float("inf"):
             raise ValueError(f"scale={scale}: a loss is multiplied by a positive number")
@@ -160,6 +162,7 @@ class GradientReducer(Averages):
                     put(parameter, mean, of_mean)
         return averaged
 
+    @internal
     def gradient_scales(self, scale: float) -> list[float]:
         """Return by what each parameter's gradient is divided before it is averaged."""
         return [scale] * len(self.trained_parameters)

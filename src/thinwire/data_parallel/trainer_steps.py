@@ -300,7 +300,7 @@ class LocalTraining:
         tokens = sum(rank["trl_tokens"] for rank in ranks)
         if tokens:
             self._trl_tokens += tokens
-            self._trainer._total_train_tokens = self._trl_tokens
+            self._trainer._total_train_tokens = self._trl_tokens  # noqa: SLF001
             if "num_tokens" in metrics:
                 metrics["num_tokens"][:] = [self._trl_tokens]
 

@@ -58,7 +58,7 @@ def compress_torchrec(
             "the model has no EmbeddingBagCollection that is sharded table-wise or column-wise; "
             "give torchrec's DistributedModelParallel"
         )
-    collective = Collective(senders[0][1]._pg)
+    collective = Collective(senders[0][1]._pg)  # noqa: SLF001
     for module, sender in senders:
         sender.forward = _PooledAllToAll(module, sender, collective, *coders)
     return collective
@@ -76,8 +76,8 @@ class _PooledAllToAll:
         backward: Codec,
     ) -> None:
         self._module, self._collective, self._coders = module, collective, (forward, backward)
-        self._dims = sender._emb_dim_per_rank_per_feature[collective.rank]
-        self._callbacks = sender._callbacks or ()
+        self._dims = sender._emb_dim_per_rank_per_feature[collective.rank]  # noqa: SLF001
+        self._callbacks = sender._callbacks or ()  # noqa: SLF001
 
     def __call__(self, pooled: Tensor, context: Any = None) -> Any:
         from torchrec.distributed.comm_ops import get_gradient_division

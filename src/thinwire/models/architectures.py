@@ -92,7 +92,7 @@ register_adapter(
 
 def _patches(model: Any, x: Tensor) -> Tensor:
     """Run the layers of torchvision's vision transformer that precede its first block."""
-    x = model._process_input(x)
+    x = model._process_input(x)  # noqa: SLF001
     x = torch.cat([model.class_token.expand(len(x), -1, -1), x], dim=1)
     embedded: Tensor = model.encoder.dropout(x + model.encoder.pos_embedding)
     return embedded
@@ -111,7 +111,7 @@ register_adapter(
 
 def _embedded(model: Any, x: Tensor) -> Tensor:
     """Run the layers of timm's vision transformer that precede its first block."""
-    embedded: Tensor = model.norm_pre(model.patch_drop(model._pos_embed(model.patch_embed(x))))
+    embedded: Tensor = model.norm_pre(model.patch_drop(model._pos_embed(model.patch_embed(x))))  # noqa: SLF001
     return embedded
 
 

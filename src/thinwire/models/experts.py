@@ -117,7 +117,7 @@ def _routed(experts: Any, hidden_states: Tensor, indices: Tensor, weights: Tenso
         if batches is None:
             y = projection(x.split(counts))
         else:
-            y = batches.project(x, projection._stacks, projection.adapters)
+            y = batches.project(x, projection._stacks, projection.adapters)  # noqa: SLF001
         if experts.has_bias:
             y = y + getattr(experts, f"{name}_bias").to(y.dtype).index_select(0, chosen)
         return y

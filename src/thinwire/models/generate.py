@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from thinwire.codecs import codec
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
 from thinwire.network.tls.group import transport_of
+from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import FrameError, LinkError
 
 _HEADER = struct.Struct("<BBHIII")  # version, kind, dtype, position, microseconds, checksum
@@ -151,17 +152,20 @@ class TextGenerator:
         #: In a conversation, the inputs whose keys and values are in the cache; otherwise None.
         self._history: list[Tensor] | None = None
         self._is_stale = False  # whether the history has to be computed again
-        self.cached_positions = 0  # positions of the last prompt that were in the caches already
+        #: The positions of the last prompt that were in the caches already.
+        self.cached_positions: Internal[int] = 0
         #: Gives this rank's stage the weights of a variant of the model.
         self._take_variant: Callable[[int], None] = lambda variant: None
         #: Bytes that this rank has sent, headers and the transport's own included.
         self.sent_bytes = 0
 
+    @internal
     def keep_caches(self, take_variant: Callable[[int], None]) -> None:
         """Keep the caches from one text to the next. Call it on all ranks, before the first."""
         self._history = []
         self._take_variant = take_variant
 
+    @internal
     def switch_weights(self, variant: int) -> None:
         """Let this stage and those behind it take other weights, between two texts."""
         if self._stage.stage_index < self._last:

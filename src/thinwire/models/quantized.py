@@ -98,11 +98,11 @@ class _WholeProduct(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, layer: QuantizedLinear) -> Tensor:
         ctx.layer = layer
-        return functional.linear(x, layer._widened(x.dtype))
+        return functional.linear(x, layer._widened(x.dtype))  # noqa: SLF001
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        return gradient @ ctx.layer._widened(gradient.dtype), None
+        return gradient @ ctx.layer._widened(gradient.dtype), None  # noqa: SLF001
 
 
 def by_rows(x: Tensor, layer: Any) -> Tensor:

@@ -33,7 +33,7 @@ def register_adapter(model: type[nn.Module] | str, adapter: Adapter | Maker) -> 
     """
     name = model if isinstance(model, str) else _key(model)
     _ADAPTERS[name] = adapter
-    spec.note(sys._getframe(1).f_globals["__name__"], name)  # the module that calls
+    spec.note(sys._getframe(1).f_globals["__name__"], name)  # the module that calls  # noqa: SLF001
 
 
 def adapter_of(model: nn.Module, example: Tensor | tuple[Tensor, ...] | None = None) -> Adapter:

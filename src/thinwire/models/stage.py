@@ -31,6 +31,7 @@ from thinwire.pipeline import PipelineStage
 from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.router_loss import Routers
 from thinwire.utils import devices
+from thinwire.utils.compatibility import Internal, internal, renamed
 
 _CHECKPOINT = "_gradient_checkpointing_func"  # of the blocks of transformers
 
@@ -66,24 +67,25 @@ class ModelStage(nn.Module):
     chunked_head: ChunkedHead | None = None
     _merged_tokens = 0
     #: If it is set, a causal model computes no padding, and packs texts up to so many tokens.
-    tokens_per_pass: int | None = None
+    tokens_per_pass: Internal[int | None] = None
     #: Chooses the blocks with activation checkpointing, if not all of them have it.
-    checkpointing: Checkpointing | None = None
+    checkpointing: Internal[Checkpointing | None] = None
     #: Arguments that the model gets in the current pass, instead of those of the adapter.
     _arguments: Mapping[str, Any] = {}
-    model_part: Part
-    first_names: Mapping[str, str]  # the first name of each parameter that has several
-    shared_names: frozenset[str]  # the parameters that other stages have too
-    meta_stages: Sequence[ModelStage]  # all stages, on the meta device
-    model_config: Any  # of the transformers library, if the model has one
+    model_part: Internal[Part]
+    first_names: Internal[Mapping[str, str]]  # the first name of each parameter that has several
+    shared_names: Internal[frozenset[str]]  # the parameters that other stages have too
+    meta_stages: Internal[Sequence[ModelStage]]  # all stages, on the meta device
+    model_config: Internal[Any]  # of the transformers library, if the model has one
 
+    @renamed(_prefix_rows="prefix_rows")
     def forward(
         self,
         *inputs: Tensor,
         lengths: Tensor | None = None,
         cache: Any = None,
         hidden: bool = False,
-        _prefix_rows: int = 0,
+        prefix_rows: Internal[int] = 0,
     ) -> Any:
         """Run this stage.
 
@@ -96,14 +98,13 @@ class ModelStage(nn.Module):
             cache: The result of ``new_cache``, if the inputs continue earlier ones.
             hidden: Whether to return the input of the head instead of the logits. It requires a
                 previous call of ``chunk_head``.
-            _prefix_rows: The number of leading rows that hold a prefix of all others (internal).
 
         Returns:
             The tensor or tuple of tensors that the next stage takes, or the logits.
         """
         run = self._until_head if hidden else functools.partial(self.model_part.run, self)
-        if lengths is not None and _prefix_rows:
-            return self._with_prefix(run, inputs, lengths, _prefix_rows)
+        if lengths is not None and prefix_rows:  # These leading rows hold a prefix of all others.
+            return self._with_prefix(run, inputs, lengths, prefix_rows)
         if self.checkpointing is not None:
             self.checkpointing.choose(inputs[0].shape[:2].numel())
         if lengths is not None and (tokens := self._shared_tokens(inputs[0], lengths)) is not None:
@@ -174,7 +175,7 @@ class ModelStage(nn.Module):
         if count:
             prefix_tokens(self)
         for stage in (self, *self.meta_stages):
-            stage._merged_tokens = count
+            stage._merged_tokens = count  # noqa: SLF001
 
     def balance_routers(self, coefficient: float | None = None) -> None:
         """Add the load-balancing loss of a mixture of experts to the steps of a ``Pipeline``.
@@ -246,6 +247,7 @@ class ModelStage(nn.Module):
         *_, entering, leaving = self.trace_boundaries(example)
         return entering, leaving
 
+    @internal
     def trace_boundaries(self, example: Sequence[Tensor]) -> Iterator[tuple[Tensor, ...]]:
         """Yield the inputs of the model, and then the outputs of each stage up to this one."""
         yield (leaving := tuple(x.to("meta") for x in example))
@@ -267,6 +269,7 @@ class ModelStage(nn.Module):
             known[kind] = leaving
             yield leaving
 
+    @internal
     def shape_key(self, inputs: Sequence[Tensor]) -> Hashable:
         """Return a key that stages share if they compute the same shapes from these ``inputs``.
 

@@ -171,7 +171,7 @@ class PredictedStep:
 
 
 def _packed(storage: StorageFormat) -> int | None:
-    return ctypes.addressof(format_of(storage)._obj) if isinstance(storage, IntegerFormat) else None
+    return ctypes.addressof(format_of(storage)._obj) if isinstance(storage, IntegerFormat) else None  # noqa: SLF001
 
 
 def _native_format(fmt: IntegerFormat | TileFormat) -> Any:

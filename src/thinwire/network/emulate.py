@@ -70,7 +70,7 @@ class EmulatedTransport(Transport):
         self.overhead_bytes = inner.overhead_bytes + _STAMP.size
         self.notice_bytes = inner.notice_bytes
         self.headroom = inner.headroom + _STAMP.size
-        self._host: _Host = _Host() if beside is None else beside._host
+        self._host: _Host = _Host() if beside is None else beside._host  # noqa: SLF001
         self._posted: dict[Handle, int] = {}
         self._endpoints = {self.address: self}
 

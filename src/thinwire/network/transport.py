@@ -16,6 +16,8 @@ from typing import Any, Protocol
 
 import torch
 
+from thinwire.utils.compatibility import Internal
+
 Parts = Sequence[memoryview | bytes | bytearray]
 
 
@@ -97,7 +99,7 @@ class Transport(ABC):
     #: Bytes that the transport needs before a ``Message`` for its headers.
     headroom: int = 0
     #: Whether other threads may call ``wait`` too, each for its own handle.
-    waits_in_threads = False
+    waits_in_threads: Internal[bool] = False
 
     def __init__(self) -> None:
         self._sender: _SenderThread | None = None
@@ -192,13 +194,7 @@ class Transport(ABC):
             message: The message, with ``headroom`` free bytes in front of it for headers.
         """
 
-    def send(
-        self,
-        target: int,
-        channel: int,
-        message: Content,
-        ready: Event | None = None,
-    ) -> None:
+    def send(self, target: int, channel: int, message: Content, ready: Event | None = None) -> None:
         """Send a message without blocking on the link.
 
         Args:

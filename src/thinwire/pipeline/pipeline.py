@@ -50,6 +50,7 @@ from thinwire.pipeline.stage import PipelineStage
 from thinwire.pipeline.tied import TiedGradients
 from thinwire.schemes import Scheme
 from thinwire.utils import devices
+from thinwire.utils.compatibility import Internal, internal
 from thinwire.utils.errors import LinkError, NonFiniteError
 
 _DRAIN_SECONDS = 1.0
@@ -181,7 +182,7 @@ class Pipeline:
         self._placement = Placement(self._setup.ranks, stage_ranks)
         self._placement.prepare(schedule)
         wire_plan = self._placement.as_sent(self.plan, warn=self.rank == 0)
-        self.link_schemes = Schemes(wire_plan, first.num_stages - 1)
+        self.link_schemes: Internal[Schemes] = Schemes(wire_plan, first.num_stages - 1)
         self._frozen = self._find_frozen_stages(stage_ranks, skip_frozen)
         connector = Connector(
             self.transport, wire_plan, stage_ranks, self._control.run, window, coding
@@ -234,6 +235,7 @@ class Pipeline:
             self.stages, self._control, self._failures, self._ends, self._frozen, limits
         )
 
+    @internal
     def tolerate_nonfinite(self) -> None:
         """Report non-finite values through ``overflow`` from now on, instead of raising an error.
 
@@ -718,6 +720,7 @@ class Pipeline:
         places = (end.outgoing.place for end in self._ends if end.outgoing.nonfinite)
         return [place.edge for place in places if place.direction == Direction.FORWARD]
 
+    @internal
     def locate_nonfinite(self) -> _Fault:
         """Find the stage and the rows that made the last step non-finite (collective)."""
         affected = {k for k, loss in enumerate(self._losses) if not math.isfinite(loss)}
@@ -872,6 +875,7 @@ class Pipeline:
             end.incoming.deadline = seconds
 
     @contextlib.contextmanager
+    @internal
     def preserve_step_state(self) -> Iterator[None]:
         """Keep evaluations in this context from changing the seeds and timeouts of later steps."""
         step = self._agreement.step

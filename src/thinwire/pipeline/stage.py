@@ -30,6 +30,7 @@ from thinwire.pipeline.torch_internals import (
 )
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import base_of
+from thinwire.utils.compatibility import Internal
 
 
 class PipelineStage(pipelining.PipelineStage):
@@ -120,9 +121,9 @@ class PipelineStage(pipelining.PipelineStage):
         self.options: Mapping[str, Any] = {}
         #: Set by the pipeline if the module has ``routers``.
         self.router_loss: RouterLoss | None = None
-        self.step_plan = StepPlan(0, False, ())
+        self.step_plan: Internal[StepPlan] = StepPlan(0, False, ())
         #: The first stage's inputs by micro-batch, if the schedule does not split the batch.
-        self.presplit_inputs: Sequence[tuple[Tensor, ...]] = ()
+        self.presplit_inputs: Internal[Sequence[tuple[Tensor, ...]]] = ()
         self._outputs: dict[int, tuple[Tensor, ...]] = {}  # by micro-batch, until its backward
         self._backward_passes = 0  # of this step
         self._weight_grads_done: set[int] = (
@@ -273,7 +274,7 @@ class PipelineStage(pipelining.PipelineStage):
         microbatch = self.step_plan.microbatches[fwd_chunk_id]
         if microbatch.prefix_rows:
             options["lengths"] = torch.tensor(microbatch.lengths)
-            options["_prefix_rows"] = microbatch.prefix_rows
+            options["prefix_rows"] = microbatch.prefix_rows
         elif getattr(self.submod, "takes_lengths", False):
             options["lengths"] = self._get_row_lengths(fwd_chunk_id)
         if options:

@@ -29,6 +29,7 @@ from thinwire.frame import Kind, Section
 from thinwire.native.delta_reference import StorageFormat
 from thinwire.schemes.prediction import Expectations
 from thinwire.store import ReferenceStore
+from thinwire.utils.compatibility import internal
 from thinwire.utils.errors import FrameError, SpecError
 from thinwire.utils.spec import Named
 
@@ -245,6 +246,7 @@ class End(ABC):  # noqa: B024  its two roles are abstract
             return None
         return values.contiguous().unbind(), torch.float32
 
+    @internal
     def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:  # noqa: B027  as above
         """Learn from the gradient that has come back for a tensor that this end has sent."""
 

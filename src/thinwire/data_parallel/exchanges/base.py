@@ -31,6 +31,7 @@ from thinwire.data_parallel.exchanges.coding import (
     with_presence,
 )
 from thinwire.data_parallel.exchanges.peers import Peers
+from thinwire.utils.compatibility import internal
 from thinwire.utils.errors import SpecError
 from thinwire.utils.spec import Named
 
@@ -249,6 +250,7 @@ class Averaging(ABC):
                 raise ValueError(f"{name!r} holds values that are not finite numbers")
         self.copy_checked_state({name: state[name] for name in self.state()})
 
+    @internal
     def copy_checked_state(self, state: Mapping[str, Tensor]) -> None:
         """Copy a checked ``state`` that has exactly the names and shapes of ``self.state()``."""
         for name, mine in self.state().items():

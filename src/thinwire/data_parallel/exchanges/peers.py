@@ -21,6 +21,7 @@ from thinwire.counters import LinkCounters
 from thinwire.frame import Direction, Kind, Place, Section
 from thinwire.network import Transport
 from thinwire.network.transport import ConnectionLost, Handle, TransportError
+from thinwire.utils.compatibility import Internal
 from thinwire.utils.errors import FrameError, LinkError, PeerAborted
 
 T = TypeVar("T")
@@ -63,8 +64,8 @@ class Peers:
         self.counters = LinkCounters(-1, "exchange", what, overhead=transport.bytes_a_message)
         self.run = run or 0
         self.step = 0
-        self.num_agreements = 0
-        self.is_aborted = False
+        self.num_agreements: Internal[int] = 0
+        self.is_aborted: Internal[bool] = False
         self.keep_going = False
         self.lost: set[int] = set()
         if run is None:  # all ranks take the first one's
@@ -289,7 +290,7 @@ class Round:
         where = (
             f"bucket {self._place.microbatch}, round {self._number}" if self._number else "setup"
         )
-        what = self.peers._what
+        what = self.peers._what  # noqa: SLF001
         return LinkError(
             f"rank {self.peers.rank}: no {what} {direction} rank {other} ({where}): {why}"
         )

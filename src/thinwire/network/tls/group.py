@@ -62,7 +62,7 @@ class World:
         members = [self.names[rank] for rank in options.global_ranks_in_group] or self.names
         seconds = min(options.timeout.total_seconds(), self.most_s)
         self.groups.append(SealedGroup(self, members, options.group_id, seconds))
-        self.groups[-1]._store = options.store
+        self.groups[-1]._store = options.store  # noqa: SLF001
         return self.groups[-1]
 
     @staticmethod

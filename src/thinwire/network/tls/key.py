@@ -40,7 +40,7 @@ class Key:
         """Return the key of runs without one. Everybody knows it, and no text stands for it."""
         key = cls.__new__(cls)
         key.text = "public"
-        key._derive()
+        key._derive()  # noqa: SLF001
         return key
 
     def _derive(self) -> None:

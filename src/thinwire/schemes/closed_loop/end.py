@@ -94,7 +94,7 @@ class LoopEnd(End):
 
     def succeed(self, other: End) -> None:
         assert isinstance(other, LoopEnd)
-        self.store, self._repaired = other.store, other._repaired
+        self.store, self._repaired = other.store, other._repaired  # noqa: SLF001
         if self.coding.by == other.coding.by:
             self.learned = other.learned
 

@@ -315,7 +315,7 @@ class FrozenExpectations(Expectations):
 
     def __init__(self, of: Expectations) -> None:
         self.original = of
-        self._by, self._all = of._by, of._all
+        self._by, self._all = of._by, of._all  # noqa: SLF001
         self._activations, self.values, self.changes = None, of.values, None
         self.follows, self._ids = False, {}
 

@@ -171,8 +171,7 @@ class CausalTask(Task):
             )
 
     def build_splits(self, config: Config, data: Data) -> Splits:
-        from thinwire.tasks.batches import Samples
-        from thinwire.tasks.batches import Splits
+        from thinwire.tasks.batches import Samples, Splits
         from thinwire.tasks.gpt.text import ChunkSamples
         from thinwire.tasks.pretrained.large import StoredSplit
         from thinwire.tasks.pretrained.parts import TextSplit

@@ -91,7 +91,7 @@ class Parser(argparse.ArgumentParser):
 
     def format_help(self, everything: bool = False) -> str:
         """Return the text of ``--help``, or with ``everything`` that of ``--help-all``."""
-        positional, own, *groups = (self.option_rows(g._group_actions) for g in self._action_groups)
+        positional, own, *groups = (self.option_rows(g._group_actions) for g in self._action_groups)  # noqa: SLF001
         options = [row for row in own if not row[0].startswith(("-h,", "--help-all"))]
         sections = {"arguments": positional, "options": options}
         if everything:
@@ -107,7 +107,7 @@ class Parser(argparse.ArgumentParser):
 
     def option_rows(self, actions: Iterable[argparse.Action]) -> list[_Row]:
         formatter = self._get_formatter()
-        label, text = formatter._format_action_invocation, formatter._expand_help
+        label, text = formatter._format_action_invocation, formatter._expand_help  # noqa: SLF001
         shown = [one for one in actions if one.help != argparse.SUPPRESS]
         return [(label(one), text(one) if one.help else "") for one in shown]
 
