@@ -224,11 +224,9 @@ def _add_setting_options(
 
 def format_help(setting: Setting) -> str:
     """Return the whole help of a setting, with its choices and defaults."""
-    tasks = (
-        ""
-        if setting.tasks is None
-        else f"{', '.join(_TASK_NAMES[task] for task in setting.tasks)}: "
-    )
+    tasks = ""
+    if setting.tasks is not None:
+        tasks = f"{', '.join(_TASK_NAMES[task] for task in setting.tasks)}: "
     return f"{tasks}{setting.help}{_format_choices(setting)}{_format_default(setting)}"
 
 

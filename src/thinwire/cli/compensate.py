@@ -54,9 +54,8 @@ def parse_compensate_args(arguments: Sequence[str]) -> tuple[Config, Path, argpa
         add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=get_help(name))
     options = parser.read(arguments)
     # Here --out names the repaired run, and must not be taken for the stored run's setting.
-    config, folder = load_run_config(
-        {name: value for name, value in vars(options).items() if name != "out"}
-    )
+    run_options = {name: value for name, value in vars(options).items() if name != "out"}
+    config, folder = load_run_config(run_options)
     codec = "".join(character if character.isalnum() else "-" for character in options.to)
     options.out = require_new_path(options.out, folder / f"compensated-{codec}")
     return config, folder, options

@@ -33,6 +33,5 @@ def parse_doctor_args(arguments: Sequence[str]) -> Config:
     """Parse the arguments of ``thinwire doctor``; links are emulated only on request."""
     summary = "Measure machines, links and stages as a run would use them, and report problems."
     path, values, _ = parse_settings(arguments, "doctor", summary, _EXAMPLES, common=_COMMON)
-    return by_name.build(
-        load_settings(path, values) | {"link.rate": values.get("link.rate", "none")}
-    )
+    settings = load_settings(path, values)
+    return by_name.build(settings | {"link.rate": values.get("link.rate", "none")})

@@ -32,9 +32,8 @@ def run(arguments: Sequence[str]) -> int:
 
 def parse_eval_args(arguments: Sequence[str]) -> tuple[Config, Path, EvalRequest]:
     """Parse the arguments of ``thinwire eval``: settings, the run's folder, and the request."""
-    parser = build_run_parser(
-        "eval", "Evaluate a trained run with any codec on its links.", _EXAMPLES
-    )
+    summary = "Evaluate a trained run with any codec on its links."
+    parser = build_run_parser("eval", summary, _EXAMPLES)
     parser.add_argument(
         "--codec",
         action="append",

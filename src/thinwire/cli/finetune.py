@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -70,17 +71,15 @@ def finetune(arguments: Sequence[str]) -> int:
     )
     if "resume" in options:
         if positional or path:
-            raise ConfigError(
-                f"--resume has the run's own settings; leave {(*positional, path)[0]} out"
-            )
+            source = (*positional, path)[0]
+            raise ConfigError(f"--resume has the run's own settings; leave {source} out")
         start_join.should_arrange(options, values)
         return _resume_run(Path(options["resume"]), values, options)
     values = load_settings(path, values)
     outcome.expect(bool(values.get("json")))  # A file of settings may ask for it too.
     values = _add_model_and_data(values, positional)
-    nodes = start_join.parse_nodes(
-        options.setdefault("nodes", str(values.pop("machines", None) or 1))
-    )
+    options.setdefault("nodes", str(values.pop("machines", None) or 1))
+    nodes = start_join.parse_nodes(options["nodes"])
     names = [name for name in (*_NETWORK_OPTIONS, "address") if name in options or name in values]
     if nodes == 1 and names:
         raise ConfigError(f"--{names[0]} is for several machines; set --nodes to their number")
@@ -179,9 +178,8 @@ def _apply_preset(
         processes.preload_modules(preparing.slow_imports(config))
         from thinwire.planning.resolve.preset import FEWER_TARGETS, choose_preset
     with waiting(screen, "reading the data …"):
-        defaults, lines = processes.run_in_fork(
-            lambda: choose_preset(overrides, is_arranged, scratch)
-        )
+        choose = functools.partial(choose_preset, overrides, is_arranged, scratch)
+        defaults, lines = processes.run_in_fork(choose)
     fewer_targets = defaults.pop(FEWER_TARGETS, None)
     values = defaults | overrides
     if "lora.tokens" in defaults:  # They include those that were given.

@@ -43,9 +43,8 @@ def finish_export(
     if _get_run_limits(config) != _get_run_limits(stored):
         return False
     with waiting(console(config.json), "loading torch …"):
-        processes.preload_modules(
-            ["numpy", "thinwire.train.jobs.export"]
-        )  # so that this process can fork
+        # This loads numpy without its threads, so that this process can fork.
+        processes.preload_modules(["numpy", "thinwire.train.jobs.export"])
     from thinwire.train.jobs import export, result
 
     # A run drops export_to from its settings once the export and the upload are done.

@@ -119,19 +119,14 @@ def _search_and_print_plan(
         print(json.dumps(report.results_to_dict(search, candidates, best, changes), indent=1))
         return 0
     replaced = ["links", "json", "machines", "address", "nproc", *best.settings, *changes]
-    repeated = [
-        *_remove_options(arguments, *replaced),
-        *_build_reset_options(settings, best.settings),
-    ]
+    repeated = _remove_options(arguments, *replaced)
+    repeated += _build_reset_options(settings, best.settings)
     for name, value in changes.items():
         repeated += [f"--{name}", str(value)]
     report.print_results(screen, machines, candidates, best, shell_line(*repeated))
-    needs = [bytes_text(need.total) for need in search.balancer.rank_memory(best)]
+    needs = listed([bytes_text(need.total) for need in search.balancer.rank_memory(best)])
     dtype = changes.get("model.dtype", config.model.dtype)
-    say(
-        screen,
-        f"It needs about {listed(needs)} of memory beside the libraries, with {dtype} weights.",
-    )
+    say(screen, f"It needs about {needs} of memory beside the libraries, with {dtype} weights.")
     if config.lora.rank is not None and len(machines.sites) > 1:
         say(screen, report.compare_for_lora(search.work, candidates, dtype))
     if busy_note is not None:
@@ -145,11 +140,8 @@ def _run_doctor(arguments: Sequence[str]) -> dict[str, Any]:
     They are empty on all machines but the first.
     """
     options = _remove_options(arguments, "links", "json")
-    process = subprocess.run(
-        [sys.executable, "-m", "thinwire", "doctor", *options, "--json"],
-        stdout=subprocess.PIPE,
-        check=False,
-    )
+    command = [sys.executable, "-m", "thinwire", "doctor", *options, "--json"]
+    process = subprocess.run(command, stdout=subprocess.PIPE, check=False)
     if process.returncode:
         raise ConfigError("the links could not be measured")
     document: dict[str, Any] = json.loads(process.stdout or "{}")

@@ -36,7 +36,6 @@ def parse_recalibrate_args(arguments: Sequence[str]) -> tuple[Config, Path, Eval
     parser.add_argument("--codec", default=OFF, metavar="CODEC", help="default off")
     parser.add_argument("--samples", default=str(SAMPLES), help=f"default {SAMPLES}")
     options = vars(parser.read(arguments))
-    request = EvalRequest(
-        (options.pop("codec"),), "val", None, parse_count(options.pop("samples")), save=True
-    )
+    samples = parse_count(options.pop("samples"))
+    request = EvalRequest((options.pop("codec"),), "val", None, samples, save=True)
     return *load_run_config(options), request

@@ -50,12 +50,8 @@ def _parse_args(arguments: Sequence[str]) -> argparse.Namespace:
         ("connections", within(2, 65536), door.CONNECTIONS, "connections of all runs"),
         ("idle", within(2.0, 86400.0), door.IDLE_S, "seconds that a connection may be idle"),
     ):
-        add(
-            f"--max-{name}",
-            type=kind,
-            default=default,
-            help=f"the limit on {limited} (default {default:g})",
-        )
+        help_text = f"the limit on {limited} (default {default:g})"
+        add(f"--max-{name}", type=kind, default=default, help=help_text)
     return parser.read(arguments)
 
 

@@ -103,9 +103,8 @@ def start(arguments: Sequence[str]) -> int:
         raise ConfigError("--arrange auto is for training, not for a script or the doctor")
     if "resume" in options:
         values, options = restore_network_options(Path(options["resume"]), values, options)
-    return coordinate_run(
-        values, options, ArrangeRequest(values) if is_arranged else None, script, is_doctor
-    )
+    arrangement = ArrangeRequest(values) if is_arranged else None
+    return coordinate_run(values, options, arrangement, script, is_doctor)
 
 
 def _extract_script(words: list[str], script_args: list[str]) -> tuple[list[str], list[str]]:
@@ -264,14 +263,10 @@ def coordinate_run(
         command=command,
     )
     # A script's screen is its own.
-    with (
-        contextlib.nullcontext()
-        if script
-        else show_activity(config.json, "starting", config.verbose)
-    ):
-        code, complete = meeting.start_run(
-            config, request, functools.partial(_validate_run, resume)
-        )
+    activity = show_activity(config.json, "starting", config.verbose)
+    with contextlib.nullcontext() if script else activity:
+        check = functools.partial(_validate_run, resume)
+        code, complete = meeting.start_run(config, request, check)
         if complete is not None:
             _report_and_export(*complete, command)
     return code
@@ -300,9 +295,8 @@ def coordinate_generation(
         generates=job,
     )
     with show_activity(True, "starting", is_verbose=False):  # stdout has only the answers.
-        return meeting.start_run(
-            config, request, lambda resolved: preparing.check_setup(resolved, job)
-        ).code
+        check = functools.partial(preparing.check_setup, request=job)
+        return meeting.start_run(config, request, check).code
 
 
 def _get_relay_token(options: Mapping[str, str], address: str | None, resume: Path | None) -> str:
@@ -331,9 +325,8 @@ def _add_multinode_defaults(overrides: dict[str, Any], nodes: int) -> dict[str, 
         "pipeline.deadline": timeout,
         "pipeline.first_deadline": max(timeout, _TIMEOUT_S),
     }
-    if overrides.get(
-        "data.own"
-    ):  # References are activations, from which samples could be recovered.
+    if overrides.get("data.own"):
+        # References are activations, from which samples could be recovered.
         defaults |= {"parallel.data": nodes, "checkpoint.copy_references": "never"}
     return defaults | overrides
 

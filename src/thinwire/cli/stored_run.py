@@ -29,12 +29,8 @@ def build_run_parser(
     nproc_help: str = "processes to start, each with its stages (default: all stages in one)",
 ) -> Parser:
     """Build the parser of a command that starts ranks for a stored run."""
-    parser = Parser(
-        prog=f"thinwire {command}",
-        description=description,
-        epilog=epilog,
-        argument_default=argparse.SUPPRESS,
-    )
+    prog = f"thinwire {command}"
+    parser = Parser(prog, description, epilog=epilog, argument_default=argparse.SUPPRESS)
     parser.add_argument("run", metavar="RUN", help="the folder of a run")
     parser.add_json()
     parser.add_argument("--nproc", metavar="VALUE", help=nproc_help)

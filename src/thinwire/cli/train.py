@@ -46,11 +46,7 @@ def run(arguments: Sequence[str]) -> int:
             except DataError as error:
                 raise ConfigError(f"--data.path: {error}") from None
         is_first_rank = os.environ.get("RANK", "0") == "0"
-        if (
-            resumed is not None
-            and is_first_rank
-            and finish_export(config, resumed, "train", is_alone)
-        ):
+        if resumed and is_first_rank and finish_export(config, resumed, "train", is_alone):
             return 0
         return launcher.launch(config, resumed, None, words)
 
@@ -83,7 +79,5 @@ def parse_train_args(arguments: Sequence[str]) -> tuple[Config, Path | None]:
     if path is not None:
         raise ConfigError(f"--resume {resume} has its own settings; leave {path} out")
     world_size = os.environ.get("WORLD_SIZE") if launcher.is_torchrun() else None
-    config = resumed_settings.resumed(
-        Path(resume), values, None if world_size is None else int(world_size)
-    )
-    return config, Path(resume)
+    processes = None if world_size is None else int(world_size)
+    return resumed_settings.resumed(Path(resume), values, processes), Path(resume)

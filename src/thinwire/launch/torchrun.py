@@ -46,7 +46,7 @@ _MAX_BYTES = 2000  # bytes that are read of another rank's value in the store
 
 
 def run_rank(config: Config, folder: Path | None, request: Request) -> int:
-    """Run this rank, and return its exit code; the arguments are those of ``local.run``."""
+    """Run this rank, and return its exit code; the arguments are those of ``launcher.launch``."""
     rank = int(os.environ["RANK"])
     size = int(os.environ["WORLD_SIZE"])
     local_rank = int(os.environ["LOCAL_RANK"])
@@ -107,9 +107,8 @@ def _prepare_and_run(
     needs_data = not isinstance(request, GenerateRequest)
     if needs_data and data_ranks.needs_data(config, start.rank, start.world_size):
         data = task_of(config).load_data(config)
-        config = choose_defaults(
-            config, data, overview.make_line_printer(config, quiet=start.rank != 0)
-        )
+        print_line = overview.make_line_printer(config, quiet=start.rank != 0)
+        config = choose_defaults(config, data, print_line)
     folder = resume_dir
     if folder is None and start.rank == 0 and request is None:
         consistency.check_out_folder(config)

@@ -92,9 +92,8 @@ class Agent(Conversation, ABC):
         loop = asyncio.get_running_loop()
         self.task = spawn(self.handshake())
         # The loop has no signal handlers of its own on Windows.
-        with handle_signals(
-            lambda signum, _: loop.call_soon_threadsafe(self._handle_signal, signum)
-        ):
+        on_signal = self._handle_signal
+        with handle_signals(lambda signum, _: loop.call_soon_threadsafe(on_signal, signum)):
             while self.exit_code is None:
                 await asyncio.sleep(TICK_S)
                 self._check_task(self.task)
@@ -168,9 +167,8 @@ class Agent(Conversation, ABC):
                 self.workers.kill()  # before a half-written export is deleted
             if phase is not None and phase.name == "training":
                 # The coordinator tells the others itself how to resume.
-                self.leave_run(
-                    128 + signum, stop_reason(signum), hint=resume_hint(phase, self.resume_line)
-                )
+                hint = resume_hint(phase, self.resume_line)
+                self.leave_run(128 + signum, stop_reason(signum), hint=hint)
             else:
                 self.leave_run(128 + signum, format_aborted(signum, phase, self.resume_line))
 
@@ -221,14 +219,14 @@ class Agent(Conversation, ABC):
 
     async def run_workers(self, workers: Workers, orders: Mapping[str, Any], job: Job) -> None:
         """Run this machine's ranks, and tell the coordinator how they have ended."""
-        host = self.rank_address(str(orders["host"])) or interfaces.address_towards(
-            self.caller.reached
-        )
+        host = self.rank_address(str(orders["host"]))
+        if not host:
+            host = interfaces.address_towards(self.caller.reached) or ""
         contact = Contact(
             address=self.caller.address,
             relay=self.relay or self.caller.address,
             key=self._key.text if self._key else None,  # The workers' folder is this user's alone.
-            host=host or "",
+            host=host,
             source=self._source,
             attempt=int(orders["attempt"]),
             follows=bool(orders["follows"]),

@@ -58,9 +58,8 @@ def launch(
     command = shell_line("thinwire", *argv)
 
     def make_agent(address: sockets.Address, is_first: bool) -> Agent:
-        return _Peer(
-            address, point, command, offer, _Job(config, folder, request, workers, is_first)
-        )
+        job = _Job(config, folder, request, workers, is_first)
+        return _Peer(address, point, command, offer, job)
 
     return _run_agent(point, config, offer, command, make_agent)
 
@@ -68,10 +67,9 @@ def launch(
 def send_setup_error(address: str, message: str) -> None:
     """Tell the machines that wait at ``address`` why this one does not take part."""
     with contextlib.suppress(ConfigError):
+        point = parse(address)
         offer = {"fault": message}
-        _run_agent(
-            parse(address), Config(machines=2), offer, "", lambda at, _: _ErrorReporter(at, message)
-        )
+        _run_agent(point, Config(machines=2), offer, "", lambda at, _: _ErrorReporter(at, message))
 
 
 def _run_agent(

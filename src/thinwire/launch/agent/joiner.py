@@ -64,9 +64,8 @@ class Joiner(Agent):
         folder: Path | None = None,
         arguments: Sequence[str] = (),
     ) -> None:
-        super().__init__(
-            address, key, "" if folder else address_of(overrides.get("link.interface"))
-        )
+        source = "" if folder else address_of(overrides.get("link.interface"))
+        super().__init__(address, key, source)
         self._overrides = overrides
         self._scratch = scratch
         self._is_starter = folder is not None
@@ -76,9 +75,8 @@ class Joiner(Agent):
         self._began = time.monotonic()
         self._reasons: set[str] = set()  # for which the coordinator has not answered
         self._stages: Path | None = None  # the folder that receives this machine's stages
-        self._idle_workers: Workers | None = (
-            None  # which have arranged the run, and are to train it
-        )
+        #: The workers that have arranged the run, and are to train it.
+        self._idle_workers: Workers | None = None
         self._is_running = False
         self._has_trained = False
 
@@ -91,10 +89,9 @@ class Joiner(Agent):
                 self._idle_workers.close()
 
     def resume_line(self, folder: Path) -> str:
-        comment = (
-            "" if self._is_starter else f"  # type it on {self.starter_name}; then join again here"
-        )
-        return f"{self._offer.again}{comment}"
+        if self._is_starter:
+            return self._offer.again
+        return f"{self._offer.again}  # type it on {self.starter_name}; then join again here"
 
     def request_stop(self, signum: int) -> bool:
         if self.exit_code is None and (self._is_starter or not self.config.parallel.elastic):
@@ -132,19 +129,16 @@ class Joiner(Agent):
 
     def _check_silence(self) -> None:
         timeout = self.config.pipeline.deadline
+        name = self.starter_name
         hint = f"type there: {self._offer.again}, then join again here"
         if isinstance(self.result, int) and self.result and self.link.silent > 2 * SILENT_S:
             self.on_end(self.result, "")  # The ranks have stopped, and have said so.
         elif self.is_coordinator_gone() or self.link.silent > timeout:
-            self.leave_run(
-                1,
-                f"{self.starter_name}, which started the run, is gone or has given this machine up; "
-                f"if it is gone, {hint}",
-            )
+            line = f"{name}, which started the run, is gone or has given this machine up"
+            self.leave_run(1, f"{line}; if it is gone, {hint}")
         else:
-            name = (
-                f"{self.starter_name} or its relay" if self.caller.has_relay else self.starter_name
-            )
+            if self.caller.has_relay:
+                name += " or its relay"
             line = f"{name} is silent; waiting up to {timeout:g} s. If it has died, {hint}"
             self.on_say(line, is_detail=self._has_status_line)
 
@@ -162,9 +156,8 @@ class Joiner(Agent):
     def status_texts(self) -> tuple[str, str]:
         activity, alert = super().status_texts()
         if self.starter_name and self.link.silent > SILENT_S:
-            alert = (
-                f"{self.starter_name} is silent; waiting up to {self.config.pipeline.deadline:g} s"
-            )
+            timeout = self.config.pipeline.deadline
+            alert = f"{self.starter_name} is silent; waiting up to {timeout:g} s"
         if self._is_running:
             activity = "waiting for this machine's processes"
         return (activity, alert) if self._has_status_line else ("", "")
@@ -182,8 +175,9 @@ class Joiner(Agent):
         offered = {*greeting["settings"], "pipeline.microbatches"}  # Their size may replace it.
         differing = offered ^ {entry.name for entry in by_name.settings()}
         if differing:
+            name = min(differing)
             raise ConfigError(
-                f"thinwire here and on {greeting['host']} differ in {min(differing)}; install the same"
+                f"thinwire here and on {greeting['host']} differ in {name}; install the same"
             )
         self._offer = Offer.from_dict(greeting)
         self.starter_name = greeting["host"]
@@ -207,14 +201,13 @@ class Joiner(Agent):
         config = by_name.build(values | {"out": None})
         if offer.script:
             name, *args = offer.script
-            for code_source in (source for source in sources if source.setting == "code"):
-                code_dir = placing.install_files(
-                    code_source.roots[code_source.text], Path(folder), code_source.relative
-                )
-                args = [
-                    code.localize_argument(x, (code_source.text, code_source.relative), code_dir)
-                    for x in args
-                ]
+            for source in sources:
+                if source.setting != "code":
+                    continue
+                files = source.roots[source.text]
+                code_dir = placing.install_files(files, Path(folder), source.relative)
+                spellings = source.text, source.relative
+                args = [code.localize_argument(arg, spellings, code_dir) for arg in args]
                 if entry_point.is_file(name):
                     script = str(safe_join(code_dir, PureWindowsPath(name).name))
             script = script or name
@@ -322,13 +315,10 @@ class Joiner(Agent):
             for rank in map(int, ranks):
                 folder = checkpoint_part.rank_folder(self.checkpoint_dir, rank)
                 (folder / checkpoint_part.HELD.format(int(step))).touch()
-                files += [
-                    *self._resumable_shards()[rank, step].rglob("*"),
-                    *folder.glob("*/*.rows"),
-                ]
-            self.offered = {
-                p.relative_to(self.checkpoint_dir).as_posix(): p for p in files if p.is_file()
-            }
+                files += self._resumable_shards()[rank, step].rglob("*")
+                files += folder.glob("*/*.rows")
+            root = self.checkpoint_dir
+            self.offered = {p.relative_to(root).as_posix(): p for p in files if p.is_file()}
             return {name: path.stat().st_size for name, path in self.offered.items()}
         return {}
 
@@ -347,9 +337,8 @@ class Joiner(Agent):
         """Run this machine's ranks, after fetching the ``copies`` of their checkpoint."""
         from thinwire.train.checkpoint import run_folder
 
-        await self.fetch(
-            {n: FileRequest(safe_join(self.checkpoint_dir, n), size) for n, size in copies.items()}
-        )
+        root = self.checkpoint_dir
+        await self.fetch({n: FileRequest(safe_join(root, n), size) for n, size in copies.items()})
         slot = int(orders["slot"])
         if self.config.parallel.elastic and self._offer.run:
             run_folder.update_run_info(self.folder, slot=slot)  # for the same data shard next time

@@ -20,13 +20,7 @@ from thinwire.config import by_name
 from thinwire.config.address import PORT, MeetingPoint, address_of, is_here, listen_at, parse
 from thinwire.config.config import KINDS, PRETRAINED, Config, ConfigError, ResolvedConfig
 from thinwire.config.quantities import link_ports
-from thinwire.config.requests import (
-    ArrangeRequest,
-    DoctorRequest,
-    GenerateRequest,
-    Request,
-    as_json,
-)
+from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequest, as_json
 from thinwire.launch import preparing
 from thinwire.launch.agent.joiner import Joiner, preload_and_check
 from thinwire.launch.coordinator.coordinator import Coordinator
@@ -123,9 +117,8 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         sources = [inputs.Source(*fields) for fields in setup.offer.sources]
         for line in inputs.describe_sent_files(sources, has_calm_screen()):
             notify(line)
-        _print_join_command(
-            request, point, listener.getsockname()[1], key, bool(config.parallel.elastic)
-        )
+        port = listener.getsockname()[1]
+        _print_join_command(request, point, port, key, bool(config.parallel.elastic))
         code, coordinator = _run_coordinator(config, setup, request, listener, point, key)
     return _finish_run(code, coordinator, setup, request)
 
@@ -154,12 +147,10 @@ def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
 
     record = run_folder.read_run_info(folder)
     name = folder.absolute().name
-    offer = dataclasses.replace(
-        offer, run=record["run"], folder=name, again=resume_command(request.nodes)
-    )
-    return Setup(
-        offer, request.nodes, folder, Totals(record.get("sockets", {})), resume_command, stages
-    )
+    again = resume_command(request.nodes)
+    offer = dataclasses.replace(offer, run=record["run"], folder=name, again=again)
+    totals = Totals(record.get("sockets", {}))
+    return Setup(offer, request.nodes, folder, totals, resume_command, stages)
 
 
 def _run_coordinator(
@@ -394,14 +385,11 @@ def join_run(
     key = _make_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 
     async def run_joiner(scratch: Path) -> int:
-        return await Joiner(
-            (point.host, point.port), key, overrides, scratch, None, arguments
-        ).serve()
+        joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
+        return await joiner.serve()
 
-    with (
-        scratch_folder() as scratch,
-        show_activity(False, "joining", bool(overrides.get("verbose"))),
-    ):
+    is_verbose = bool(overrides.get("verbose"))
+    with scratch_folder() as scratch, show_activity(False, "joining", is_verbose):
         return sockets.run(run_joiner(scratch))
 
 
@@ -450,7 +438,7 @@ def _build_offer(config: Config, request: StartRequest) -> tuple[Offer, dict[str
     """Return what a joining machine is told, and the plan of the stages that are sent."""
     fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
     stages = fields.pop("stages")
-    job: Request = DoctorRequest() if request.examines else request.arranges or request.generates
+    job = DoctorRequest() if request.examines else request.arranges or request.generates
     if request.arranges and stages:
         job = dataclasses.replace(request.arranges, sent=(stages["folder"], fields["has_own_head"]))
         stages["slots"] = [{}] * request.nodes  # No weights are needed before the cuts are chosen.
@@ -465,9 +453,8 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     if not (request.script or request.generates):
         is_final = request.arranges is None
         resumed = request.resume if is_final else None
-        config = preparing.resolve_plan(
-            ResolvedConfig.of(config), scratch, resumed, is_final, is_final
-        )
+        resolved = ResolvedConfig.of(config)
+        config = preparing.resolve_plan(resolved, scratch, resumed, is_final, is_final)
     if request.generates and request.resume:  # before another machine fetches weights in vain
         from thinwire.train.jobs.generate import prepare_generation
 

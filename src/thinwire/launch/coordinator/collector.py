@@ -42,9 +42,9 @@ class Collector:
 
     def saved_step(self, field: str = "committed") -> int:
         """Return the step that ``run.json`` records under ``field``, or 0."""
-        return (
-            0 if self._folder is None else int(run_folder.read_run_info(self._folder).get(field, 0))
-        )
+        if self._folder is None:
+            return 0
+        return int(run_folder.read_run_info(self._folder).get(field, 0))
 
     def result_step(self) -> int:
         """Return the step of the run's result."""
@@ -61,9 +61,8 @@ class Collector:
         return range(1, config.machine_of(last_rank) + 1)
 
     def _group_machines(self) -> list[MachineRecord]:
-        return [
-            self._run.slots[slot] for slot in self._run.group_slots(0) if slot in self._run.slots
-        ]
+        slots = self._run.slots
+        return [slots[slot] for slot in self._run.group_slots(0) if slot in slots]
 
     def start_due_copy(self) -> None:
         """Start to copy a new checkpoint, if the pause after the last copy is over."""
@@ -150,9 +149,8 @@ class Collector:
         def are_connected() -> bool:
             return self._available_senders()[: len(machines)] == machines
 
-        copying = sockets.spawn(
-            self.copies.refresh(step, machines, foreground=True, is_result=True)
-        )
+        refresh = self.copies.refresh(step, machines, foreground=True, is_result=True)
+        copying = sockets.spawn(refresh)
         try:
             while not copying.done() and are_connected():
                 await poll()

@@ -303,9 +303,7 @@ class Coordinator:
         machine.attempt = self.attempt
         machine.has_had_ranks = False
         host = ""
-        if self.is_local(
-            machine
-        ):  # It has dialled loopback, and needs the address that others use.
+        if self.is_local(machine):  # It has dialled loopback, and needs the address others use.
             others = [other for other in self.slots.values() if other is not machine]
             host = (others or [machine])[-1].dialed_ip
         machine.send("go", attempt=self.attempt, slot=slot, host=host, follows=follows, **orders)
@@ -359,9 +357,8 @@ class Coordinator:
             if machine.stop_cause and not machine.stop_announced and not self.is_local(machine):
                 machine.stop_announced = True
                 others = [other for other in self.slots.values() if other is not machine]
-                self.announce(
-                    f"{self.slot_name(slot)} stops the run, since {machine.stop_cause}", others
-                )
+                line = f"{self.slot_name(slot)} stops the run, since {machine.stop_cause}"
+                self.announce(line, others)
 
     def _announce_waits(self) -> None:
         """Announce, once each, the waits that have made no progress for ten seconds."""
@@ -371,10 +368,8 @@ class Coordinator:
         for wait, began in self._awaited_since.items():
             if now > began + (QUIET_S if wait.progress >= 0 else 0):
                 self._awaited_since[wait] = math.inf
-                targets = [
-                    m for m in self._ready_machines() if m is not wait.machine and not m.is_silent
-                ]
-                self.announce(wait.line, targets)
+                others = [m for m in self._ready_machines() if m is not wait.machine]
+                self.announce(wait.line, [other for other in others if not other.is_silent])
 
     def _ready_machines(self) -> list[MachineRecord]:
         """Return the machines that are ready or have a slot; the others are busy with joining."""

@@ -37,9 +37,8 @@ class NoRecovery(Policy):
 
     def make_greeting(self, machine: MachineRecord) -> Mapping[str, Any]:
         machine.link.most_bytes = _MESSAGE_BYTES
-        if any(
-            other.host == machine.host for other in self._live_machines() if other is not machine
-        ):
+        other_hosts = [other.host for other in self._live_machines() if other is not machine]
+        if machine.host in other_hosts:
             machine.host += f" ({machine.address})"
         return self._expected
 
@@ -72,7 +71,8 @@ class NoRecovery(Policy):
         if missing:
             names = listed([machine.host for machine in machines])
             verb = "waits" if len(machines) == 1 else "wait"
-            notice = f"{names} {verb} for {counted(missing, 'more machine')}; type there: {self._command}"
+            count = counted(missing, "more machine")
+            notice = f"{names} {verb} for {count}; type there: {self._command}"
             if notice != self._notice:
                 self._notice = notice
                 run.announce(notice, machines)
@@ -91,13 +91,11 @@ class NoRecovery(Policy):
         """
         has_waited = time.monotonic() > self._opened + _REDIAL_S
         for record in self.run.records.values():
-            farewell = record.exit_cause
-            if farewell and (farewell.code < 128 or self.run.is_local(record)):
-                if has_waited or farewell.code > 128:
-                    reason = (
-                        farewell.why if record.is_mismatch else f"{record.host}: {farewell.why}"
-                    )
-                    self.run.fail(farewell.code if farewell.code < 128 else 1, reason)
+            cause = record.exit_cause
+            if cause and (cause.code < 128 or self.run.is_local(record)):
+                if has_waited or cause.code > 128:
+                    reason = cause.why if record.is_mismatch else f"{record.host}: {cause.why}"
+                    self.run.fail(cause.code if cause.code < 128 else 1, reason)
                 return True
         return False
 
@@ -111,14 +109,12 @@ class NoRecovery(Policy):
         slots = self.run.slots
         running = {slot: m for slot, m in slots.items() if m.state is State.RUNNING}
         for slot, machine in running.items():
-            for _ in self.run.check_silence(
-                slot
-            ):  # The timeouts of gloo decide when that ends the run.
+            # Silence is only announced. The timeouts of gloo decide when it ends the run.
+            for _ in self.run.check_silence(slot):
                 pass
             failure = machine.failure or machine.exit_cause
-            if failure and not (
-                failure.consequence and time.monotonic() < machine.since + CAUSE_WAIT_S
-            ):
+            is_recent = time.monotonic() < machine.since + CAUSE_WAIT_S
+            if failure and not (failure.consequence and is_recent):
                 self._handle_loss(slot, failure, running)
 
     def _check_ports(self) -> None:

@@ -47,9 +47,8 @@ def _find_rank_waits(run: Coordinator) -> Iterator[Wait]:
                 continue  # Silence has a line of its own.
             source = run.slots[run.config.machine_of(waiter.rank)]
             target = run.slots[run.config.machine_of(other.rank)]
-            line = (
-                f"rank {waiter.rank} on {source.host} waits for rank {other.rank} on {target.host}"
-            )
+            awaited = f"rank {other.rank} on {target.host}"
+            line = f"rank {waiter.rank} on {source.host} waits for {awaited}"
             if is_connected:
                 yield Wait(Detail(f"{line}, which is busy"), -1, target)
             else:

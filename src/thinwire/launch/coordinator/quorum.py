@@ -14,7 +14,7 @@ from thinwire.launch.coordinator.records import MachineRecord
 
 _FIRST_TIMEOUT_S = 6.0  # until the length of a round is known
 _MIN_TIMEOUT_S = 0.1
-_MAX_ANSWERS = 8  # answers, since ranks may be at different steps
+_MAX_ANSWERS = 8  # Several are kept, since ranks may be at different steps.
 
 
 class Quorum:

@@ -122,9 +122,8 @@ class MachineRecord(Conversation):
     def files_to_send(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
         served = self.sender.produce_files(orders) if self.sender else super().files_to_send(orders)
         sizes = self.sender.sizes if self.sender else {}
-        total = sum(
-            max(0, sizes.get(name, order.size) - order.offset) for name, order in orders.items()
-        )
+        remaining = (sizes.get(name, order.size) - order.offset for name, order in orders.items())
+        total = sum(max(0, nbytes) for nbytes in remaining)
         label = "its stages" if self.sender else self._file_kind(next(iter(orders), ""))
         notify(Detail(f"sending {self.host} {bytes_text(total)} of {label}"))
         # A calm screen has the share in its transient line, since others may be training.
@@ -136,9 +135,8 @@ class MachineRecord(Conversation):
         return "model" if self.sender else self.kinds.get(name, _COPIES)
 
     def record_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
-        counts = self.transferred.setdefault(
-            _COPIES if is_received else self._file_kind(name), [0, 0]
-        )
+        kind = _COPIES if is_received else self._file_kind(name)
+        counts = self.transferred.setdefault(kind, [0, 0])
         counts[0] += sent
         counts[1] += nbytes
         if not is_received:

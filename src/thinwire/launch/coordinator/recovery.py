@@ -17,17 +17,9 @@ from typing import Any
 
 from thinwire.config import by_name
 from thinwire.config.requests import ArrangeRequest, from_json
-from thinwire.launch.coordinator import notices
+from thinwire.launch.coordinator import coordinator, notices
 from thinwire.launch.coordinator.collector import Collector
-from thinwire.launch.coordinator.coordinator import (
-    CAUSE_WAIT_S,
-    GONE_S,
-    LOG,
-    Coordinator,
-    Policy,
-    RunState,
-    Wait,
-)
+from thinwire.launch.coordinator.coordinator import LOG, Coordinator, Policy, RunState, Wait
 from thinwire.launch.coordinator.quorum import Quorum
 from thinwire.launch.coordinator.records import MachineRecord, State
 from thinwire.launch.coordinator.totals import Totals
@@ -41,7 +33,7 @@ from thinwire.train.checkpoint import run_folder
 from thinwire.utils.console import outcome
 from thinwire.utils.console.words import Detail, counted
 
-_MAX_RESTARTS = 3  # to start killed ranks again without a new checkpoint
+_MAX_RESTARTS = 3  # of killed ranks, without a new checkpoint in between
 _KINDS = {"data": "data", "model": "model"}
 
 
@@ -198,12 +190,11 @@ class Recovery(Policy):
 
     def check_machine(self, slot: int, machine: MachineRecord) -> None:
         if machine.link.ended:
-            farewell = machine.exit_cause
+            cause = machine.exit_cause
             # A code from 128 on stands for a signal, which needs no explanation.
-            reason = f" ({farewell.why})" if farewell and farewell.code < 128 else ""
-            self._vacate_slot(
-                slot, f"{self.run.slot_name(slot)} has left{reason}", is_detail=not reason
-            )
+            reason = f" ({cause.why})" if cause and cause.code < 128 else ""
+            line = f"{self.run.slot_name(slot)} has left{reason}"
+            self._vacate_slot(slot, line, is_detail=not reason)
         elif silent := next(self.run.check_silence(slot), None):
             message = f"{silent} has been silent for {self.config.pipeline.deadline:g} s"
             self.drop_or_fail(slot, 1, message)
@@ -222,11 +213,8 @@ class Recovery(Policy):
             self.halt_group(slot)
         elif is_transient and self._restarts[key] < _MAX_RESTARTS and not self._is_complete():
             self._restarts[key] += 1
-            count = (
-                f" ({self._restarts[key]} of {_MAX_RESTARTS} times)"
-                if self._restarts[key] > 1
-                else ""
-            )
+            restarts = self._restarts[key]
+            count = f" ({restarts} of {_MAX_RESTARTS} times)" if restarts > 1 else ""
             self._announce_loss(f"{reason}; it is started again{count}", reason)
             self.halt_group(slot)
         else:
@@ -302,13 +290,10 @@ class Recovery(Policy):
             quorum.evict(replica)
             self._evicted[replica * run.group_size] = now
         for slot, since in [*self._evicted.items()]:
-            if now > since + 2 * CAUSE_WAIT_S:  # Its machines have reported no failure.
-                line = (
-                    f"replica {slot // run.group_size} has not answered; {self._rejoin_hint(slot)}"
-                )
-                run.announce(
-                    line, [machine for machine in run.slots.values() if not machine.is_silent]
-                )
+            if now > since + 2 * coordinator.CAUSE_WAIT_S:  # Its machines have reported no failure.
+                replica = slot // run.group_size
+                line = f"replica {replica} has not answered; {self._rejoin_hint(slot)}"
+                run.announce(line, [other for other in run.slots.values() if not other.is_silent])
                 self.halt_group(slot)
         running = {
             slot // run.group_size
@@ -367,7 +352,8 @@ class Recovery(Policy):
         """Give a machine a free slot or a lost one: the one that it had, if possible."""
         run = self.run
         count = self.config.machines or 1
-        free = [k for k in range(1, count) if k not in run.slots or run.slots[k].link.down > GONE_S]
+        present = self._present_slots()
+        free = [slot for slot in range(1, count) if slot not in present]
         earlier = self._earlier_slots(machine)
         preferred = [slot for slot in earlier[:1] if 0 < slot < count and run.attempt]
         may_wait = time.monotonic() < machine.since + 2 * SILENT_S  # A loss may not show yet.
@@ -375,9 +361,8 @@ class Recovery(Policy):
             holders = self._collector.pending_slots()
             held = [slot for slot in holders if self._has_result_shards(machine, slot)]
             if holders and not held:
-                run.dismiss(
-                    machine, 2, "the lost machine alone has the result; join from its folder"
-                )
+                reason = "the lost machine alone has the result; join from its folder"
+                run.dismiss(machine, 2, reason)
                 return
             free = [slot for slot in free if slot in held]
             preferred = []
@@ -390,12 +375,8 @@ class Recovery(Policy):
 
         def slot_sort_key(slot: int) -> tuple[Any, ...]:
             is_earlier = slot in earlier[:1]
-            return (
-                not is_earlier,
-                slot != machine.last_slot,
-                self._count_missing(slot),
-                slot in run.slots,
-            )
+            missing = self._count_missing(slot)
+            return not is_earlier, slot != machine.last_slot, missing, slot in run.slots
 
         slot = min(free, key=slot_sort_key)
         has_no_copy = self.config.parallel.data == 1 and not self._collector.copies.step
@@ -419,9 +400,8 @@ class Recovery(Policy):
     def _fill_slot(self, slot: int, machine: MachineRecord) -> None:
         run = self.run
         if slot in run.slots:
-            self._announce_loss(
-                f"{run.slot_name(slot)} is gone", f"{run.slots[slot].host} was lost"
-            )
+            cause = f"{run.slots[slot].host} was lost"
+            self._announce_loss(f"{run.slot_name(slot)} is gone", cause)
             self.halt_group(slot)
             run.dismiss(run.slots[slot], 1, f"{machine.host} has taken this machine's place")
         run.slots[slot] = machine
@@ -444,10 +424,13 @@ class Recovery(Policy):
             machine.sender = StageSender(stages, slot, self._offer.settings)
             machine.send("stages", slot=slot, sizes=machine.sender.sizes, partial=stages["partial"])
 
+    def _present_slots(self) -> set[int]:
+        """Return the slots whose machines are connected, or have been a moment ago."""
+        return {k for k, m in self.run.slots.items() if m.link.down <= coordinator.GONE_S}
+
     def _count_missing(self, slot: int) -> int:
         """Return how many machines the process group of a slot lacks."""
-        present = {k for k, machine in self.run.slots.items() if machine.link.down <= GONE_S}
-        return len({*self.run.group_slots(slot)} - present)
+        return len({*self.run.group_slots(slot)} - self._present_slots())
 
     # Starting ranks.
 
@@ -478,9 +461,8 @@ class Recovery(Policy):
         resumed = is_resumed or any(slots[slot].shards for slot in group)
         for slot, saved in zip(group, steps, strict=True):
             machine = slots[slot]
-            machine.offered = (
-                copies.slot_files(slot) if needs_copy and copies.step not in saved else {}
-            )
+            gets_copy = needs_copy and copies.step not in saved
+            machine.offered = copies.slot_files(slot) if gets_copy else {}
             sizes = {name: path.stat().st_size for name, path in machine.offered.items()}
             self.start_machine(slot, follows, copies=sizes, resumed=resumed, relief=self._overrides)
         self._interruption = ""
@@ -525,9 +507,8 @@ class Recovery(Policy):
                 reason = "this machine is left out, since it would not make the run faster"
                 run.dismiss(record, 0, reason)
                 record.host = ""  # It no longer counts as a machine that has come.
-        setup = dataclasses.replace(
-            self._setup, offer=offer, nodes=len(order), stages=chosen["stages"]
-        )
+        stages = chosen["stages"]
+        setup = dataclasses.replace(self._setup, offer=offer, nodes=len(order), stages=stages)
         training = Recovery(run, setup)
         for slot, machine in run.slots.items():
             machine.state = State.READY
@@ -574,4 +555,4 @@ class Recovery(Policy):
 def is_awaiting_cause(machine: MachineRecord) -> bool:
     """Return whether a machine has only lost another one, which may still report the cause."""
     is_consequence = machine.failure is not None and machine.failure.consequence
-    return is_consequence and time.monotonic() < machine.since + CAUSE_WAIT_S
+    return is_consequence and time.monotonic() < machine.since + coordinator.CAUSE_WAIT_S

@@ -18,18 +18,11 @@ from typing import Any
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import Config, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, DoctorRequest, Request, as_json
-from thinwire.launch import preparing
+from thinwire.launch import messages, preparing
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Failure, Workers
-from thinwire.launch.messages import (
-    format_aborted,
-    notify,
-    resume_command,
-    resume_hint,
-    say_ending,
-    show_activity,
-)
+from thinwire.launch.messages import format_aborted, notify, resume_command, resume_hint, say_ending
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console, waiting
@@ -73,11 +66,8 @@ def launch(
 
         return torchrun.run_rank(config, folder, request)
     trains = request is None or isinstance(request, ArrangeRequest)
-    with (
-        show_activity(config.json, "starting", config.verbose)
-        if trains
-        else contextlib.nullcontext()
-    ):
+    activity = messages.show_activity(config.json, "starting", config.verbose)
+    with activity if trains else contextlib.nullcontext():
         return _launch_workers(config, folder, request, argv, scratch, command)
 
 

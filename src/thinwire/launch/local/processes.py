@@ -171,7 +171,7 @@ class ForkedProcess:
 def _run_child(
     target: Callable[[], int], stdin: int, stderr: Path | None, mask: Iterable[int]
 ) -> NoReturn:
-    """Call ``target`` in a forked child, and exit without the parent's cleanup and exit handlers."""
+    """Call ``target`` in a forked child, and exit without the parent's cleanup or exit handlers."""
     code = 1
     try:
         os.dup2(stdin, 0)

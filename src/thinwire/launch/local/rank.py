@@ -17,16 +17,7 @@ from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.job import Job
-from thinwire.launch.local import stdin, worker
-from thinwire.launch.local.workers import (
-    ANSWERING,
-    ARRANGED,
-    SHOWN,
-    TRAINING,
-    make_failure_writer,
-    make_phase_writer,
-    mark_printed,
-)
+from thinwire.launch.local import stdin, worker, workers
 from thinwire.launch.messages import resume_command
 from thinwire.launch.protocol.rank_client import RankClient
 from thinwire.launch.script import rank as script
@@ -59,7 +50,8 @@ def run_rank(
         stdin.use_shared()
     if job.offer is not None and job.offer.script:
         rank = job.first_rank + local_rank
-        return script.run_rank(job, rank, attach_stop, make_failure_writer(worker_dir, rank))
+        report_failure = workers.make_failure_writer(worker_dir, rank)
+        return script.run_rank(job, rank, attach_stop, report_failure)
     request = from_json(job.request)
     is_chat = isinstance(request, GenerateRequest) and request.converses  # It needs its reader.
     with erase_on_output(), contextlib.nullcontext() if is_chat else lasting():
@@ -75,6 +67,7 @@ def _run_builtin_job(
     if rank >= size:
         config = by_name.build({**job.settings, **dict.fromkeys(_FIRST_REPLICA_ONLY)})
     keeps_phase = local_rank == 0 or config.parallel.keep_going
+    write_phase = workers.make_phase_writer(worker_dir) if keeps_phase else None
 
     def resume_line(folder: Path) -> str:
         return job.offer.again if job.offer else resume_command(folder, config.address)
@@ -85,12 +78,10 @@ def _run_builtin_job(
         local_rank,
         len(config.ranks_on(config.machine_of(rank))),
         init_group=partial(_init_local_group, config, job, worker_dir, rank),
-        report_failure=make_failure_writer(worker_dir, rank),
+        report_failure=workers.make_failure_writer(worker_dir, rank),
         resume_command=resume_line,
-        on_result=partial(mark_printed, worker_dir),
-        stop=Stop(
-            make_phase_writer(worker_dir) if keeps_phase else None, reports_stop=local_rank == 0
-        ),
+        on_result=partial(workers.mark_printed, worker_dir),
+        stop=Stop(write_phase, reports_stop=local_rank == 0),
         to_lower=task_of(config).memory_options,
         config=config if job.request is None else None,
         is_new=not job.resumed,
@@ -98,7 +89,7 @@ def _run_builtin_job(
         mirrors=job.offer is not None and local_rank == 0 and rank % size > 0,
         interruption=job.interruption,
         opens=job.opens,
-        answering=worker_dir / ANSWERING,
+        answering=worker_dir / workers.ANSWERING,
     )
     attach_stop(start.stop)
     # The starter passes an interrupt on. Some supervisors send SIGTERM to all processes at once.
@@ -121,7 +112,7 @@ def _run_builtin_job(
             raise
         client.close()
 
-    status_line.share(worker_dir / SHOWN)
+    status_line.share(worker_dir / workers.SHOWN)
     status_line.report("meeting the other processes")
     is_shown = local_rank == 0 and (job.request is None or _is_arrange_job(job))
     with status_line.pulsing(console(config.json)) if is_shown else contextlib.nullcontext():
@@ -142,7 +133,7 @@ def should_stay_alive(job: Job) -> bool:
 
 def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> None:
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
-    name = TRAINING if job.request is None else "request"  # Each job needs a new file.
+    name = workers.TRAINING if job.request is None else "request"  # Each job needs a new file.
     dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)
 
 
@@ -158,9 +149,8 @@ def _dispatch_job(config: Config, job: Job, start: worker.WorkerContext, worker_
     if isinstance(request, ArrangeRequest):
         chosen = worker.arrange_machines(resolved, start, request, scratch)
         if chosen is not None:
-            write_json(
-                worker_dir / ARRANGED, preparing.finalize_arrangement(chosen, request, scratch)
-            )
+            arrangement = preparing.finalize_arrangement(chosen, request, scratch)
+            write_json(worker_dir / workers.ARRANGED, arrangement)
         return
     folder = None if job.folder is None else Path(job.folder)
     # Under thinwire start, each machine has made its run folder beforehand.

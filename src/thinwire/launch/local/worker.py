@@ -79,18 +79,14 @@ def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
         return 128 + signum
     except KeyboardInterrupt:
         phase = Phase(stop.phase, stop.folder) if stop.phase and stop.folder else None
-        say_ending(
-            format_aborted(
-                signal.SIGINT, phase if stop.reports_stop else None, context.resume_command
-            )
-        )
+        shown_phase = phase if stop.reports_stop else None
+        say_ending(format_aborted(signal.SIGINT, shown_phase, context.resume_command))
         os._exit(130)
     except (Exception, SystemExit) as error:  # noqa: BLE001  every failure ends it, with a reason
         failure = make_failure(error, context.rank, context.to_lower, stop.folder, context.config)
         if isinstance(error, NotFinite):
-            failure = failure._replace(
-                why=failure.why + error.format_remedy(context.resume_command)
-            )
+            remedy = error.format_remedy(context.resume_command)
+            failure = failure._replace(why=failure.why + remedy)
         if not failure.expected:
             traceback.print_exc()
         context.report_failure(failure)
@@ -108,9 +104,8 @@ def make_failure(
 ) -> Failure:
     """Describe an error for the starting process, with the line to show to the user."""
     is_lost_link = isinstance(error, tw.LinkError | TransportError)
-    expected = is_lost_link or isinstance(
-        error, ValueError | tw.EngineError | OSError | torch.OutOfMemoryError
-    )
+    is_known = isinstance(error, ValueError | tw.EngineError | OSError | torch.OutOfMemoryError)
+    expected = is_lost_link or is_known
     text = full_disk_line(error, folder) or one_line(error)
     memory_line = out_of_memory.explain_oom(error, to_lower, config, _has_checkpoint(folder))
     memory = "" if config is None else out_of_memory.classify_oom(error)

@@ -117,9 +117,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         with block_signals():
             for number in range(len(self.processes), len(config.ranks_on(machine))):
                 is_first = number % size == 0 if may_lose_replicas else number == 0
-                self._spawn_worker(
-                    number, None if is_first or self._is_script else self._stderr_path(number)
-                )
+                stderr = None if is_first or self._is_script else self._stderr_path(number)
+                self._spawn_worker(number, stderr)
 
     def restart(self, config: Config, may_lose_replicas: bool) -> None:
         """Replace workers that have failed and have been stopped."""
@@ -131,9 +130,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
         arguments = [str(self.scratch), str(local_rank), *self._modules]
         pipes = [other.stdin for other in self.processes if other.stdin is not None]
         target = None if self._is_script else partial(main, arguments)
-        self.processes.append(
-            processes.start_worker(["_worker", *arguments], target, stderr, pipes)
-        )
+        process = processes.start_worker(["_worker", *arguments], target, stderr, pipes)
+        self.processes.append(process)
 
     def _stderr_path(self, local_rank: int) -> Path:
         return self.scratch / f"stderr-{local_rank}"
@@ -213,10 +211,8 @@ class Workers(contextlib.AbstractContextManager["Workers"]):
             return max(clean_codes)
         index = min(failures, key=lambda n: (failures[n].consequence, failures[n].time))
         if not failures[index].expected and self._stderr_path(index).exists():
-            tail = (
-                self._stderr_path(index).read_text("utf-8", "replace").splitlines()[-_TAIL_LINES:]
-            )
-            print("\n".join(tail), file=sys.stderr)
+            lines = self._stderr_path(index).read_text("utf-8", "replace").splitlines()
+            print("\n".join(lines[-_TAIL_LINES:]), file=sys.stderr)
         return failures[index]._replace(killed=any(failure.killed for failure in failures.values()))
 
     def _get_failure(self, local_rank: int, code: Any) -> Failure:

@@ -30,6 +30,8 @@ TICK_S = 0.05
 SILENT_S = 5.0  # After this long without a sign of life, the other end counts as silent.
 _WINDOW = 4 << 20  # bytes of files under way, behind which other messages wait
 _MESSAGE_BYTES = 1 << 28  # enough to list two million files
+#: A message of an unknown kind, or with wrong values, raises one of these.
+_MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, RecursionError)
 
 
 class FileRequest(NamedTuple):
@@ -142,13 +144,7 @@ class Conversation:
             try:
                 kind, values = json.loads(data)
                 getattr(self, f"on_{kind}")(**values)
-            except (
-                ArithmeticError,
-                AttributeError,
-                LookupError,
-                TypeError,
-                RecursionError,
-            ) as error:
+            except _MALFORMED as error:
                 raise ValueError(f"what it says is not understood ({error})") from None
 
     def on_question(self, number: int, about: str, values: dict[str, Any]) -> None:
@@ -164,9 +160,8 @@ class Conversation:
             for name, (offset, size, digests) in orders.items()
         }
         self.link.yielding = Yielding() if yields else None
-        self._uploads[number] = spawn(
-            self._upload_files(int(number), self.files_to_send(checked), checked)
-        )
+        upload = self._upload_files(int(number), self.files_to_send(checked), checked)
+        self._uploads[number] = spawn(upload)
 
     def files_to_send(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
         """Return the named files, each of which is sent before the next is asked for."""

@@ -78,9 +78,8 @@ class RankClient:
                 os.environ[interfaces.GLOO] = name
             if rank == 0:
                 self._store = self._connect_store(host, 0)
-        self.node = Node(
-            self._key, (relay[0], relay[1]), host, link_ports(config.link) or [0], source
-        )
+        ports = link_ports(config.link) or [0]
+        self.node = Node(self._key, (relay[0], relay[1]), host, ports, source)
 
         async def dial_coordinator() -> _CoordinatorLink:
             conn = _CoordinatorLink(self.node, connects=not self._uses_gloo)

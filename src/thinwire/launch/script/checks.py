@@ -58,9 +58,8 @@ def resolve_config(config: Config, nodes: int, report: Callable[[str], None]) ->
     changed = [name for name, value in by_name.values_of(config).items() if value != defaults[name]]
     if "gradients" in config.plan.auto.split():
         raise ConfigError("--gradients auto is for thinwire's own training; name one, such as int4")
-    unused = [name for name in changed if name not in _USED] + replication.unused_sync_settings(
-        config
-    )
+    unused = [name for name in changed if name not in _USED]
+    unused += replication.unused_sync_settings(config)
     if unused:
         report(f"note: --{unused[0]} has no effect on a script, whose own options follow after --")
     if config.nprocs is not None:
@@ -136,9 +135,8 @@ def _check_averaging(script: Path, calls: set[str]) -> None:
     advice = "leave --gradients and --parallel.sync-every out"
     conflicts = calls & {*_OWN_AVERAGING, "register_comm_hook"}
     if conflicts:
-        raise ConfigError(
-            f"{script.name} calls {min(conflicts)}, and so averages by itself; {advice}"
-        )
+        call = min(conflicts)
+        raise ConfigError(f"{script.name} calls {call}, and so averages by itself; {advice}")
     is_sharded = calls & {"fully_shard", "FSDP", "FullyShardedDataParallel"}
     if is_sharded and not calls & {"DDP", "DistributedDataParallel"}:
         raise ConfigError(f"{script.name} uses FSDP, but only DDP can be compressed; {advice}")

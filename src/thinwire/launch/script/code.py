@@ -124,9 +124,8 @@ def _list_git_files(folder: Path) -> list[Path]:
             run_git("init", "--bare", empty)
             result = run_git(f"--git-dir={empty}", "--work-tree=.", *args)
     if result.returncode:
-        raise ConfigError(
-            f"--send code: git can't list {folder}: {os.fsdecode(result.stderr).strip()}"
-        )
+        reason = os.fsdecode(result.stderr).strip()
+        raise ConfigError(f"--send code: git can't list {folder}: {reason}")
     return [folder / os.fsdecode(name) for name in result.stdout.split(b"\0") if name]
 
 

@@ -59,11 +59,8 @@ def patch_ddp(
     patch(DistributedDataParallel, "__init__", init_and_track)
     if checks.needs_ddp_hooks(config):
         # As without our function, dynamo begins only at the model inside.
-        patch(
-            DistributedDataParallel,
-            "forward",
-            torch.compiler.disable(hooked_forward, recursive=False),
-        )
+        forward = torch.compiler.disable(hooked_forward, recursive=False)
+        patch(DistributedDataParallel, "forward", forward)
 
 
 def _compress_gradients(ddp: DistributedDataParallel, config: Config) -> Weighting:
@@ -74,11 +71,10 @@ def _compress_gradients(ddp: DistributedDataParallel, config: Config) -> Weighti
             "leave --gradients out"
         )
     group = ddp.process_group
-    timeout = (
-        group.default_timeout
-        if isinstance(group, SealedGroup)
-        else default_pg_timeout.total_seconds()
-    )
+    if isinstance(group, SealedGroup):
+        timeout = group.default_timeout
+    else:
+        timeout = default_pg_timeout.total_seconds()
     state = compress_ddp(ddp, config.plan.gradients, deadline=timeout)
     forget_comm_hooks(ddp)
     weighting = Weighting(config.parallel.weight_by_samples)

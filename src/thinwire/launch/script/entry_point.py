@@ -47,8 +47,8 @@ def parse_command(operands: Sequence[str], extra_args: Sequence[str]) -> list[st
         return [first, *args] if _has_python_shebang(path) else []
     if is_launcher:
         raise ConfigError(
-            f"thinwire start takes the place of {display_name(first)}; name the script itself, or write "
-            "-m MODULE"
+            f"thinwire start takes the place of {display_name(first)}; name the script itself, or "
+            "write -m MODULE"
         )
     if first == f"{_ENTRY}trl" and args and not args[0].startswith("-"):
         return [f"{MODULE}trl.scripts.{args[0]}", *args[1:]]  # which trl would give to torchrun

@@ -126,11 +126,11 @@ class Guard:
             labels = {state: self._label, theirs: other}
             if labels.keys() == {_ALONE, _GROUPED}:
                 self._abort_run(
-                    f"{labels[_ALONE]} trains alone, without a process group, while {labels[_GROUPED]} "
-                    "has one. Accelerate and Trainer create none on an Apple GPU, nor on a CPU "
-                    "unless they are told to use it: set use_cpu or ACCELERATE_USE_CPU=true there, "
-                    "or use thinwire finetune. A loop of your own has to call init_process_group "
-                    "before its first optimizer step"
+                    f"{labels[_ALONE]} trains alone, without a process group, while "
+                    f"{labels[_GROUPED]} has one. Accelerate and Trainer create none on an Apple "
+                    "GPU, nor on a CPU unless they are told to use it: set use_cpu or "
+                    "ACCELERATE_USE_CPU=true there, or use thinwire finetune. A loop of your own "
+                    "has to call init_process_group before its first optimizer step"
                 )
 
     def _warn_if_unused(self) -> None:
@@ -204,18 +204,16 @@ class Guard:
             cause = f"{ours['who']} begins with other weights than {theirs['who']}"
         else:
             return
-        line = (
-            f"the replicas seem to have resumed from different checkpoints: {cause}; {_COPY_HINT}"
-        )
+        problem = "the replicas seem to have resumed from different checkpoints"
+        line = f"{problem}: {cause}; {_COPY_HINT}"
         if not may_differ:
             self._abort_run(line)
         self._announce(f"warning: {line}")
 
     def _warn_on_drift(self, ours: Any, theirs: Any, initial: list[float]) -> None:
         moved = _distance(ours["weights"], initial)
-        if _distance(
-            ours["weights"], theirs["weights"]
-        ) <= _MAX_DRIFT * moved + _rounding_tolerance(ours):
+        drift = _distance(ours["weights"], theirs["weights"])
+        if drift <= _MAX_DRIFT * moved + _rounding_tolerance(ours):
             return
         cause = "their optimizers' settings or states differ"
         if ours["lr"] != theirs["lr"]:
@@ -241,8 +239,8 @@ class Guard:
                 label = self._store.peek(f"thinwire/ended/{rank}")
                 if label is not None:
                     return (
-                        f"the script has ended on {label.decode()} while this rank still needed it, "
-                        "as happens with different checkpoints or amounts of data"
+                        f"the script has ended on {label.decode()} while this rank still needed "
+                        "it, as happens with different checkpoints or amounts of data"
                     )
         return None
 

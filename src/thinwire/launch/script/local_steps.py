@@ -97,9 +97,8 @@ class ScriptSteps:
         self._is_late = is_elastic and not (roster and roster.is_first)
         # The group has only this rank until ``_reform_group`` gives it a roster.
         self._group = ReplicaGroup(MemoryTransport(1), _TIMEOUT_S, is_elastic, len(world.names))
-        self._founders = Peers(
-            SealedTransport(world.node, world.names, "founders"), None, _TIMEOUT_S, "votes", run=0
-        )
+        transport = SealedTransport(world.node, world.names, "founders")
+        self._founders = Peers(transport, None, _TIMEOUT_S, "votes", run=0)
         self._founders.keep_going = is_elastic
         self._module: nn.Module | None = None
         self._optimizer: Optimizer | None = None
@@ -280,9 +279,8 @@ class ScriptSteps:
             votes = [_Vote(*vote) for vote in self._founders.tell(ballot, train=False)()]
             if self._world.absences is not None:
                 # In elastic training, collectives continue without the ranks that have finished.
-                self._world.absences |= {
-                    self._world.names[vote.rank] for vote in votes if vote.reason == _FINISHED
-                }
+                finished = [vote.rank for vote in votes if vote.reason == _FINISHED]
+                self._world.absences |= {self._world.names[rank] for rank in finished}
             reasons = {vote.reason for vote in votes}
             steps = {vote.steps for vote in votes}
             is_due = _EXCHANGE in reasons or len(steps) > 1 or (_FINISHED in reasons and any(steps))

@@ -65,9 +65,8 @@ def install_files(files: Mapping[str, list[Any]], received: Path, relative: str)
     if copied:
         RECEIVED.mkdir(exist_ok=True)
         write_json(_PLACED, previous | copied)
-        notify(
-            f"copied {counted(len(copied), 'file')} of the script's folder to {folder.absolute()}"
-        )
+        count = counted(len(copied), "file")
+        notify(f"copied {count} of the script's folder to {folder.absolute()}")
     if conflicts:
         notify(
             f"note: this machine keeps {counted(len(conflicts), 'file')} of its own, such as "

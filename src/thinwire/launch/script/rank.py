@@ -90,9 +90,8 @@ def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
         steps = ScriptSteps(config, world, client, roster) if config.parallel.sync_every else None
         ddp.patch_ddp(config, steps, guard.watch_model)
         # torch would turn what a handler raises during DDP's all-reduce into a RuntimeError.
-        patch(
-            torch.autograd, "backward", torch.compiler.disable(stop.call_shielded, recursive=False)
-        )
+        shielded = torch.compiler.disable(stop.call_shielded, recursive=False)
+        patch(torch.autograd, "backward", shielded)
         if steps is not None:
             steps.shield = stop.call_shielded
         # Exit handlers run in reverse order, so those of the script still have the links.

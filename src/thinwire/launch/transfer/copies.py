@@ -14,12 +14,12 @@ from typing import Any
 
 from thinwire.config.config import Config
 from thinwire.launch.protocol.conversation import TICK_S, Conversation, FileRequest, safe_join
+from thinwire.launch.transfer.receiving import check_disk_space
 from thinwire.train.checkpoint import checkpoint_part
 from thinwire.train.checkpoint.checkpoint_part import Content
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.disk import patiently
-from thinwire.utils.units import bytes_text
 
 #: The pause after a copy is this many times as long as the copy took, so that training has the
 #: links to itself for nineteen twentieths of the time.
@@ -60,7 +60,7 @@ class CheckpointCopy:
         Args:
             step: The step of the checkpoint.
             machines: All machines in the order of their ranks, this one first.
-            foreground: Whether training is over, so that the copy takes the whole line and shows a bar.
+            foreground: Whether training is over, so the copy takes the whole link and shows a bar.
             is_result: Whether the run is complete, so that the weights of one replica suffice.
 
         Raises:
@@ -131,18 +131,9 @@ class CheckpointCopy:
         if is_result:
             size = self._replica_size
             return {rank: Content.WEIGHTS if rank < size else Content.COUNTERS for rank in ranks}
-        references = {
-            machine: {
-                name: n
-                for name, n in files.items()
-                if Content.from_file_name(name) is Content.WHOLE
-            }
-            for machine, files in sizes.items()
-            if machine is not local
-        }
-        fetched = self._references == "auto" and await self._fetch_missing(
-            references, foreground, timed=True
-        )
+        references = {m: _select_references(files) for m, files in sizes.items() if m is not local}
+        is_auto = self._references == "auto"
+        fetched = is_auto and await self._fetch_missing(references, foreground, timed=True)
         return dict.fromkeys(ranks, Content.WHOLE if fetched else Content.TRAINING)
 
     async def _fetch_missing(self, sizes: Sizes, foreground: bool, timed: bool = False) -> bool:
@@ -152,11 +143,7 @@ class CheckpointCopy:
         """
         missing = {machine: self._missing_files(files) for machine, files in sizes.items()}
         total = sum(file.size for files in missing.values() for file in files.values())
-        free = shutil.disk_usage(self._folder).free
-        if total > free:
-            raise OSError(
-                f"it has {bytes_text(total)}, and the disk has room for {bytes_text(free)}"
-            )
+        check_disk_space(self._folder, total)
         began = time.monotonic()
         done = 0
 
@@ -226,9 +213,8 @@ def _is_intact_shard(folder: Path, copy: Path) -> bool:
     try:
         shard = checkpoint_part.read_shard(folder)
         checkpoint_part.verify_files(shard)
-        return bool(
-            shard.manifest["attempt"] == checkpoint_part.read_shard(copy).manifest["attempt"]
-        )
+        copied = checkpoint_part.read_shard(copy)
+        return bool(shard.manifest["attempt"] == copied.manifest["attempt"])
     except checkpoint_part.DamagedError:
         return False
 
@@ -238,6 +224,11 @@ def _validate_sizes(sizes: Any) -> dict[str, int]:
     if not isinstance(sizes, dict) or not all(type(n) is int and n >= 0 for n in sizes.values()):
         raise OSError("a machine has not told the sizes of its files")
     return sizes
+
+
+def _select_references(files: Mapping[str, int]) -> dict[str, int]:
+    """Return the sizes of those files that only a whole shard has."""
+    return {name: n for name, n in files.items() if Content.from_file_name(name) is Content.WHOLE}
 
 
 def _select_files(sizes: Sizes, contents: Mapping[int, Content]) -> Sizes:

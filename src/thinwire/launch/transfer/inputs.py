@@ -203,10 +203,8 @@ def _list_entry_files(
     roots = _expand_paths(entry.place)
     split = entry.suffix
     if setting == "model.path":
-        names = {
-            root: _list_model_files(root)
-            for root in roots or _fetch_hub_model(entry.place, is_sent)
-        }
+        folders = roots or _fetch_hub_model(entry.place, is_sent)
+        names = {folder: _list_model_files(folder) for folder in folders}
     elif not setting.startswith("data."):
         names = {root: _list_plugin_files(root) for root in roots}
     else:
@@ -225,15 +223,13 @@ def _list_entry_files(
                 entry_files = [*fetched.files]
                 if fetched.splits is not None:
                     entry_files.append(cards.CARD)
-                read = sorted(
-                    {*read} & {_absolute_path(fetched.folder / name) for name in entry_files}
-                )
+                paths = {_absolute_path(fetched.folder / name) for name in entry_files}
+                read = sorted({*read} & paths)
         names = {root: _names_under_root(read, root) for root in roots}
-    listings = {
-        root.as_posix(): _fingerprint_files(root, files, screen)
-        for root, files in names.items()
-        if files
-    }
+    listings = {}
+    for root, files in names.items():
+        if files:
+            listings[root.as_posix()] = _fingerprint_files(root, files, screen)
     return listings, split
 
 
@@ -254,9 +250,8 @@ def _used_patterns(text: str, roots: Collection[str]) -> list[str]:
     """Return the parts of a list or a pattern that match one of ``roots``; a path has none."""
     if os.path.exists(Path(text).expanduser()):  # noqa: PTH110  a long list is no name of a file
         return []
-    return [
-        part for part in _split_patterns(text) if any(p.as_posix() in roots for p in matching(part))
-    ]
+    patterns = _split_patterns(text)
+    return [part for part in patterns if any(p.as_posix() in roots for p in matching(part))]
 
 
 def _fetch_hub_model(model_id: str, is_sent: bool) -> list[Path]:
@@ -348,9 +343,8 @@ def describe_sent_files(sources: list[Source], is_brief: bool = False) -> Iterat
         # Scripts and plugins count as code.
         sizes = kinds.get(source.setting.partition(".")[0], kinds["code"])
         for root, files in source.roots.items():
-            sizes.update(
-                {_absolute_path(Path(root, name)): size for name, (size, _) in files.items()}
-            )
+            for name, (size, _) in files.items():
+                sizes[_absolute_path(Path(root, name))] = size
     for kind, sizes in kinds.items():
         if not sizes:
             continue
@@ -522,9 +516,8 @@ async def _find_extra_files(source: Source, text: str, screen: Console) -> list[
         return []
     pairs = await _match_roots(source, text, screen)
     expected = {safe_join(root, name) for root, files in pairs for name in files}
-    return [
-        path for root in _expand_paths(text) for path in data_files(root) if path not in expected
-    ]
+    roots = _expand_paths(text)
+    return [path for root in roots for path in data_files(root) if path not in expected]
 
 
 def _try_list_data_files(values: Mapping[str, Any]) -> tuple[set[str], str | None]:
@@ -548,9 +541,8 @@ def _download_folder(source: Source) -> Path:
     if source.by_stage:
         # Nor does it depend on the tokenizer's files, of which Hugging Face's cache gains more.
         ((_, files),) = content
-        content = [
-            ("", {n: files[n] for n in files if n == "config.json" or not source.can_send(n)})
-        ]
+        model_files = {n: files[n] for n in files if n == "config.json" or not source.can_send(n)}
+        content = [("", model_files)]
     return RECEIVED / xxhash.xxh3_64_hexdigest(repr(content).encode())
 
 

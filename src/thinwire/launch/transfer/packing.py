@@ -160,9 +160,8 @@ def pack_tensors(
             continue
         if stored is None:
             local = dataclasses.replace(config.model, path=folder)
-            stored = StoredWeights(
-                build_meta_model(dataclasses.replace(config.draft(), model=local)), files
-            )
+            model = build_meta_model(dataclasses.replace(config.draft(), model=local))
+            stored = StoredWeights(model, files)
         ((_, x),) = stored.read([name])
         if is_transposed:
             x = x.mT
@@ -174,7 +173,7 @@ def pack_tensors(
 
 
 def write_stage_files(spool: Path) -> int:
-    """Write the files of the job in ``spool``, while a ``Sender`` takes them away."""
+    """Write the files of the job in ``spool``, while a ``StageSender`` takes them away."""
 
     def exit_with_parent() -> None:
         os.read(pipe, 1)  # Nothing is written to the pipe, so this returns when it closes.

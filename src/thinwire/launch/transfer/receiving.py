@@ -92,13 +92,16 @@ async def _fetch_files(
             requests[name] = FileRequest(file.path, file.size)
     total = sum(file.size - partial_size(file.path) for file in files.values())
     if files:
-        free = shutil.disk_usage(folder).free
-        if total > free:
-            raise OSError(
-                f"it has {bytes_text(total)}, and the disk has room for {bytes_text(free)}"
-            )
+        check_disk_space(folder, total)
     with Bar(f"fetching {label}", total, screen) as bar:
         await starter.fetch(requests, bar.advance, resumes=True)
+
+
+def check_disk_space(folder: Path, nbytes: int) -> None:
+    """Raise OSError unless the disk of ``folder`` has room for a transfer of ``nbytes``."""
+    free = shutil.disk_usage(folder).free
+    if nbytes > free:
+        raise OSError(f"it has {bytes_text(nbytes)}, and the disk has room for {bytes_text(free)}")
 
 
 def _digest_path(path: Path) -> Path:

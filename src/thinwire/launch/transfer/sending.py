@@ -62,14 +62,13 @@ class StageSender:
 
 @contextlib.contextmanager
 def _spawn_packer(spool: Path) -> Iterator[processes.Process]:
-    """Run ``packing.write_stage_files`` in a process, since a thread would keep this one from forking ranks."""
+    """Run ``packing.write_stage_files`` in a process; with a thread, this one could not fork."""
     from thinwire.launch.transfer import packing
 
     process: processes.Process
     if processes.can_fork():
-        process = processes.ForkedProcess(
-            functools.partial(packing.write_stage_files, spool), spool / "stderr"
-        )
+        target = functools.partial(packing.write_stage_files, spool)
+        process = processes.ForkedProcess(target, spool / "stderr")
     else:
         argv = [sys.executable, "-m", packing.__name__, str(spool)]
         process = subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)
