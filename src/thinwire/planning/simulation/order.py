@@ -87,11 +87,10 @@ def order(
                 schedule, stages, microbatches, lambda *_: _NO_LOSS, ahead
             )
         run_on(engine_schedule, stages)
-        last = any(stage.is_last for stage in stages)
+        has_last = any(stage.is_last for stage in stages)
+        target = torch.zeros(microbatches) if has_last else None
         with torch.enable_grad(), _record_p2p_ops():
-            engine_schedule.step(
-                target=torch.zeros(microbatches) if last else None, return_outputs=False
-            )
+            engine_schedule.step(target=target, return_outputs=False)
         by_rank.append(tuple(actions))
     return tuple(by_rank)
 
@@ -138,9 +137,8 @@ class _DummyStage:
             return []
         is_forward = (neighbor > index) == (kind is ActionKind.SEND)
         direction = FORWARD if is_forward else BACKWARD
-        action = Action(
-            kind, index, microbatch, Transfer(min(index, neighbor), direction, microbatch)
-        )
+        transfer = Transfer(min(index, neighbor), direction, microbatch)
+        action = Action(kind, index, microbatch, transfer)
         self._actions.append(action)
         return [_Op(action, self._owner[neighbor], self._actions)]
 
@@ -209,18 +207,14 @@ class _Op:
 
     def record_start(self) -> _Op:
         sends = self._action.kind is ActionKind.SEND
-        self._actions.append(
-            self._action._replace(kind=ActionKind.BEGUN_SEND if sends else ActionKind.BEGUN_RECEIVE)
-        )
+        kind = ActionKind.BEGUN_SEND if sends else ActionKind.BEGUN_RECEIVE
+        self._actions.append(self._action._replace(kind=kind))
         return self
 
     def wait(self) -> None:
         sends = self._action.kind is ActionKind.SEND
-        self._actions.append(
-            self._action._replace(
-                kind=ActionKind.AWAITED_SEND if sends else ActionKind.AWAITED_RECEIVE
-            )
-        )
+        kind = ActionKind.AWAITED_SEND if sends else ActionKind.AWAITED_RECEIVE
+        self._actions.append(self._action._replace(kind=kind))
 
 
 @contextlib.contextmanager
