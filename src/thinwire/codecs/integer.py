@@ -50,10 +50,18 @@ def _default_scale(codec: Integer) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class Integer(Codec):
-    """Integers of ``bits`` bits; ``group`` values share a scale (``row``: the whole row).
+    """A codec that quantizes groups of values to integers.
 
-    ``hadamard`` rotates each group first, which spreads an outlier over its neighbours. ``zstd``
-    compresses the codes.
+    Attributes:
+        bits: The bits per value, from 1 to 8.
+        group: The number of values that share a scale, or ``"row"`` for the whole row. Default:
+            128, or 64 with stochastic rounding at 1 or 2 bits.
+        symmetric: Whether the grid is symmetric around zero.
+        round: The rounding mode.
+        scale: Whether a group's scale follows from its range or its standard deviation. Default:
+            ``"range"`` from 3 bits on and with stochastic rounding, else ``"std"``.
+        hadamard: Whether to rotate each group first, which spreads an outlier over its neighbours.
+        zstd: Whether to compress the codes with zstd.
     """
 
     bits: int
@@ -232,9 +240,9 @@ class Integer(Codec):
         views, offset = [], 0
         for size, rows in runs:
             width = native.row_nbytes(size, self.format)
-            codes = planes.packed_nbytes(size, self.bits)
-            rows_bytes = plain[offset : offset + rows * width].view(rows, width)
-            views.append((rows_bytes[:, : width - codes], rows_bytes[:, width - codes :]))
+            codes_start = width - planes.packed_nbytes(size, self.bits)
+            block = plain[offset : offset + rows * width].view(rows, width)
+            views.append((block[:, :codes_start], block[:, codes_start:]))
             offset += rows * width
         return views
 

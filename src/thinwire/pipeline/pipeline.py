@@ -157,7 +157,7 @@ class Pipeline:
         check_deadline(first_deadline)
         if coding not in (HOST, DEVICE):
             raise ValueError(f"coding={coding!r} is neither {HOST!r} nor {DEVICE!r}")
-        name = self._check_stages()
+        schedule_name = self._check_stages()
         first = self.stages[0]
         self.rank: int = first.group_rank
         stage_ranks: dict[int, int] = dict(first.stage_index_to_group_rank)
@@ -170,8 +170,8 @@ class Pipeline:
         addresses = [0] if self.transport.in_process else range(first.group_size)
         self._control = Control(self.transport, self.rank, addresses, rank_names(stage_ranks))
         self._control.deadline = first_deadline
-        shared = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
-        self._setup = self._compare_rank_setups(name, shared, skip_frozen)
+        tied = engine.tied_of(s.submod for s in self.stages) if tied is None else tied
+        self._setup = self._compare_rank_setups(schedule_name, tied, skip_frozen)
         rows = self._setup.max_rows * self.n_microbatches
         self._control.allow_rows(rows, 2 * sum(self._setup.outputs), self._setup.max_positions)
         self._router_loss = None
@@ -218,14 +218,15 @@ class Pipeline:
             self._agree_on_capacity()
 
     def _make_agreement(self, stage_ranks: Mapping[int, int]) -> Agreement:
+        has_off_link = any(
+            pair is None and stage_ranks[edge] != stage_ranks[edge + 1]
+            for edge, pair in enumerate(self.link_schemes.pairs)
+        )
         limits = Limits(
             self._setup.max_rows,
             self.n_microbatches,
             self.seed,
-            fixed=any(
-                pair is None and stage_ranks[edge] != stage_ranks[edge + 1]
-                for edge, pair in enumerate(self.link_schemes.pairs)
-            ),
+            fixed=has_off_link,
             needs_keys=self.link_schemes.needs_keys,
             has_loss=self._loss is not None,
             schemes=f"{self.plan.forward} / {self.plan.backward}",
@@ -322,7 +323,7 @@ class Pipeline:
         return {
             "step": self._agreement.step,
             "counters": [counters.state() for counters in self.link_counters()],
-            "references": (state.save_references(self._references, folder) if references else []),
+            "references": state.save_references(self._references, folder) if references else [],
             "learned": self._expectations.save(folder),
             "frozen": state.save_frozen(self._frozen, folder),
             "tied": state.save_tied(self._gradients.tied, folder),
@@ -357,20 +358,19 @@ class Pipeline:
                 self._expectations.digests(),
                 state.load_tied(self._gradients.tied, Path(folder), saved.get("tied")),
             ]
-            kinds = zip(*self._control.gather_setup(loaded), strict=True)
-            reference_errors, input_errors, broken, prediction_errors, digests, tied_errors = kinds
+            columns = zip(*self._control.gather_setup(loaded), strict=True)
+            ref_errors, input_errors, broken, prediction_errors, digests, tied_errors = columns
             self._frozen.conclude(-1 if stage is None else stage for stage in broken)
             lines = state.without_references(
-                {link: text for reasons in reference_errors for link, text in reasons.items()}
+                {link: text for reasons in ref_errors for link, text in reasons.items()}
             )
             lines += [
                 f"samples run through frozen stages once more ({r})" for r in input_errors if r
             ]
             lines += learned_lines(prediction_errors, "learns its predictions from scratch")
             if not self._expectations.conclude(digests):
-                lines.append(
-                    "predictions differ at the two ends of a link: both start from scratch"
-                )
+                line = "predictions differ at the two ends of a link: both start from scratch"
+                lines.append(line)
             lines += sorted({reason for reason in tied_errors if reason})
             if not self._references.compare(self._control.gather_setup):
                 line = "references that differ at the two ends of a link are dropped"
@@ -482,16 +482,15 @@ class Pipeline:
             One dictionary for each store, with the fields that ``docs/reference/run-folder.md``
             describes. The list is the same on all ranks.
         """
-        return self._all_gather_list(
-            [{"rank": self.rank, **store} for store in self._references.facts()]
-        )
+        stores = [{"rank": self.rank, **store} for store in self._references.facts()]
+        return self._all_gather_list(stores)
 
     def _all_gather_list(self, values: list[Any]) -> list[Any]:
         """Concatenate the lists of JSON values of all ranks, between two steps (collective)."""
         with self._failures.shared():
             by_rank = self._control.gather_setup(values)
             self.transport.flush(self.deadline)
-        return [value for values in by_rank for value in values]
+        return [value for rank_values in by_rank for value in rank_values]
 
     def state_digests(self) -> dict[str, int]:
         """Return a hash of each link's shared state on this rank, equal at both ends of a link."""
@@ -617,7 +616,7 @@ class Pipeline:
         target: Tensor | None,
         num_targets: int | None,
     ) -> StepResult:
-        """Run the step, on whose plan all ranks have agreed."""
+        """Run a training step, after all ranks have agreed on its plan."""
         self._frozen.accept()
         with self._failures.shared():
             if self.link_schemes.remembers:
@@ -630,8 +629,8 @@ class Pipeline:
             self._losses = self._run_schedule(plan, inputs, target, num_targets)
             loss = self._reduce_losses(self._losses, plan)
             aux_loss = routers.end_step() if routers else None
-            sums = loss, self._count_target_tokens(target), self._stop_requested
-            replicas = self._gradients.gather(old_grads, scale, sums, plan.step)
+            totals = loss, self._count_target_tokens(target), self._stop_requested
+            replicas = self._gradients.gather(old_grads, scale, totals, plan.step)
             result = self._reduce_and_clip(plan, *_reduce_replicas(replicas))
             self._gradients.settle(not result.overflow)
             if result.overflow:
@@ -708,7 +707,7 @@ class Pipeline:
 
     def _reduce_losses(self, losses: Sequence[float], plan: StepPlan) -> float:
         """Return the batch's loss: the sum of its micro-batches, or their mean weighted by rows."""
-        if self._nonfinite_stages():  # The loss takes this news to all stages and replicas.
+        if self._nonfinite_stages():  # A NaN loss tells all other stages and replicas.
             return math.nan
         if not self._setup.mean_loss:
             return math.fsum(losses)
@@ -816,9 +815,8 @@ class Pipeline:
         squares, stop = [r.square_norm for r in reports], any(r.stop for r in reports)
         norm = math.sqrt(sum(squares)) if min(squares) >= 0 else math.nan
         if self._skips_bad_steps and not math.isfinite(loss):
-            self._references.drop_shared(
-                plan.keys
-            )  # They may hold zeros, or what was computed of them.
+            # The references may hold zeros, or values that were computed from zeros.
+            self._references.drop_shared(plan.keys)
             return StepResult(loss, tokens, math.nan, stop, overflow=True)
         if not math.isfinite(norm) and (self._skips_bad_steps or plan.loss_scale is not None):
             return StepResult(loss, tokens, norm, stop, overflow=True)
@@ -841,11 +839,11 @@ class Pipeline:
     ) -> list[_RankReport]:
         flagged = [(end.outgoing.place.edge, end.outgoing.nonfinite_at) for end in self._ends]
         slices = self._gradients.slices
-        sliced, stop = (0.0, stop) if slices is None else slices.agree(stop)
+        shard_square_norm, stop = (0.0, stop) if slices is None else slices.agree(stop)
         report = _RankReport(
             loss,
             tokens,
-            self._gradients.square_norm() + sliced,
+            self._gradients.square_norm() + shard_square_norm,
             max((f for f in flagged if f[1]), default=(-1, "")),
             stop,
             self._references.report(plan) if self.link_schemes.remembers else None,

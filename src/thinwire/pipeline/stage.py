@@ -126,9 +126,8 @@ class PipelineStage(pipelining.PipelineStage):
         self.presplit_inputs: Internal[Sequence[tuple[Tensor, ...]]] = ()
         self._outputs: dict[int, tuple[Tensor, ...]] = {}  # by micro-batch, until its backward
         self._backward_passes = 0  # of this step
-        self._weight_grads_done: set[int] = (
-            set()
-        )  # micro-batches whose weight gradients are done already
+        # The micro-batches whose backward pass could not be split, and has done the weights too.
+        self._weight_grads_done: set[int] = set()
 
     def begin_step(self, plan: StepPlan, following: PipelineStage | None) -> None:
         """Prepare the stage for a step. ``Pipeline`` calls this method.
@@ -165,9 +164,8 @@ class PipelineStage(pipelining.PipelineStage):
 
     def get_fwd_recv_ops(self, fwd_chunk_id: int) -> list[Any]:
         if self.previous is None:
-            return self._use_edge_group(
-                super().get_fwd_recv_ops(fwd_chunk_id), self.stage_index - 1
-            )
+            operations = super().get_fwd_recv_ops(fwd_chunk_id)
+            return self._use_edge_group(operations, self.stage_index - 1)
         self.previous.incoming.post(fwd_chunk_id)
         return []
 
@@ -218,17 +216,16 @@ class PipelineStage(pipelining.PipelineStage):
             return operations
         return [dist.P2POp(op.op, op.tensor, op.peer, group) for op in operations]
 
-    # Both neighbours in one process, joined by the memory transport: the schedule hands values
-    # over directly, and they take the way through the edge all the same.
+    # If both neighbours are in one process, the schedule hands values over directly. With the
+    # memory transport, these hooks send them through the edge instead.
 
     def set_local_fwd_input(self, prev_stage_outputs: Any, mb_index: int) -> None:
         if self._is_unused(mb_index):
             return
         if self.previous is not None and self.previous.peer is not None:
             self.previous.peer.outgoing.send(mb_index, _to_tuple(prev_stage_outputs))
-        elif not self._is_skipped(
-            mb_index
-        ):  # torch keeps what nobody takes, and refuses the next step
+        elif not self._is_skipped(mb_index):
+            # torch would keep the input of a skipped stage, and then refuse the next step.
             super().set_local_fwd_input(prev_stage_outputs, mb_index)
 
     def get_local_bwd_output(self, mb_index: int) -> Any:
@@ -260,7 +257,7 @@ class PipelineStage(pipelining.PipelineStage):
 
     def _receive_and_forward(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         is_skipped = self._is_skipped(fwd_chunk_id)
-        if self.next is not None:  # Our edges bring their own tensors.
+        if self.next is not None:  # Compressed links don't use torch's buffers.
             release_gradients(self)
         if self.previous is not None:
             release_inputs(self)
@@ -297,7 +294,8 @@ class PipelineStage(pipelining.PipelineStage):
         if lengths is None or min(lengths) == self.step_plan.input_widths(chunk)[0]:
             return None
         if getattr(self.submod, "tokens_per_pass", None) is not None:
-            return torch.tensor(lengths)  # It reads them, for which it would wait for a device.
+            # The module reads the lengths on the host, so an upload would cause a synchronization.
+            return torch.tensor(lengths)
         return devices.upload(torch.tensor(lengths), self.device)
 
     def _make_dummy_outputs(self, chunk: int) -> tuple[Tensor, ...]:
@@ -313,7 +311,7 @@ class PipelineStage(pipelining.PipelineStage):
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> None:
         if self._is_unused(bwd_chunk_id):
             return
-        if not self.has_backward:  # evaluation: schedules ask all the same
+        if not self.has_backward:  # Schedules call this hook in evaluation too.
             self._outputs.pop(bwd_chunk_id, None)
             release_forward(self, bwd_chunk_id)
             return
@@ -358,7 +356,7 @@ class PipelineStage(pipelining.PipelineStage):
         """
         if not self.is_last and not any(output.requires_grad for output in outputs):
             return False
-        if self.is_first:  # torch leaves all of it for later
+        if self.is_first:  # torch defers the whole pass to the step for the weights.
             return True
         needs_grad = any(boundary.requires_grad for boundary in self.inputs)
         return needs_grad and not _has_reused_parameter(outputs)

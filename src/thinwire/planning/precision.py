@@ -34,10 +34,8 @@ def prepare_stage(stage: BuiltInStage, config: Config, device: torch.device) -> 
         narrows = config.narrows and precision == "bf16"
 
         def autocast_stage(*inputs: Tensor, **kwargs: Any) -> Any:
-            outputs = autocast_forward(
-                *(map(_hidden_to_bf16, inputs) if narrows else inputs), **kwargs
-            )
-            return tree_map_only(Tensor, _to_float32, outputs)
+            args = map(_hidden_to_bf16, inputs) if narrows else inputs
+            return tree_map_only(Tensor, _to_float32, autocast_forward(*args, **kwargs))
 
         stage.forward = autocast_stage  # no hook: the stages of one model share those
     if config.train.compile is not None:

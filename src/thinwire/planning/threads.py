@@ -35,9 +35,9 @@ def requested_threads(config: Config, local_world_size: int) -> int | None:
 
 def default_threads(config: Config, local_world_size: int) -> int:
     """Return what was requested, else an equal share of the cores."""
-    return requested_threads(config, local_world_size) or _threads_per_process(
-        len(_allowed_cores()), local_world_size * _stages_in_process(config)
-    )
+    processes = local_world_size * _stages_in_process(config)
+    requested = requested_threads(config, local_world_size)
+    return requested or _threads_per_process(len(_allowed_cores()), processes)
 
 
 def share_idle_cores(config: Config, local_world_size: int) -> int:
@@ -56,18 +56,16 @@ def share_idle_cores(config: Config, local_world_size: int) -> int:
         other == host_id and not cores.isdisjoint(peer_cores) for other, peer_cores in gathered
     )
     sharing *= _stages_in_process(config)
-    if _threads_per_process(len(cores), sharing) == 1:
-        return requested_threads(config, local_world_size) or 1
-    return requested_threads(config, local_world_size) or _threads_per_process(
-        _count_idle_cores(cores), sharing
-    )
+    requested = requested_threads(config, local_world_size)
+    if _threads_per_process(len(cores), sharing) == 1:  # Sampling the load would gain nothing.
+        return requested or 1
+    return requested or _threads_per_process(_count_idle_cores(cores), sharing)
 
 
 def count_idle_threads(config: Config) -> int:
     """Return the threads of a process that has the idle cores to itself."""
-    return requested_threads(config, 1) or _threads_per_process(
-        _count_idle_cores(_allowed_cores()), 1
-    )
+    requested = requested_threads(config, 1)
+    return requested or _threads_per_process(_count_idle_cores(_allowed_cores()), 1)
 
 
 def _stages_in_process(config: Config) -> int:

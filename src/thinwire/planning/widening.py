@@ -55,9 +55,8 @@ class UpcastMode(TorchDispatchMode):
         if func not in _MATMUL_OPS or args[0].dtype not in _HALF_DTYPES:
             return func(*args, **kwargs)
         dtype = args[0].dtype
-        result = func(
-            *map(_upcast_half, args), **{name: _upcast_half(x) for name, x in kwargs.items()}
-        )
+        wide_kwargs = {name: _upcast_half(x) for name, x in kwargs.items()}
+        result = func(*map(_upcast_half, args), **wide_kwargs)
         if isinstance(result, Tensor):
             return result.to(dtype)
         if func is CPU_ATTENTION:  # its second result is always in float32

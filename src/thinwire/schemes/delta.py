@@ -62,7 +62,7 @@ class Delta(LoopScheme):
     change: Codec
     first: Codec = FIRST_VISIT
     second: Codec = dataclasses.field(
-        default=None,  # type: ignore[assignment]  # filled in
+        default=None,  # type: ignore[assignment]  # set by __post_init__
         metadata={"derive": operator.attrgetter("change")},
     )
     ref: Literal["fp32", "bf16", "int8", "int4"] = "int8"
@@ -95,7 +95,7 @@ class Delta(LoopScheme):
         return True
 
     def with_first(self, codec: Codec) -> Delta:
-        if self.weighted:  # Its budgets belong together.
+        if self.weighted:  # The bit budgets of all visits are chosen together.
             return self
         return dataclasses.replace(self, first=codec)
 

@@ -1,4 +1,4 @@
-"""The sending end of a link: encode, frame, send, count.
+"""The sending end of a link, which encodes tensors, frames and sends them, and counts their bytes.
 
 The tensors of an accelerator are copied to the host once. The transport's sender thread waits for
 the copy and encodes it, while the stage goes on computing.
@@ -65,7 +65,7 @@ class _DeferredMessage:
         self.encoded = threading.Event()
 
     def synchronize(self) -> None:
-        """Do nothing: ``encode`` waits for the copy, so that it can report an error of it."""
+        """Do nothing: ``encode`` waits for the copy, so that it can report a failed one."""
 
     def encode(self) -> Any:
         """Encode the message or, after an error, build the frame that reports it."""
@@ -271,11 +271,10 @@ class LinkSender(LinkEnd):
         same_kind = x.dtype.is_floating_point == boundary.dtype.is_floating_point
         fits = len(x.shape) == len(limit) and all(map(operator.le, x.shape, limit))
         # a coded tensor must have all features; rows and positions may be fewer than declared
-        features = 2 if len(limit) > 2 else 1
-        has_all_features = not boundary.coded or tuple(x.shape[features:]) == limit[features:]
-        if not (fits and same_kind and has_all_features) or (
-            boundary.batched and x.shape[0] != rows
-        ):
+        feature_dim = 2 if len(limit) > 2 else 1
+        has_all_features = not boundary.coded or tuple(x.shape[feature_dim:]) == limit[feature_dim:]
+        has_wrong_rows = boundary.batched and x.shape[:1] != (rows,)
+        if not (fits and same_kind and has_all_features) or has_wrong_rows:
             raise ValueError(
                 f"{self.names.here}: boundary tensor {boundary.index} of micro-batch {microbatch} "
                 f"is {x.dtype} of shape {tuple(x.shape)}; {boundary.dtype} of at most {limit} was "
@@ -312,9 +311,7 @@ class LinkSender(LinkEnd):
 
     def _count_values(self, section: Section, boundary: Boundary, microbatch: int) -> int:
         """Return the number of tensor values in a section, without padding and residuals."""
-        if section.kind == Kind.RESIDUAL:
-            return 0
-        if section.kind == Kind.ABSENT:
+        if section.kind in (Kind.RESIDUAL, Kind.ABSENT):
             return 0
         if not boundary.coded:
             return math.prod(section.shape)

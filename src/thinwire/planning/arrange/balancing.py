@@ -149,15 +149,11 @@ class Balancer:
         for rank, site in enumerate(layout.order):
             replica, position = divmod(rank, layout.ranks)
             count = candidate.num_microbatches(replica)
-            spans = (
-                stage_blocks(candidate.stops, stage)
-                for stage in self.stages_at(candidate, position)
-            )
+            stages = self.stages_at(candidate, position)
+            spans = (stage_blocks(candidate.stops, stage) for stage in stages)
             rows = candidate.mean_rows(replica)
-            passes = (
-                self.time_passes(site, rows, blocks, candidate.recomputed_share(rank))
-                for blocks in spans
-            )
+            recomputed = candidate.recomputed_share(rank)
+            passes = (self.time_passes(site, rows, blocks, recomputed) for blocks in spans)
             seconds.append(count * sum(cost.forward + cost.backward for cost in passes))
         return seconds
 
@@ -206,17 +202,15 @@ class Balancer:
                 for recompute, depth in itertools.product(recomputes, depths):
                     candidate = replace(best, recompute=recompute, ahead=depth)
                     if fixed.threshold and sizes:
-                        candidate = replace(
-                            candidate, thresholds=(fixed.threshold,) * len(layout.order)
-                        )
+                        thresholds = (fixed.threshold,) * len(layout.order)
+                        candidate = replace(candidate, thresholds=thresholds)
                     is_limited = self.missing_bytes(candidate) > 0
                     if is_limited:
                         candidate = self._balance_cuts(candidate, self.missing_bytes)
-                    candidate = (
-                        self.fit_recompute(candidate)
-                        if recompute
-                        else self._record_missing(candidate)
-                    )
+                    if recompute:
+                        candidate = self.fit_recompute(candidate)
+                    else:
+                        candidate = self._record_missing(candidate)
                     yield candidate
                     has_fit |= not candidate.missing
                     if not is_limited:
@@ -298,9 +292,8 @@ class Balancer:
             if tokens < _PREFIXES * extent.longest_prefix:
                 continue
             idle = [self.time_passes(site, 0, whole, False) for site in layout.order]
-            full = [
-                self.time_passes(site, tokens / extent.usual, whole, False) for site in layout.order
-            ]
+            rows = tokens / extent.usual
+            full = [self.time_passes(site, rows, whole, False) for site in layout.order]
             if all(
                 empty.forward + empty.backward <= _FIXED_SHARE * (busy.forward + busy.backward)
                 for empty, busy in zip(idle, full, strict=True)
@@ -313,9 +306,8 @@ class Balancer:
         fixed = self.fixed.microbatches
         seen = set()
         # The counts are 1, 2, 3, 4, 6, 8, 12 and so on.
-        counts = sorted(
-            {n << shift for n in (1, 3) for shift in range(work.batch.bit_length() + 1)}
-        )
+        shifts = range(work.batch.bit_length() + 1)
+        counts = sorted({n << shift for n in (1, 3) for shift in shifts})
         for count in [fixed] if fixed else counts:
             floor = work.least_rows * (count if layout.ranks > 1 else 1)
             if not fixed and floor * layout.replicas > work.batch:
@@ -335,9 +327,8 @@ class Balancer:
         whole = range(len(self.work.blocks))
         rates = []
         for replica in range(layout.replicas):
-            passes = [
-                self.time_passes(site, rows, whole, False) for site in layout.replica_sites(replica)
-            ]
+            sites = layout.replica_sites(replica)
+            passes = [self.time_passes(site, rows, whole, False) for site in sites]
             rates.append(sum(1 / (cost.forward + cost.backward or 1e-9) for cost in passes))
         shares = [min_rows] * layout.replicas
         turns = [((min_rows + 1) / rate, replica) for replica, rate in enumerate(rates)]

@@ -92,7 +92,8 @@ class Candidate:
         latency_share: The fraction that waits for latency.
         tokens: The size up to which samples share a micro-batch; without it, their number is fixed.
         sizes: The tokens of each micro-batch in a typical step, if they have their own widths.
-        thresholds: With ``recompute``, the size above which each rank checkpoints; without it, all do.
+        thresholds: With ``recompute``, the size above which each rank uses activation
+            checkpointing. If it is empty, they do so for all micro-batches.
         saving: The share of the positions that shared prefixes save.
     """
 
@@ -169,9 +170,8 @@ class Candidate:
         if self.tokens is not None:
             settings = {"pipeline.microbatch_tokens": self.tokens}
         if self.thresholds:
-            settings["train.recompute_above"] = ",".join(
-                str(max(1, size)) for size in self.thresholds
-            )
+            thresholds = (str(max(1, size)) for size in self.thresholds)
+            settings["train.recompute_above"] = ",".join(thresholds)
         elif self.recompute:
             settings["train.recompute"] = True
         if self.cuts:

@@ -36,9 +36,8 @@ def prepare_search(
         sites: The machines, whose devices are taken to be of the same kind as this machine's.
         measured: The output of ``thinwire doctor --json``; without it, the model is timed here.
     """
-    torch.set_num_threads(
-        config.threads or min(torch.get_num_threads(), count_idle_threads(config))
-    )
+    threads = config.threads or min(torch.get_num_threads(), count_idle_threads(config))
+    torch.set_num_threads(threads)
     device = select_device(config.device)
     data = task_of(config).load_data(config)
     usable = [dataclasses.replace(site, memory=USABLE_SHARE * site.memory) for site in sites.sites]
@@ -49,9 +48,8 @@ def prepare_search(
         math_attention=unfused_dtypes(config, device),
         has_fixed_segments=devices.has_fixed_segments(device),
     )
-    fixed = Constraints.from_settings(
-        {name: explicit[name] for name in explicit.keys() & _FIXED_SETTINGS}
-    )
+    fixed_settings = {name: explicit[name] for name in explicit.keys() & _FIXED_SETTINGS}
+    fixed = Constraints.from_settings(fixed_settings)
     fit = fitting.fit_to_memory(config, data, sites, fixed, "model.dtype" not in explicit)
     if measured is None:
         times = timing.time_blocks(fit.config, fit.model, fit.work, device, usable_memory(device))

@@ -52,14 +52,11 @@ def estimate_at_dtype(config: Config, data: Data, dtype: str) -> Fit:
 def set_autocast(sites: Sites, config: Config) -> Sites:
     """Return the sites with autocast where a run with these settings uses it."""
     precision = config.train.precision
-
-    def has_autocast(has_bf16: bool) -> bool:
-        return precision in ("bf16", "fp16") or (
-            precision == "auto" and config.narrows and has_bf16
-        )
-
+    always = precision in ("bf16", "fp16")
+    if_bf16 = precision == "auto" and config.narrows
     updated = [
-        dataclasses.replace(site, is_mixed=has_autocast(site.has_bf16)) for site in sites.sites
+        dataclasses.replace(site, is_mixed=always or (if_bf16 and site.has_bf16))
+        for site in sites.sites
     ]
     return dataclasses.replace(sites, sites=updated)
 
@@ -87,11 +84,9 @@ def fit_to_memory(
         # Describing a large model takes seconds, which a hopeless trial is not worth.
         frozen, on_experts = _count_parameters(config)
         capacity = sum(site.memory for site in sites.sites)
-        adapters = (
-            {config.lora: (_TRAINED_BYTES + optimizer_bytes(config)) * on_experts}
-            if fewer_targets
-            else {}
-        )
+        adapters = {}
+        if fewer_targets:
+            adapters[config.lora] = (_TRAINED_BYTES + optimizer_bytes(config)) * on_experts
         trials = [
             (variant, dtype)
             for variant, dtype in trials
@@ -236,10 +231,8 @@ def add_caching_plans(
     training = task_of(fit.config).build_splits(fit.config, data).training
     if not should_cache(fit.config, fit.model, training, ends, free):
         return plans
-    return [
-        *plans,
-        *budgets.CACHING_PAIRS[1:],
-    ]  # The first would send more than a plan without them.
+    # The first pair would send more than a plan without references.
+    return [*plans, *budgets.CACHING_PAIRS[1:]]
 
 
 def changed_settings(config: Config, fit: Fit, explicit: Mapping[str, Any]) -> dict[str, Any]:

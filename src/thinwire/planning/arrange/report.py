@@ -86,9 +86,8 @@ def print_results(
 
 def format_commands(sites: Sites, candidate: Candidate, arguments: str) -> list[str]:
     """Return the commands that start this plan, with ``arguments`` repeated."""
-    options = " ".join(
-        f"--{name} {_quote_value(value)}" for name, value in candidate.settings.items()
-    )
+    settings = candidate.settings
+    options = " ".join(f"--{name} {_quote_value(value)}" for name, value in settings.items())
     if arguments:
         options = f"{arguments} {options}"
     first, *others = (sites.sites[site].name for site in candidate.layout.order)
@@ -126,9 +125,8 @@ def explain_choices(
         f"memory: about {needs} beside the libraries, with {means}, which is {reason}",
     ]
     if len(best.layout.order) > 1:
-        lines.append(
-            f"codecs: {_format_codecs(best)}, the finest of those that make the run fastest"
-        )
+        codecs = _format_codecs(best)
+        lines.append(f"codecs: {codecs}, the finest of those that make the run fastest")
     return lines
 
 
@@ -162,11 +160,10 @@ def _describe_layout(search: Search, best: Candidate) -> str:
         return f"replicas on {listed(names)}, with {shares}"
     stages = (search.balancer.stages_at(best, position) for position in range(best.layout.ranks))
     blocks = listed([str(sum(len(stage_blocks(best.stops, s)) for s in held)) for held in stages])
-    if best.layout.replicas == 1:
+    replicas = best.layout.replicas
+    if replicas == 1:
         return f"a pipeline over {listed(names)}, with {blocks} blocks"
-    return (
-        f"{best.layout.replicas} pipelines over {listed(names)}, with {blocks} blocks and {shares}"
-    )
+    return f"{replicas} pipelines over {listed(names)}, with {blocks} blocks and {shares}"
 
 
 def _compare_step_times(search: Search, candidates: Sequence[Candidate], best: Candidate) -> str:
@@ -227,17 +224,16 @@ def _quote_value(value: Any) -> str:
 
 def format_verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidate) -> str:
     """Say which candidate wins, and by how much."""
-    names = (", then " if best.cuts else ", ").join(
-        sites.sites[site].name for site in best.layout.order
-    )
+    separator = ", then " if best.cuts else ", "
+    names = separator.join(sites.sites[site].name for site in best.layout.order)
     alone_s = [candidate.seconds for candidate in candidates if candidate.kind == "one machine"]
     if best.kind == "one machine":
         distributed = [candidate for candidate in candidates if candidate.kind != "one machine"]
         if not distributed:
             return f"There is one machine to train on: {format_duration(best.seconds)}."
         return (
-            f"Don't distribute it: {names} alone takes {format_duration(best.seconds)}, the best way over "
-            f"a link {format_duration(distributed[0].seconds)}."
+            f"Don't distribute it: {names} alone takes {format_duration(best.seconds)}, the best "
+            f"way over a link {format_duration(distributed[0].seconds)}."
         )
     line = f"Best: {best.kind} on {names}, {format_duration(best.seconds)}"
     if alone_s:
@@ -254,9 +250,8 @@ def format_verdict(sites: Sites, candidates: Sequence[Candidate], best: Candidat
     note = ""
     fastest = candidates[0]
     if fastest.every > 1 and best.every <= 1 and fastest.seconds < 0.95 * best.seconds:
-        note = (
-            f" (local steps would take {format_duration(fastest.seconds)}, but change the result)"
-        )
+        duration = format_duration(fastest.seconds)
+        note = f" (local steps would take {duration}, but change the result)"
     elif best != fastest:
         note = " (ways within 2 % of the fastest count as equal, and the simplest is taken)"
     if best.plan == OFF and best.gradients in ("", "raw"):
@@ -290,7 +285,6 @@ def compare_for_lora(work: Work, candidates: Sequence[Candidate], dtype: str) ->
         return f"{line}, but each needs room for {size:.2g} GB of frozen weights{smaller}."
     line += f", and the frozen weights ({size:.2g} GB) fit each machine"
     if "pipeline" in seconds:
-        line += (
-            f": {seconds['pipeline'] / seconds['data parallel']:.1f} times as fast as a pipeline"
-        )
+        ratio = seconds["pipeline"] / seconds["data parallel"]
+        line += f": {ratio:.1f} times as fast as a pipeline"
     return f"{line}."

@@ -131,9 +131,8 @@ class Search:
             for used in itertools.islice(itertools.product(*counts), _DEVICE_CHOICES):
                 sites = tuple(s for k, n in zip(order, used, strict=True) for s in machines[k][:n])
                 for replicas in range(1, len(sites) + 1):
-                    is_allowed = fixed.replicas in (None, replicas) and (
-                        replicas > 1 or not fixed.every
-                    )
+                    can_sync = replicas > 1 or not fixed.every
+                    is_allowed = can_sync and fixed.replicas in (None, replicas)
                     # Without a pipeline, the order of the sites makes no difference.
                     key = frozenset(sites) if replicas == len(sites) else (sites, replicas)
                     if len(sites) % replicas == 0 and is_allowed and key not in seen:
@@ -174,12 +173,8 @@ class Search:
                     link_s = 8 * message.nbytes / self._bandwidth(a, b)
                     sending[a] += link_s
                     seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
-        tied = (
-            8
-            * self._tied_bytes(candidate)
-            / self._bandwidth(layout.order[0], layout.order[layout.ranks - 1])
-        )
-        return max([seconds, *sending.values()]) + tied
+        tied_rate = self._bandwidth(layout.order[0], layout.order[layout.ranks - 1])
+        return max([seconds, *sending.values()]) + 8 * self._tied_bytes(candidate) / tied_rate
 
     def _stage_sites(self, candidate: Candidate, replica: int) -> list[int]:
         sites = enumerate(candidate.layout.replica_sites(replica))
@@ -190,9 +185,8 @@ class Search:
 
     def _bandwidth(self, source: int, target: int) -> float:
         sites = self.sites.sites
-        return min(
-            sites[source].up, sites[target].down, self.sites.rates.get((source, target), math.inf)
-        )
+        link_rate = self.sites.rates.get((source, target), math.inf)
+        return min(sites[source].up, sites[target].down, link_rate)
 
     def _iter_codec_variants(self, candidate: Candidate) -> Iterator[Candidate]:
         """Yield a candidate with each plan and each exchange, at its best depth."""
@@ -204,9 +198,8 @@ class Search:
         for plan in self._allowed_plans(candidate):
             deep = self._tune_depth(replace(candidate, plan=plan))
             for spec, every in exchanges:
-                yield self._add_wait_shares(
-                    self._simulate_run(replace(deep, gradients=spec, every=every))
-                )
+                variant = replace(deep, gradients=spec, every=every)
+                yield self._add_wait_shares(self._simulate_run(variant))
 
     def _tune_cuts(self, candidate: Candidate) -> Candidate:
         """Move the cuts block by block, as long as that saves time in a simulation.
@@ -313,9 +306,8 @@ class Search:
         waits = [0.0]
         for position in range(layout.ranks if candidate.every else 0):
             # Replicas exchange by a reduce-scatter and an all-gather.
-            count = balancer.count_trainable(
-                [spans[stage] for stage in balancer.stages_at(candidate, position)]
-            )
+            held = [spans[stage] for stage in balancer.stages_at(candidate, position)]
+            count = balancer.count_trainable(held)
             nbytes = 2 * (1 - 1 / layout.replicas) * exchange(candidate.gradients).nbytes((count,))
             pairs = [*itertools.permutations(layout.order[position :: layout.ranks], 2)]
             rate = math.inf if unlimited else min(itertools.starmap(self._bandwidth, pairs))

@@ -157,9 +157,8 @@ def from_measurements(document: Mapping[str, Any]) -> Sites:
             raise ValueError(f"a link from {a} to {b}, of {len(ranks)} ranks")
         rates = *link["ways"], link["rate_out_both"], link["rate_in_both"]
         latency = _require_positive(link["latency"], "latency")
-        measured.append(
-            (a, b, Route(latency, *(_require_positive(rate, "rate") for rate in rates)))
-        )
+        route = Route(latency, *(_require_positive(rate, "rate") for rate in rates))
+        measured.append((a, b, route))
     network = Network.from_links(len(ranks), measured)
     sites = [
         Site(f"{rank['host']} (rank {k})", host.up, host.down, speed / speeds[0])
@@ -179,10 +178,9 @@ def _parse_host(host: Mapping[str, Any], number: int, path: Path) -> Site:
     """Parse a ``[[host]]`` table."""
     location = f"{path}, host {number + 1}"
     _check_keys(host, _HOST_KEYS, location)
-    _parse_field(
-        host.get("rate"), _parse_payload_rate, f"{location}: rate", math.inf
-    )  # an error names this key
     rate = host.get("rate")
+    # The rate is parsed by itself first, so that an error names its key, and not "up".
+    _parse_field(rate, _parse_payload_rate, f"{location}: rate", math.inf)
     return Site(
         str(host.get("name", f"machine {number}")),
         _parse_field(host.get("up", rate), _parse_payload_rate, f"{location}: up", math.inf),
@@ -219,9 +217,8 @@ def _from_toml(tables: Mapping[str, Any], path: Path) -> Sites:
             raise ConfigError(f'{location}: write between = ["{names[0]}", "{names[-1]}"]')
         for end in ends:
             if end not in names:
-                raise ConfigError(
-                    f"{location}: no machine is called '{end}'{nearest(str(end), names)}"
-                )
+                hint = nearest(str(end), names)
+                raise ConfigError(f"{location}: no machine is called '{end}'{hint}")
         if set(ends) in [set(before["between"]) for before in links[:number]]:
             raise ConfigError(
                 f"{location}: {' and '.join(ends)} have a [[link]] already; write one"
@@ -231,9 +228,8 @@ def _from_toml(tables: Mapping[str, Any], path: Path) -> Sites:
             seconds = _parse_field(link["latency"], parse_latency, f"{location}: latency", 0.0)
             latency[a][b] = latency[b][a] = seconds
         if "rate" in link:
-            rates[a, b] = rates[b, a] = _parse_field(
-                link["rate"], _parse_payload_rate, f"{location}: rate", math.inf
-            )
+            rate = _parse_field(link["rate"], _parse_payload_rate, f"{location}: rate", math.inf)
+            rates[a, b] = rates[b, a] = rate
     _check_complete(hosts, "latency" in tables, links, names, path)
     return Sites(sites, latency, rates)
 

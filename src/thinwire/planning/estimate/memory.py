@@ -72,7 +72,7 @@ class Process(NamedTuple):
     """How a rank computes, in a run or in an arrangement that the planner considers.
 
     Attributes:
-        threshold: The tokens of a micro-batch above which it uses activation checkpointing, or None.
+        threshold: The tokens of a micro-batch above which it checkpoints activations, or None.
         math_attention: The dtypes, by name, in which its device has no fused attention kernel.
     """
 
@@ -112,11 +112,9 @@ class Process(NamedTuple):
             count = max_in_flight(self.schedule, self.ahead, stage, *shape)
             loads = [load._replace(rows=rows) for rows in microbatching.bound_rows(extent, count)]
             estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
-            held, boundary, passing = zip(*estimates, strict=True)
-            mean = Activations(
-                sum(held) / len(estimates), sum(boundary) / len(estimates), max(passing)
-            )
-            in_stages.append((mean, len(estimates)))
+            held, boundary, transient = zip(*estimates, strict=True)
+            mean = Activations(sum(held) / len(loads), sum(boundary) / len(loads), max(transient))
+            in_stages.append((mean, len(loads)))
         return sum_memory(
             *sizes, state, in_stages, self.device_type, self.offloads, self.has_fixed_segments
         )
@@ -134,8 +132,8 @@ class Process(NamedTuple):
         checkpointed = activations(load._replace(recomputes=True))
         held = share * plain.held + (1 - share) * checkpointed.held
         # The kept blocks are freed before the first of the others is recomputed.
-        passing = max(plain.transient, checkpointed.transient - share * plain.held)
-        return Activations(held, plain.boundary, passing)
+        transient = max(plain.transient, checkpointed.transient - share * plain.held)
+        return Activations(held, plain.boundary, transient)
 
 
 def estimate_need(
@@ -272,14 +270,14 @@ def _check_memory(
         capacity = device_capacity(device)
         surely_needed = need.total - need.runtime - (1 - _CERTAIN_SHARE) * need.activations
         if config.train.check_memory and capacity and surely_needed > capacity:
-            stages = sorted(
-                s for rank in members for s in _stages_at(config, _pipeline_position(config, rank))
-            )
+            positions = (_pipeline_position(config, rank) for rank in members)
+            stages = sorted(s for position in positions for s in _stages_at(config, position))
+            advice = _suggest_savings(config, need, capacity)
             raise DoesNotFitError(
                 f"the run does not fit: {_format_stages(stages)} of {config.model.path} would take "
-                f"{'about' if extent.longest else 'at least'} {need} {_format_location(device)}, which has "
-                f"{bytes_text(capacity)}",
-                f"{_suggest_savings(config, need, capacity)} (to try it anyway: --train.check-memory false)",
+                f"{'about' if extent.longest else 'at least'} {need} {_format_location(device)}, "
+                f"which has {bytes_text(capacity)}",
+                f"{advice} (to try it anyway: --train.check-memory false)",
             )
     return needs
 
@@ -382,12 +380,10 @@ def report_memory(
         return None
     # A process asks only its own device, since it would take memory for a context on the others.
     current = devices.indexed(torch.device(devices.kind_of(config.device)))
-    unfused = {
-        devices.choose(config.device, ranks.index(rank)): model.math_attention_dtypes(current)
-    }
-    need = _check_memory(config, model, ranks, measure_run_extent(config, samples, model), unfused)[
-        rank
-    ]
+    device = devices.choose(config.device, ranks.index(rank))
+    unfused = {device: model.math_attention_dtypes(current)}
+    extent = measure_run_extent(config, samples, model)
+    need = _check_memory(config, model, ranks, extent, unfused)[rank]
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
     line = _describe_memory(config, rank, ranks.index(rank), need)

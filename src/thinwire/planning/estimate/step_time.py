@@ -162,9 +162,8 @@ def time_stages(
     with torch.no_grad():
         for stage in stages:
             stage.eval()
-            examples, _ = short.meta_stage_io(
-                stage.stage_index, config.num_stages, config.microbatch_rows
-            )
+            rows = config.microbatch_rows
+            examples, _ = short.meta_stage_io(stage.stage_index, config.num_stages, rows)
             inputs = [torch.zeros_like(x, device=device) for x in examples]
             forward = factor * min(time_one_pass(stage, inputs)[0] for _ in range(_REPEATS))
             # a backward takes twice a forward, where there is something to learn

@@ -105,9 +105,8 @@ def estimate_storage(
             ends += count
             total += count * row
             slots += count * slot_size(row)
-    return StorageNeed(
-        samples * variants, ends, total, slots, _rows_per_step(config) * total, variants
-    )
+    step_bytes = _rows_per_step(config) * total
+    return StorageNeed(samples * variants, ends, total, slots, step_bytes, variants)
 
 
 def _rows_per_step(config: Config) -> int:
@@ -240,9 +239,9 @@ def check_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -
     needed = _cached_share(need, storage) * need.total
     if memory is not None and storage.ram is None and needed > memory.free // 2:
         raise ConfigError(
-            f"the references of {need.samples_text} take {bytes_text(needed)}, more than half of the "
-            f"{bytes_text(memory.free)} that are free on {device}; leave --pipeline.coding out, "
-            "or set --ref.budget"
+            f"the references of {need.samples_text} take {bytes_text(needed)}, more than half of "
+            f"the {bytes_text(memory.free)} that are free on {device}; leave --pipeline.coding "
+            "out, or set --ref.budget"
         )
 
 
@@ -331,10 +330,8 @@ def _describe_location(config: Config, storage: tw.Storage, is_spilled: bool, me
     on_disk = f"in {storage.folder} ({bytes_text(free_disk_bytes(storage.folder))} free)"
     if not is_spilled or storage.ram is None:
         return f"They are {memory}, and the copies for checkpoints {on_disk}"
-    disk_contents = (
-        "the others and the copies for checkpoints" if config.checkpoint.every else "the others"
-    )
-    return f"Up to {bytes_text(storage.ram)} of them are {memory}, {disk_contents} {on_disk}"
+    rest = "the others and the copies for checkpoints" if config.checkpoint.every else "the others"
+    return f"Up to {bytes_text(storage.ram)} of them are {memory}, {rest} {on_disk}"
 
 
 def disk_bytes_per_step(config: Config, need: StorageNeed, storage: tw.Storage) -> float:
@@ -397,9 +394,8 @@ def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
     if not shares:
         return None
     disk = summary["config"]["ref"]["disk"]
-    setting = (
-        "--ref.budget" if disk is None or parse_size(disk, "--ref.disk") == 0 else "--ref.disk"
-    )
+    uses_disk = disk is not None and parse_size(disk, "--ref.disk") != 0
+    setting = "--ref.disk" if uses_disk else "--ref.budget"
     return (
         f"There was no room to cache the sample at {100 * max(shares):.1f} % of visits, which "
         f"were sent as values; raise {setting} for a new run."

@@ -3,10 +3,10 @@
 
 * ``compute`` times a stage, in ``time_stage``.
 * ``link`` times a link, in ``measure_link`` or ``measure_route``, or briefly in ``probe_link``.
-* ``measure_coding`` times the codecs of an edge, in ``measure_coding``.
+* ``coding`` times the codecs of an edge, in ``measure_coding``.
 * ``timing`` times each block of a model whose weights are not loaded.
 * ``survey`` measures all machines of a run that is being arranged.
-* ``describe_machine`` collects the facts about a machine, and ``list_problems`` names the problems in them.
+* ``machine`` collects the facts about a machine, and ``findings`` names the problems in them.
 """
 
 from thinwire.planning.measure.coding import CodingCost, measure_coding

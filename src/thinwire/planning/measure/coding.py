@@ -18,9 +18,8 @@ from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.simulation import Edge, Message
 
-_WARMUP_VISITS = (
-    2  # of each sample before the timed steps, since first visits are coded differently
-)
+#: The visits of each sample before the timed steps, since first visits are coded differently.
+_WARMUP_VISITS = 2
 _STEPS = 6
 
 
@@ -89,15 +88,13 @@ def measure_coding(
             pipeline.take_timers()
             before = _count_sent_bytes(pipeline)
             start = time.thread_time()
-            seconds_by_direction: dict[str, list[float]] = {
-                "forward": [0.0, 0.0],
-                "backward": [0.0, 0.0],
-            }
+            # The seconds of encoding and of decoding, by direction.
+            coding_s = {"forward": [0.0, 0.0], "backward": [0.0, 0.0]}
             for _ in range(_STEPS):
                 pipeline.step(x, **inputs)
                 for (_, direction), timer in pipeline.take_link_timers().items():
-                    seconds_by_direction[direction][0] += timer["encode_s"]
-                    seconds_by_direction[direction][1] += timer["decode_s"]
+                    coding_s[direction][0] += timer["encode_s"]
+                    coding_s[direction][1] += timer["decode_s"]
             cpu_s = time.thread_time() - start
             after = _count_sent_bytes(pipeline)
             timers = pipeline.take_timers()
@@ -108,7 +105,7 @@ def measure_coding(
 
     def mean_message(direction: str) -> Message:
         nbytes = after[direction] - before[direction]
-        encode_s, decode_s = seconds_by_direction[direction]
+        encode_s, decode_s = coding_s[direction]
         return Message(nbytes / messages, encode_s / messages, decode_s / messages)
 
     # This process has done the work of both ranks.

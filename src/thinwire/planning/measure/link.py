@@ -258,9 +258,8 @@ class _LinkEnd:
         self.peer = peer
         self.channel = channel
         self.sending = 0.0  # seconds per byte, of the last message of ``measure_burst``
-        self.streamed_s = (
-            0.0  # from the start of the last ``time_stream`` until both ends had all of it
-        )
+        # The seconds from the start of the last ``time_stream`` until both ends had all of it.
+        self.streamed_s = 0.0
 
     def _post_receive(self, size: int, channel: int = 0, lane: int = 0) -> Handle:
         return self.transports[lane].post_receive(self.peer, self.channel + channel, size)

@@ -59,9 +59,8 @@ def unfused_dtypes(config: Config, device: torch.device) -> tuple[str, ...]:
     # These modules take long to import, and other kinds of models do without them.
     from thinwire.tasks.pretrained import footprint, model
 
-    return footprint.math_attention_dtypes(
-        model.load_hf_config(config), config, devices.activate(device)
-    )
+    hf_config = model.load_hf_config(config)
+    return footprint.math_attention_dtypes(hf_config, config, devices.activate(device))
 
 
 def _describe_device(config: Config, device: torch.device) -> list[Any]:
@@ -93,17 +92,16 @@ def gather_devices(config: Config) -> tuple[Sites, float]:
             host += f" {hosts[: rank + 1].count(host)}"
         for index, (device, free, has_bf16, unfused, has_fixed_segments) in enumerate(offered):
             name = f"{host} {device}" if len(offered) > 1 else host
-            sites.append(
-                Site(
-                    name,
-                    memory=float(free),
-                    device=str(device),
-                    has_bf16=bool(has_bf16),
-                    index=index,
-                    math_attention=tuple(map(str, unfused)),
-                    has_fixed_segments=bool(has_fixed_segments),
-                )
+            site = Site(
+                name,
+                memory=float(free),
+                device=str(device),
+                has_bf16=bool(has_bf16),
+                index=index,
+                math_attention=tuple(map(str, unfused)),
+                has_fixed_segments=bool(has_fixed_segments),
             )
+            sites.append(site)
     return Sites(sites, [[0.0] * len(sites)] * len(sites)), min(ram for _, ram, _ in replies)
 
 
@@ -124,10 +122,8 @@ def time_devices(sites: Sites, fit: Fit, rank: int) -> Sites:
     ]
     gathered = itertools.chain(*ranks.gather_json(times))
     pairs = zip(sites.sites, gathered, strict=True)
-    return dataclasses.replace(
-        sites,
-        sites=[dataclasses.replace(site, times=[*map(_parse_timing, x)]) for site, x in pairs],
-    )
+    timed = [dataclasses.replace(site, times=[*map(_parse_timing, x)]) for site, x in pairs]
+    return dataclasses.replace(sites, sites=timed)
 
 
 def _set_nominal_times(site: Site, fit: Fit) -> Site:
@@ -161,9 +157,8 @@ def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
                 if rank == first:
                     measured.append([first, second, route])
     transport.close()
-    links = [
-        (a, b, Route(*route)) for reply in ranks.gather_json(measured) for a, b, route in reply
-    ]
+    replies = ranks.gather_json(measured)
+    links = [(a, b, Route(*route)) for reply in replies for a, b, route in reply]
     network = Network.from_links(len(machines), links)
     owners = [number for number, machine in enumerate(machines) for _ in machine]
     rates = {

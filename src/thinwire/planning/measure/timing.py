@@ -59,9 +59,8 @@ def time_blocks(
         for first, *others in sorted(kinds.values(), key=lambda alike: smallest not in alike):
             if first == smallest or sizes[first] <= limit:
                 window = _WINDOW_S * max(0.25, (1 + len(others)) / len(blocks))
-                timing = _time_block(
-                    config, model, work, first, device, free - sizes[first], window
-                )
+                spare = free - sizes[first]
+                timing = _time_block(config, model, work, first, device, spare, window)
             elif first == last:
                 # The head is multiplied only where there are targets.
                 head = work.extent.trained * (sizes[last] / sizes[smallest] - 1)
@@ -95,15 +94,13 @@ def _time_block(
     stage = precision.prepare_stage(stage, eager, device)
     block = work.blocks[index]
     usual = work.extent.usual
-    time_once = functools.partial(
-        time_stage, stage, trained=work.extent.trained, warm_ups=0, runs=1
-    )
+    trained = work.extent.trained
+    time_once = functools.partial(time_stage, stage, trained=trained, warm_ups=0, runs=1)
     # These trials also warm the block up. Each is a number of samples, and the inputs for them.
     tried: list[tuple[float, list[torch.Tensor]]] = []
     is_large = block.weights > _LARGE_BYTES / 8 and device.type == "cpu"
-    for rows, width in _iter_trial_shapes(
-        work, is_large and model.copy_for_length(_SHORT_TOKENS) is not model
-    ):
+    begins_short = is_large and model.copy_for_length(_SHORT_TOKENS) is not model
+    for rows, width in _iter_trial_shapes(work, begins_short):
         load = Load(
             rows,
             work.extent.longest,
@@ -113,9 +110,8 @@ def _time_block(
         )
         if tried and sum(block.activations(load)) > free:
             break
-        inputs = example_inputs(
-            model.copy_for_length(width), index, config.num_stages, rows, device
-        )
+        narrow = model.copy_for_length(width)
+        inputs = example_inputs(narrow, index, config.num_stages, rows, device)
         tried.append((rows * width / usual if usual else rows, inputs))
         if sum(time_once(inputs)) > _MAX_PASS_S and len(tried) > 1:
             break

@@ -93,9 +93,8 @@ def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> C
         ends = [rank for link in step_time.list_links(config) for rank in (link.upper, link.lower)]
         caches = should_cache(config, model, training, max(map(ends.count, ends), default=0))
         forward = budgets.sufficient_pairs(config.num_stages, caches)[-1][0]
-        reason = (
-            f"{budgets.describe_budget(forward)} suffice for LoRA in {config.num_stages} stages"
-        )
+        bits = budgets.describe_budget(forward)
+        reason = f"{bits} suffice for LoRA in {config.num_stages} stages"
         if visits >= _MIN_VISITS and not (caches or model.is_stochastic):
             reason += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
     has_links = config.ranks > 1 or config.link.transport == "memory"
@@ -148,10 +147,9 @@ def _choose_backward(config: Config) -> Config:
     plan = config.plan
     if plan.backward != BY_FORWARD:
         return config
-    has_budget = budgets.parse_budget(plan.forward) is not None
-    backward = (
-        budgets.sufficient_pairs(config.num_stages)[-1][1] if has_budget else PlanConfig.backward
-    )
+    backward = PlanConfig.backward
+    if budgets.parse_budget(plan.forward) is not None:
+        backward = budgets.sufficient_pairs(config.num_stages)[-1][1]
     return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 
 

@@ -119,21 +119,14 @@ def _fill_in_schedule(config: Config, requested: PipelineConfig, task: Task) -> 
     """
     if requested.schedule != BY_MODEL:
         return config
-    has_explicit_stages = (
-        requested.stages or requested.cuts or requested.stages_per_rank or requested.ahead
-    )
+    has_stages = requested.stages or requested.cuts or requested.stages_per_rank or requested.ahead
     name = "Ahead1F1B" if 1 < config.ranks == config.num_stages else "Interleaved1F1B"
     is_counted = requested.microbatch_tokens is None
-    if (
-        name != "Ahead1F1B"
-        and is_counted
-        and not _has_equal_rounds(requested.microbatches, config.ranks)
-    ):
+    needs_rounds = name != "Ahead1F1B" and is_counted
+    if needs_rounds and not _has_equal_rounds(requested.microbatches, config.ranks):
         name = "LoopedBFS"
     pipeline = dataclasses.replace(config.pipeline, schedule=name)
-    is_open = config.ranks > 1 and (
-        not has_explicit_stages or config.num_stages == 2 * config.ranks
-    )
+    is_open = config.ranks > 1 and (not has_stages or config.num_stages == 2 * config.ranks)
     try:
         doubled = dataclasses.replace(pipeline, stages=2 * config.ranks)
         task.check_stages(dataclasses.replace(config, pipeline=doubled))
@@ -281,8 +274,7 @@ def _check_pipeline(config: Config, task: Task) -> None:
     if name in V_SHAPED and stages != 2 * nproc:
         raise ConfigError(
             f"pipeline.schedule {name} needs two stages a process, {2 * nproc} for "
-            f"{counted(nproc, 'process')}, "
-            f"but pipeline.stages is {stages}"
+            f"{counted(nproc, 'process')}, but pipeline.stages is {stages}"
         )
     if name in ONE_STAGE_A_RANK and stages != nproc:
         raise ConfigError(
@@ -295,13 +287,11 @@ def _check_pipeline(config: Config, task: Task) -> None:
         return
     rows = min(config.shares) if stages > 1 else config.replica_batch
     if rows < count:
-        replica_text = (
-            f" for each of {config.parallel.data} replicas" if config.parallel.data > 1 else ""
-        )
+        replicas = config.parallel.data
+        replica_text = f" for each of {replicas} replicas" if replicas > 1 else ""
         raise ConfigError(
             f"train.batch {config.train.batch} can't be cut into {counted(count, 'micro-batch')}"
-            f"{replica_text}; raise --train.batch or set --pipeline.microbatches "
-            f"{max(1, rows)}"
+            f"{replica_text}; raise --train.batch or set --pipeline.microbatches {max(1, rows)}"
         )
     _check_microbatches(name, rows, count, stages, nproc)
 

@@ -55,7 +55,7 @@ Values = dict[str, Any]
 def choose_preset(
     explicit: Mapping[str, Any], is_arranged: bool, scratch: Path | None = None
 ) -> tuple[Values, list[str]]:
-    """Return the defaults for the ``explicit`` settings, and lines with the choices and their reasons.
+    """Return the defaults for the ``explicit`` settings, and lines that explain the choices.
 
     The tokens of the data are left in ``scratch``, where the later phases of the run find them.
 
@@ -99,9 +99,8 @@ def choose_preset(
         data_line = data.description
         classes = data.class_names
     if config.lora.adapter is not None:
-        continued_adapter.load_adapter_weights(
-            config, classes
-        )  # An unfit one is refused before others join.
+        # An incompatible adapter is refused now, before other machines join.
+        continued_adapter.load_adapter_weights(config, classes)
     steps_line = _set_step_defaults(count, explicit, defaults)
     defaults["export_to"] = str(Path(explicit["out"], "adapter" if rank else "export"))
     return defaults, [
@@ -172,9 +171,8 @@ def _set_text_defaults(
         The number of training samples, a line on the data, and the tokens of a part of them.
     """
     # A table with questions and answers often has a column that joins them, without the template.
-    splits = texts.read_records(
-        _replace_loss(config, explicit.get("data.loss", "assistant")), cache_dir=scratch
-    )
+    requested_loss = explicit.get("data.loss", "assistant")
+    splits = texts.read_records(_replace_loss(config, requested_loss), cache_dir=scratch)
     records = splits.train
     subset = _sample_records(records)
     loss = explicit.get("data.loss", "all")
@@ -186,17 +184,13 @@ def _set_text_defaults(
     limit = CausalTask().max_positions(load_hf_config(config))
     if explicit.get("data.pack", records.are_texts):
         tokens = float(sizes.mean()) * len(records)
-        context = min(
-            next((n for n in _PACKED_CONTEXTS if tokens >= n * _MIN_PACKS), _PACKED_CONTEXTS[-1]),
-            limit,
-        )
+        fitting = (n for n in _PACKED_CONTEXTS if tokens >= n * _MIN_PACKS)
+        context = min(next(fitting, _PACKED_CONTEXTS[-1]), limit)
         samples = max(1, round(tokens / (explicit.get("model.context") or context)))
         reason = "since texts are packed"
     else:
-        longest = max(
-            sizes.max(),
-            int(tokenizer.encode_for_lm(_longest_records(records), loss).starts.diff().max()),
-        )
+        long_texts = tokenizer.encode_for_lm(_longest_records(records), loss)
+        longest = max(sizes.max(), int(long_texts.starts.diff().max()))
         cap = max(_LONG_TOKENS, int(np.quantile(sizes, 0.99)))
         context = min(round_to_bucket(int(min(longest, cap))), limit)
         samples = len(records)
@@ -268,13 +262,11 @@ def _longest_records(records: Sequence[Record]) -> list[Record]:
 
 def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values) -> str:
     """Set the default batch size, epochs and validations for ``count`` samples; describe them."""
-    count = min(
-        count, explicit.get("train.samples") or (256 if explicit.get("train.quick") else count)
-    )
+    limit = explicit.get("train.samples") or (256 if explicit.get("train.quick") else count)
+    count = min(count, limit)
     epochs = explicit.get("train.epochs") or next(n for floor, n in _EPOCHS if count >= floor)
-    batch = next(
-        (n for n in _BATCHES if count * epochs >= n * _MIN_STEPS), min(_BATCHES[-1], count)
-    )
+    fitting = (n for n in _BATCHES if count * epochs >= n * _MIN_STEPS)
+    batch = next(fitting, min(_BATCHES[-1], count))
     batch = max(batch, explicit.get("pipeline.microbatches", 1), explicit.get("parallel.data", 1))
     defaults["train.batch"] = batch
     batch = min(count, explicit.get("train.batch", batch) * explicit.get("train.accumulate", 1))
@@ -285,9 +277,8 @@ def _set_step_defaults(count: int, explicit: Mapping[str, Any], defaults: Values
     steps = explicit.get("train.steps") or epochs * epoch
     if {**defaults, **explicit}.get("data.validation") != 0:
         defaults["train.load_best_model_at_end"] = True
-        if (
-            steps < 3 * epoch and epoch > _MIN_STEPS
-        ):  # The ends of epochs would be too few to choose.
+        # The ends of epochs would give too few checkpoints to choose from.
+        if steps < 3 * epoch and epoch > _MIN_STEPS:
             defaults["train.eval_steps"] = epoch // 4
     if explicit.keys() & {"train.batch", "train.epochs", "train.steps"}:
         reason = "by your settings"

@@ -59,16 +59,14 @@ def resolve(
     log = log or (lambda line: None)
     config = replication.expand_local_steps(config.draft())
     if launcher.nodes is not None:
-        return ResolvedConfig.of(
-            _resolve_for_start(set_network_defaults(config, log), launcher.nodes, log)
-        )
+        config = set_network_defaults(config, log)
+        return ResolvedConfig.of(_resolve_for_start(config, launcher.nodes, log))
     if config.nprocs is not None:
         raise ConfigError("--nprocs is for thinwire start; use --nproc, or --nprocs none")
     if config.parallel.elastic:
         log("training is not elastic, since that needs thinwire start")
-    config = dataclasses.replace(
-        config, parallel=dataclasses.replace(config.parallel, elastic=None)
-    )
+    parallel = dataclasses.replace(config.parallel, elastic=None)
+    config = dataclasses.replace(config, parallel=parallel)
     by_address = launcher.world_size is None and config.address and config.machines != 1
     if by_address or (launcher.local_world_size or 0) < (launcher.world_size or 0):
         config = set_network_defaults(config, log)
@@ -85,15 +83,12 @@ def set_network_defaults(config: Config, log: Callable[[str], None]) -> Config:
     """Fill in the defaults of a real network: no emulated link, and regular checkpoints."""
     link = config.link
     checkpoint = config.checkpoint
-    if (
-        link_rate(link) is not None
-        and link.rate == LinkConfig.rate
-        and not isinstance(link.rate, Typed)
-    ):
+    is_emulated = link_rate(link) is not None
+    if is_emulated and link.rate == LinkConfig.rate and not isinstance(link.rate, Typed):
         line = f"link.rate {link.rate} is left out on a real network"
         log(Detail(f"{line}, unless --link.rate asks for it"))
         link = dataclasses.replace(link, rate="none")
-    elif link_rate(link) is not None:
+    elif is_emulated:
         log(f"link.rate {link.rate} is emulated on top of the real network; none leaves it out")
     if not checkpoint.is_given:
         period = max(config.parallel.sync_every or 1, 1)

@@ -13,18 +13,14 @@ _SLOWED_SHARE = 0.7  # a rate counts as reduced below this share; above, it is n
 
 @dataclass(frozen=True)
 class Compute:
-    """The seconds that a stage takes for one micro-batch.
-
-    ``weight_share``: the part of a split backward pass that computes gradients of weights.
-    """
+    """The seconds that a stage takes for one micro-batch."""
 
     forward: float
     backward: float
-    weight_share: float = 0.5
 
     def scale(self, factor: float) -> Compute:
         """Return the times on a machine that takes ``factor`` times as long."""
-        return Compute(self.forward * factor, self.backward * factor, self.weight_share)
+        return Compute(self.forward * factor, self.backward * factor)
 
 
 @dataclass(frozen=True)

@@ -115,10 +115,8 @@ def _compute_seconds(action: Action, job: Job) -> float:
             return compute.forward
         case ActionKind.BACKWARD:
             return compute.backward
-        case ActionKind.BACKWARD_INPUT:
-            return compute.backward * (1 - compute.weight_share)
-        case _:
-            return compute.backward * compute.weight_share
+        case _:  # The halves of a split backward pass are taken to be equally long.
+            return compute.backward / 2
 
 
 class _Simulator:
@@ -147,9 +145,7 @@ class _Simulator:
             _transfer_bytes(job.edges, transfer) * job.relative_size(transfer.microbatch)
             for transfer in number
         ]
-        self.programs = [
-            list(_iter_operations(rank_actions, job, number)) for rank_actions in actions
-        ]
+        self.programs = [list(_iter_operations(of_rank, job, number)) for of_rank in actions]
         self.preposted = [  # standing receives, posted in the step before
             at
             for transfer, at in number.items()
@@ -265,9 +261,8 @@ class _Simulator:
         announced = self.known_at[transfer]
         if not math.isnan(sent) and not math.isnan(announced):
             # transfers that a rank starts at the same time leave in the order of starting
-            heapq.heappush(
-                self.queue, (max(sent, announced), self.issued[transfer], transfer, False)
-            )
+            ready = max(sent, announced)
+            heapq.heappush(self.queue, (ready, self.issued[transfer], transfer, False))
 
     def _transfer_hosts(self, transfer: int) -> tuple[int, int]:
         replica, index = divmod(transfer, self.count)
@@ -292,9 +287,8 @@ class _Simulator:
             end = self.route_free[route] = max(end, start + seconds)
         self.last_left[route] = end
         # a send completes once the kernel has buffered the rest of it
-        self.left[transfer] = start + (end - start) * max(
-            0.0, 1 - _BUFFERED_BYTES / max(nbytes, 1.0)
-        )
+        unbuffered = max(0.0, 1 - _BUFFERED_BYTES / max(nbytes, 1.0))
+        self.left[transfer] = start + (end - start) * unbuffered
         latency = network.get_latency(source, target)
         start = max(start + latency, self.down_free[target])
         end = max(end + latency, start + bits / network.hosts[target].down)

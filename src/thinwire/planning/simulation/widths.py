@@ -136,10 +136,8 @@ class CodecChooser:
             coarsest = self.build_job({**pairs, **self._finest_within(edges, 0.0)})
             self.job = dataclasses.replace(self.job, ahead=choose_depth(coarsest).ahead)
         deadline = time.monotonic() + _TIMEOUT_S
-        candidates = (
-            {**pairs, **self._finest_within(edges, seconds)}
-            for seconds in self._list_send_times(edges)
-        )
+        limits = self._list_send_times(edges)
+        candidates = ({**pairs, **self._finest_within(edges, seconds)} for seconds in limits)
         best = min(candidates, key=self._penalized_time, default=dict(pairs))
         for _ in range(_SWEEPS):
             before = dict(best)
@@ -200,10 +198,8 @@ class CodecChooser:
             pair = []
             for direction in range(2):
                 fine = self._allowed_schemes(edge, direction)
-                fast_enough = [
-                    spec for spec in fine if self._send_time(edge, direction, spec) <= seconds
-                ]
-                pair.append(fast_enough[0] if fast_enough else fine[-1])
+                fast = [spec for spec in fine if self._send_time(edge, direction, spec) <= seconds]
+                pair.append(fast[0] if fast else fine[-1])
             pairs[edge] = pair[0], pair[1]
         return pairs
 
@@ -251,9 +247,8 @@ class CodecChooser:
             edge: (picked.get((edge, 0), forward), picked.get((edge, 1), backward))
             for edge, (forward, backward) in chosen.items()
         }
-        return (
-            fewer if self.step_seconds(fewer) <= _TOLERANCE * self.step_seconds(chosen) else chosen
-        )
+        is_as_fast = self.step_seconds(fewer) <= _TOLERANCE * self.step_seconds(chosen)
+        return fewer if is_as_fast else chosen
 
     def _add_first_codecs(self, chosen: Pairs) -> Pairs:
         """Add codecs for first visits: the finest that are hidden behind compute or the slowest
@@ -264,13 +259,11 @@ class CodecChooser:
         for edge, (forward, _) in chosen.items():
             if _split_first_codec(forward)[1] is not None:
                 fine = _filter_by_error(_FIRST_CODECS, *self.first_errors.get(edge, ("", 0.0)))
-                pairs = {spec: _replace_first_codec(chosen[edge], spec) for spec in fine}
-                loads[edge] = {
-                    spec: self._link_seconds(
-                        edge, 0, self.build_edge(edge, pair, first=True).forward.nbytes
-                    )
-                    for spec, pair in pairs.items()
-                }
+                loads[edge] = {}
+                for spec in fine:
+                    pair = _replace_first_codec(chosen[edge], spec)
+                    message = self.build_edge(edge, pair, first=True).forward
+                    loads[edge][spec] = self._link_seconds(edge, 0, message.nbytes)
         hidden = max(compute.forward + compute.backward for compute in self.job.compute)
         limit = max([hidden, *(min(by_codec.values()) for by_codec in loads.values())])
         for edge, by_codec in loads.items():
@@ -296,16 +289,14 @@ class CodecChooser:
         used, error = self.errors.get((edge, direction), ("", 0.0))
         if used:
             return _extrapolate_error(error, used, spec)
-        estimate = (
-            _INT4_ERROR if _split_first_codec(spec)[1] is None else _INT4_ERROR * _CHANGE_RATIO
-        )
+        is_stateless = _split_first_codec(spec)[1] is None
+        estimate = _INT4_ERROR if is_stateless else _INT4_ERROR * _CHANGE_RATIO
         return _extrapolate_error(estimate, "int4", spec)
 
     def _allowed_schemes(self, edge: int, direction: int) -> list[str]:
         """Return the schemes for a direction whose error is within the limit, the finest first."""
-        return _filter_by_error(
-            self.ladders[direction], *self.errors.get((edge, direction), ("", 0.0))
-        )
+        used, error = self.errors.get((edge, direction), ("", 0.0))
+        return _filter_by_error(self.ladders[direction], used, error)
 
 
 def covering_pairs(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
