@@ -22,7 +22,7 @@ from thinwire.counters import LinkCounters, link_name
 from thinwire.planning.estimate import storage
 from thinwire.store import is_held
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
-from thinwire.train.checkpoint.checkpoints import checkpoint_key
+from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
 from thinwire.train.checkpoint.states import list_rank_folders, verify_local_shards
 from thinwire.train.report import details, overview
 from thinwire.train.report.traffic import sum_traffic
@@ -49,24 +49,22 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
         _print_run(document, screen, resume_command)
         summary = _read_summary(folder)
         if summary:
-            for line in (
-                *overview.explain_exchange_choice(summary),
-                *details.describe_details(summary),
-            ):
+            lines = overview.explain_exchange_choice(summary) + details.describe_details(summary)
+            for line in lines:
                 say(screen, line)
     return 0
 
 
 def describe_run(folder: Path) -> dict[str, Any]:
     """Describe the run and its local checkpoints as JSON; see docs/reference/run-folder.md."""
-    facts = run_folder.read_run_info(folder)
+    run_info = run_folder.read_run_info(folder)
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
     if config.compare:
         raise ConfigError(
             f"{folder} holds compared runs; inspect one of them, as {folder / 'compressed'}"
         )
-    folders = list(dict.fromkeys([folder, *map(Path, facts.get("parts", []))]))
-    states, intact = verify_local_shards(folders, facts["run"])
+    folders = list(dict.fromkeys([folder, *map(Path, run_info.get("parts", []))]))
+    states, intact = verify_local_shards(folders, run_info["run"])
     newest = _find_latest_shards(intact)
     replica_size = config.ranks * config.parallel.tensor
     links = _read_link_counters(newest, replica_size)
@@ -78,13 +76,13 @@ def describe_run(folder: Path) -> dict[str, Any]:
         directions.append("gradients")
     return {
         "folder": str(folder),
-        "run": facts["run"],
+        "run": run_info["run"],
         "running": any(map(is_held, [folder, *(path for _, path in list_rank_folders(folders))])),
-        "complete": (folder / metrics.SUMMARY).exists() or "compensated" in facts,
+        "complete": (folder / metrics.SUMMARY).exists() or "compensated" in run_info,
         "step": max([0, *(record["step"] for record in records), *saved]),
-        "steps": facts.get("steps"),
+        "steps": run_info.get("steps"),
         "plan": {
-            direction: (facts.get("plan") or {}).get(direction, getattr(config.plan, direction))
+            direction: (run_info.get("plan") or {}).get(direction, getattr(config.plan, direction))
             for direction in directions
         },
         "schedule": config.pipeline.schedule,
@@ -131,11 +129,9 @@ def _total_traffic(
     return traffic
 
 
-def _find_latest_shards(
-    intact: Sequence[checkpoint_part.Shard],
-) -> list[checkpoint_part.Shard]:
+def _find_latest_shards(intact: Sequence[checkpoint_part.Shard]) -> list[checkpoint_part.Shard]:
     """Return the shards of the newest checkpoint that is complete here, in rank order."""
-    by_key: dict[Any, dict[int, checkpoint_part.Shard]] = {}
+    by_key: dict[Key, dict[int, checkpoint_part.Shard]] = {}
     for shard in intact:
         by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard
     complete = [key for key, shards in by_key.items() if len(shards) == key.num_shards]
@@ -179,14 +175,14 @@ def _describe_references(
     hits = {(link["replica"], link["edge"], link["direction"]): link["hit_rate"] for link in links}
     return [
         {
-            "rank": part.manifest["rank"],
+            "rank": shard.manifest["rank"],
             **{name: store[name] for name in _SHOWN_KEYS},
             "hits": hits.get(
-                (part.manifest["rank"] // replica_size, store["edge"], store["direction"])
+                (shard.manifest["rank"] // replica_size, store["edge"], store["direction"])
             ),
         }
-        for part in shards
-        for store in part.manifest["pipeline"]["references"]
+        for shard in shards
+        for store in shard.manifest["pipeline"]["references"]
     ]
 
 
@@ -218,8 +214,7 @@ def _print_run(
         f"plan: {format_specs(document)}"
         f"{counted(document['replicas'], 'replica')} of {counted(document['stages'], 'stage')} on "
         f"{counted(document['processes'], 'process')}, "
-        f"{document['schedule']}, {microbatches}, "
-        f"{document['transport']}"
+        f"{document['schedule']}, {microbatches}, {document['transport']}"
     )
     if document["versions"]:
         versions = ", ".join(f"{name} {version}" for name, version in document["versions"].items())
