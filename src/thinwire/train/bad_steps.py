@@ -63,7 +63,7 @@ class BadSteps:
         self._is_in_link = False
 
     def end_step(self, step: int, batch: ReplicaBatch, result: tw.StepResult) -> None:
-        """Record how a step went. Raises _NotFinite if it is one bad step too many."""
+        """Record how a step went. Raises NotFinite if it is one bad step too many."""
         if isinstance(result, SkippedStep):
             self._report_bad_step(step, batch, result)
         elif not result.overflow:  # A step that only lowers the loss scale is neither good nor bad.
@@ -97,9 +97,8 @@ class BadSteps:
 
     def _locate_fault(self, batch: ReplicaBatch) -> tuple[int | None, str]:
         """Return the stage whose output was replaced, if any, and the samples that are suspect."""
-        from thinwire.tasks.origins import (
-            describe_origins,  # It imports the tasks of pretrained models.
-        )
+        # This import is late, since it brings in the tasks of pretrained models.
+        from thinwire.tasks.origins import describe_origins
 
         run = self._run
         fault = run.pipeline.locate_nonfinite()
@@ -107,9 +106,8 @@ class BadSteps:
         if run.place.pipeline_rank == 0:  # Later stages may not have the data.
             indices = batch.indices.tolist()
             if fault.rows:
-                inputs, _ = run.microbatching.split_batch(
-                    load_batch(run, batch), run.samples.training
-                )
+                loaded = load_batch(run, batch)
+                inputs, _ = run.microbatching.split_batch(loaded, run.samples.training)
                 ids = inputs.sample_ids[fault.rows]
                 faulty = set(ids.reshape(len(ids), -1)[:, 0].tolist())
                 # Rows that only fill a batch have other ids.
@@ -124,13 +122,13 @@ class BadSteps:
         return min(stages, default=None), listed(texts) or "a batch without samples"
 
     def check_trained(self) -> None:
-        """Raise _NotFinite after the last step if no step has changed the weights."""
+        """Raise NotFinite after the last step if no step has changed the weights."""
         if not self._journal.health.applied:
             cause = f"all steps were skipped, so nothing was learned; in the last, {self._reason}"
             raise self._diagnose_failure(cause, are_weights_sound=True)
 
     def check_final_model(self, scores: Mapping[str, float]) -> None:
-        """Raise _NotFinite if the run's last steps have ruined the model (collective)."""
+        """Raise NotFinite if the run's last steps have ruined the model (collective)."""
         if not self._journal.health.in_a_row and all(map(math.isfinite, scores.values())):
             return
         if not math.isfinite(self._recompute_loss()):  # Otherwise single samples are at fault.

@@ -116,9 +116,8 @@ class Run:
         """Yield this replica's batches after the first ``done`` steps, without end."""
         for epoch, indices in self.sampler.iter_steps(done):
             if self._divides_by_tokens:
-                indices = tuple(
-                    divide_samples(self.config, self.samples.training, torch.cat(indices))
-                )
+                samples_of_step = torch.cat(indices)
+                indices = tuple(divide_samples(self.config, self.samples.training, samples_of_step))
             own_targets = self.config.data.own_targets
             if own_targets:  # This replica knows only the sizes of the others' samples.
                 targets = sum(
@@ -232,9 +231,8 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
     replicas = config.parallel.data
     counts = build_sampler(config, task_of(config), samples.training).counts.tolist()
     for replica in reversed(range(replicas)):
-        pipeline = dataclasses.replace(
-            config.pipeline, microbatches=config.microbatches_of(replica)
-        )
+        microbatches = config.microbatches_of(replica)
+        pipeline = dataclasses.replace(config.pipeline, microbatches=microbatches)
         try:
             draft = dataclasses.replace(config.draft(), pipeline=pipeline)
             task_of(config).check_samples(draft, data, counts[replica])
@@ -245,15 +243,15 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
     if not len(samples.validation) and (config.train.keeps_best or config.compare):
         purpose = "--compare" if config.compare else "keeping the best model, or stopping early,"
         raise ConfigError(
-            f"{purpose} needs a validation loss, but nothing is held out; set --data.validation, as "
-            "0.05"
+            f"{purpose} needs a validation loss, but nothing is held out; set --data.validation, "
+            "as 0.05"
         )
     for purpose, split in (("train", samples.training), ("validate", samples.validation)):
         chunks = torch.arange(len(split)).split(_SCAN_CHUNK)
         if len(split) and not any(map(split.count_targets, chunks)):
             raise ConfigError(
-                f"{data.source} has nothing to {purpose} on: no sample has anything to be predicted; "
-                "give more, or raise --model.context"
+                f"{data.source} has nothing to {purpose} on: no sample has anything to be "
+                "predicted; give more, or raise --model.context"
             )
 
 
@@ -274,8 +272,8 @@ def build_run(
         place: This process's rank and device.
         rank_folder: The folder of this rank alone, which need not exist yet.
         is_on_disk: Whether a resumed run has references on disk, which will be brought here.
-        check_memory: Estimates this rank's memory before the model is loaded. It is given the model, its
-            samples, and the bytes of the references that this rank keeps in RAM.
+        check_memory: Estimates this rank's memory before the model is loaded. It is given the
+            model, its samples, and the bytes of the references that this rank keeps in RAM.
         try_batches: Whether the stages try their widest micro-batches once they are loaded.
     """
     task = task_of(config)
@@ -314,9 +312,8 @@ def build_run(
         deadline=config.pipeline.first_deadline,
         steps_of_epoch=sampler.steps_per_epoch,
     )
-    replicas = Replicas(
-        config, model.named_tensors(stages), between, optimizer, groups, place.data_shard
-    )
+    tensors = model.named_tensors(stages)
+    replicas = Replicas(config, tensors, between, optimizer, groups, place.data_shard)
     pipeline = build_pipeline(
         config,
         place,
@@ -336,15 +333,12 @@ def build_run(
 
     cache_device = pipeline.references_device
     storage.check_device(need, references, cache_device)
-    lines = [
-        storage.describe_references(
-            config, model, need, references, stages, place.device, cache_device
-        ),
-        tables,
-    ]
-    remembered = "\n".join(filter(None, lines))
-    if isinstance(lines[0], Detail):  # Prediction tables are shown only with their references.
-        remembered = Detail(remembered)
+    description = storage.describe_references(
+        config, model, need, references, stages, place.device, cache_device
+    )
+    cache_summary = "\n".join(filter(None, [description, tables]))
+    if isinstance(description, Detail):  # Prediction tables are shown only with their references.
+        cache_summary = Detail(cache_summary)
     return Run(
         config=config,
         place=place,
@@ -359,7 +353,7 @@ def build_run(
         replicas=replicas,
         groups=groups,
         busy_s=busy_s,
-        cache_summary=remembered or None,
+        cache_summary=cache_summary or None,
         scale=precision.LossScale(config.train.precision == "fp16"),
         slices=slices,
         need=estimate,

@@ -91,13 +91,11 @@ def check_ranks_agree(config: Config, data: Data | None) -> None:
             if not torch.equal(rank_digests[row], all_digests[0][row]):
                 hosts = ranks.gather_json(socket.gethostname())
                 name = f"rank {rank}"
-                first_name = "rank 0"
+                first = "rank 0"
                 if hosts[rank] != hosts[0]:
                     name = hosts[rank]
-                    first_name = hosts[0]
-                raise ConfigError(
-                    f"{name} has other {subject} than {first_name}; give all the same"
-                )
+                    first = hosts[0]
+                raise ConfigError(f"{name} has other {subject} than {first}; give all the same")
 
 
 def _check_golden_bytes() -> None:

@@ -20,17 +20,15 @@ from thinwire.train.place import Roster
 from thinwire.utils.errors import LinkError
 
 _ADMIT_EVERY = 10  # steps, if the replicas exchange in each
-_TRANSFER_TIMEOUT_S = 86400.0  # for a model to arrive; the hub notices a lost machine meanwhile
+_TRANSFER_TIMEOUT_S = 86400.0  # for a model to arrive; the coordinator notices a lost machine
 
 
 def join_replicas(run: Run, done: int) -> int:
     """Join the other replicas after ``done`` steps, and return the step that they continue from."""
     coordinator = run.place.coordinator
-    return (
-        done
-        if coordinator is None
-        else _reform_group(run, coordinator.join(done), done, is_new=True)
-    )
+    if coordinator is None:
+        return done
+    return _reform_group(run, coordinator.join(done), done, is_new=True)
 
 
 def admit_replicas(run: Run, step: int, is_last: bool) -> None:
@@ -90,7 +88,7 @@ def _sync_new_replicas(
     """Send the first member's state to the new ones that lack it.
 
     Returns:
-        The first member's facts, and whether all members resume the checkpoint that they saved
+        The first member's status, and whether all members resume the checkpoint that they saved
         together, so that they can keep their error feedback.
     """
     averages = run.replicas.averages

@@ -59,9 +59,8 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
         sums = _sum_columns(replicas.gather(sums))
     loss_sum, count, *correct = sums
     accuracy = correct[0] / count if correct and count else None
-    return Evaluation(
-        loss_sum / max(count, 1), accuracy, run.task.has_perplexity, f1_score(correct[1:])
-    )
+    loss = loss_sum / max(count, 1)
+    return Evaluation(loss, accuracy, run.task.has_perplexity, f1_score(correct[1:]))
 
 
 def _sum_columns(rows: Iterable[Iterable[float]]) -> list[float]:

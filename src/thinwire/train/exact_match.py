@@ -30,7 +30,7 @@ _MAX_POSITIONS = 1024  # of a batch of prompts, for all of which logits are comp
 
 
 def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
-    """Answer up to ``max_prompts`` prompts of a split greedily, and compare with the data (collective).
+    """Score greedy answers to at most ``max_prompts`` prompts of a split (collective).
 
     Returns:
         On the first rank, the counts and all answers as JSON values. It is empty on the others.
@@ -42,6 +42,7 @@ def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
     if reason:
         raise ConfigError(f"--generate is not possible here, since {reason}")
     with contextlib.closing(Answerer(run)) as answerer:
+        max_length = answerer.max_length
         prompts: list[Prompt] = []
         tokenizer = None
         left_out = 0
@@ -49,9 +50,7 @@ def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
         try:
             if run.place.rank == 0:
                 tokenizer = Tokenizer.from_config(run.config)
-                prompts, left_out = _load_prompts(
-                    run, tokenizer, split, max_prompts, answerer.max_length
-                )
+                prompts, left_out = _load_prompts(run, tokenizer, split, max_prompts, max_length)
         except ConfigError as error:
             fault = str(error)
         fault = ranks.gather_json(fault)[0]  # Only rank 0 reads the prompts, but all must raise.
@@ -60,7 +59,7 @@ def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
         with answerer.open_generator() as generator:
             if generator is None or tokenizer is None:
                 return {}
-            answers = _generate_answers(generator, prompts, tokenizer, answerer.max_length)
+            answers = _generate_answers(generator, prompts, tokenizer, max_length)
     matches = sum(answer["exact"] for answer in answers)
     share = matches / len(answers)
     return {
@@ -80,9 +79,7 @@ def format_result(result: dict[str, Any], split: str, data: Data) -> list[str]:
     lines = [f"{split} exact match with codec off: {share} ({counts})"]
     wrong = next((answer for answer in result["answers"] if not answer["exact"]), None)
     if wrong:
-        prompt, answer, expected = (
-            _quote_and_shorten(wrong[key]) for key in ("prompt", "answer", "expected")
-        )
+        prompt, answer, expected = (_quote(wrong[key]) for key in ("prompt", "answer", "expected"))
         lines.append(f"first mismatch: {prompt} gave {answer} instead of {expected}")
     if result["left_out"]:
         lines.append(
@@ -92,7 +89,7 @@ def format_result(result: dict[str, Any], split: str, data: Data) -> list[str]:
     return lines + [f"left out of the files: {item}" for item in data.left_out[:_MAX_REASONS]]
 
 
-def _quote_and_shorten(text: str) -> str:
+def _quote(text: str) -> str:
     """Return a text in quotes, shortened if it is long."""
     if len(text) > _MAX_CHARS:
         return f"{text[:_MAX_CHARS]!r} …"

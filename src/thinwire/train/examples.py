@@ -80,9 +80,8 @@ class Examples:
                 max_tokens = min(_MAX_TOKENS, self._answerer.max_length - len(ids))
                 tokens = []
                 end = time.monotonic() + _TIME_LIMIT_S / len(prompts)
-                with contextlib.closing(
-                    generator.tokens(torch.tensor(ids), max_tokens, ends)
-                ) as stream:
+                stream = generator.tokens(torch.tensor(ids), max_tokens, ends)
+                with contextlib.closing(stream):
                     for token in stream:
                         tokens.append(token.id)
                         if time.monotonic() > end:

@@ -43,9 +43,8 @@ def create_nccl_groups(
         for stage in tw.stages_of_rank(config.pipeline.schedule, position, len(members), stages)
     }
     pairs = {edge: sorted((rank_of[edge], rank_of[edge + 1])) for edge in edges}
-    gpus, all_pairs = zip(
-        *ranks.gather_json([_unique_gpu_name(device), [*pairs.values()]]), strict=True
-    )
+    gathered = ranks.gather_json([_unique_gpu_name(device), [*pairs.values()]])
+    gpus, all_pairs = zip(*gathered, strict=True)
     timeout = datetime.timedelta(seconds=config.pipeline.first_deadline)
     # torch requires all ranks to create every group, and in the same order.
     groups = {

@@ -3,7 +3,7 @@
 thinwire train                                    two processes on this machine
 torchrun --nproc-per-node 2 -m thinwire train     the same under torchrun
 
-``train`` sets the run up (``_set_up.py``), calls ``fit``, and concludes (``_conclusion.py``).
+``train`` sets the run up (``setup.py``), calls ``fit``, and concludes (``conclusion.py``).
 ``fit`` is the training loop. Many of its calls are collective, so their order matters.
 """
 
@@ -77,24 +77,13 @@ def train(
         ConfigError: Another process is working on this run.
     """
     with run_folder.lock(place.rank):
-        restarts = 0
-        while True:
+        for restarts in itertools.count():
+            args = config, data, place, run_folder, screen, stop
             try:
-                summary = _build_and_train(
-                    config,
-                    data,
-                    place,
-                    run_folder,
-                    screen,
-                    stop,
-                    restarts,
-                    show_overview,
-                    interruption,
-                )
+                summary = _build_and_train(*args, restarts, show_overview, interruption)
                 break
             except Replan:  # ``auto`` needs another pipeline, which resumes from a checkpoint.
                 run_folder = dataclasses.replace(run_folder, resumed=True)
-                restarts += 1
             except Stopped:
                 if run_folder.has_taken_over:
                     stop.reports_stop = True
@@ -119,10 +108,8 @@ def _build_and_train(
 ) -> dict[str, Any]:
     """Train with one pipeline, until the run ends or ``auto`` needs another pipeline."""
     # Choose the codecs that are ``auto``, build the model, and load the state to start from.
-    earlier_gradients = run_folder.saved_exchange if run_folder.resumed and not restarts else None
-    config, automatic = choose_initial_plan(
-        requested, data, place, screen, restarts, earlier_gradients
-    )
+    saved_exchange = run_folder.saved_exchange if run_folder.resumed and not restarts else None
+    config, planner = choose_initial_plan(requested, data, place, screen, restarts, saved_exchange)
     run = set_up_run(config, data, place, run_folder, screen, show_overview)
     # This seeds dropout. It differs between replicas, so nothing that they share may depend on it.
     torch.manual_seed(config.train.seed + place.data_shard)
@@ -139,7 +126,7 @@ def _build_and_train(
         run.task.save_base_files(config, data, run_folder.folder)
     journal = Journal(run, run_folder, screen, progress.step)
     progress.restore_journal(journal)
-    if automatic is not None:
+    if planner is not None:
         journal.record_plan(progress.step, config.plan)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
     examples = Examples(run, run_folder, screen)
@@ -152,7 +139,7 @@ def _build_and_train(
                 epoch = math.ceil(progress.step / run.steps_per_epoch)
                 _run_validation(run, journal, checkpoints, progress.step, epoch)
             try:
-                fit(run, journal, checkpoints, bad_steps, progress.step, automatic)
+                fit(run, journal, checkpoints, bad_steps, progress.step, planner)
             except Replan as replan:
                 checkpoints.save(replan.step, references=True)
                 run.close()
@@ -168,7 +155,7 @@ def fit(
     checkpoints: Checkpoints,
     bad_steps: BadSteps,
     steps_done: int,
-    automatic: AutoPlanner | None = None,
+    planner: AutoPlanner | None = None,
 ) -> None:
     """Run the training loop from step ``steps_done + 1`` to the end.
 
@@ -176,7 +163,8 @@ def fit(
         Stopped: A stop was requested, and the last step has been saved.
         Replan: The next steps need another pipeline.
     """
-    depth = DepthTuner(run, journal)
+    depth_tuner = DepthTuner(run, journal)
+    # Tensor-parallel shards may drift apart in the tensors that all of them hold.
     drifting_shards = None if has_equal_shards(run.config) else run.slices
     batches = run.iter_batches(steps_done)
     batch = next(batches)
@@ -196,7 +184,7 @@ def fit(
         _set_learning_rate(run.optimizer, lr)
 
         # Run the forward and backward pass and the optimizer. A step that is not finite is skipped.
-        measure = _should_measure_error(run, step, automatic)
+        measure = _should_measure_error(run, step, planner)
         journal.begin_step(step)
         upcoming = None if is_last else next_batch
         result = train_step(run, step, batch, upcoming, measure, journal.start_optimizer_timer)
@@ -211,7 +199,7 @@ def fit(
         should_log = ends_epoch or journal.should_read_counters(step)
         journal.end_step(step, epoch, lr, result, should_log, measure, batch.targets)
         if not is_last:
-            depth.end_step(step)
+            depth_tuner.end_step(step)
 
         # Validate, which may end the run early, and save a checkpoint.
         if _should_validate(run, step, ends_epoch):
@@ -226,8 +214,8 @@ def fit(
         elastic.admit_replicas(run, step, result.stop or is_last)
         if result.stop:
             raise Stopped(step, run.steps)
-        if automatic is not None and measure and not is_last:
-            _adapt_plan(automatic, run, journal, step)
+        if planner is not None and measure and not is_last:
+            _adapt_plan(planner, run, journal, step)
 
         step += 1 + skipped
         batch = next_batch
@@ -238,14 +226,14 @@ def _set_learning_rate(optimizer: torch.optim.Optimizer, lr: float) -> None:
         group["lr"] = lr
 
 
-def _should_measure_error(run: Run, step: int, automatic: AutoPlanner | None) -> bool:
+def _should_measure_error(run: Run, step: int, planner: AutoPlanner | None) -> bool:
     """Return whether a step measures the errors of its codecs."""
     interval = run.config.train.measure_every
     if interval <= 0:
         return False
     if step == run.steps:
         return True
-    if automatic is None:
+    if planner is None:
         return step % interval == 0
     if run.config.parallel.sync_seconds:
         # ``auto`` needs all replicas, and only the last step of a round is sure to be taken by all.
@@ -294,9 +282,9 @@ def _merge_replicas(run: Run, bad_steps: BadSteps) -> None:
     run.replicas.sync_buffers()
 
 
-def _adapt_plan(automatic: AutoPlanner, run: Run, journal: Journal, step: int) -> None:
+def _adapt_plan(planner: AutoPlanner, run: Run, journal: Journal, step: int) -> None:
     """Let ``auto`` change the codecs after a measured step (collective). May raise Replan."""
-    plan = update_plan(automatic, run, journal, step)
+    plan = update_plan(planner, run, journal, step)
     if plan is not None:
         journal.record_plan(step, plan, describe_plan(plan))
 

@@ -71,9 +71,8 @@ def annotate_oom(
     except Exception as error:
         failed = find_oom_error(error)
         if failed is not None and _is_cpu_oom(failed) == (device.type == "cpu"):
-            account = _Account(
-                _describe_memory_use(device, stages, optimizer), is_loading=not stages
-            )
+            holders = _describe_memory_use(device, stages, optimizer)
+            account = _Account(holders, is_loading=not stages)
             failed.add_note(f"memory: {account.holders}")
             vars(failed).setdefault(_ACCOUNT, account)  # The innermost block knows best.
         raise
@@ -191,7 +190,7 @@ def next_memory_saving(config: Config) -> dict[str, Any]:
 
 
 def format_relief(cause: str, changes: Mapping[str, Any]) -> str:
-    """Return the message that a run resumes with ``changes`` after ``failure``."""
+    """Return the message that a run resumes with ``changes`` after ``cause``."""
     return f"{cause}; the run goes back to its last checkpoint, with {_format_options(changes)}"
 
 

@@ -109,7 +109,7 @@ class Replicas:
         parameters = [(name, x) for name, x in tensors.items() if isinstance(x, nn.Parameter)]
         self._parameters = [x for _, x in parameters]
         self.buffers = {n: x for n, x in tensors.items() if not isinstance(x, nn.Parameter)}
-        #: The relative distance of the replicas' models from their mean at the last ``average_models``.
+        #: The relative distance of the replicas' models from their mean when last averaged.
         self.divergence: float | None = None
         #: The steps of each replica in a round that ended by time, in the last step.
         self.round_steps: list[int] = []
@@ -119,9 +119,9 @@ class Replicas:
         self.saved: tuple[list[int], dict[str, Tensor]] = [], {}
         self._local_tensors: dict[str, Tensor] = {}
         self._skipped_steps = 0
-        self._rounds = (
-            TimedRounds(parallel, groups.broadcast_json) if parallel.sync_seconds else None
-        )
+        self._rounds: TimedRounds | None = None
+        if parallel.sync_seconds:
+            self._rounds = TimedRounds(parallel, groups.broadcast_json)
         self.group: ReplicaGroup | None = None
         self.averages: Replicating | None = None
         if transport is not None and exchanges(optimizer):
@@ -192,7 +192,7 @@ class Replicas:
     def end_step(
         self, step: int, result: tw.StepResult, targets: int, is_last: bool
     ) -> tw.StepResult:
-        """Run the exchange that is due after the optimizer's step; one is due after the ``is_last``.
+        """Run the exchange that is due after the optimizer's step; the last step has one.
 
         Args:
             step: The number of the step.

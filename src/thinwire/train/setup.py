@@ -25,7 +25,7 @@ from thinwire.train.report.overview import few_rounds_warning, few_steps_warning
 from thinwire.utils.console.screen import is_calm, say, say_detail, waiting
 from thinwire.utils.console.words import Detail
 
-_MAX_INTERRUPTIONS = 200  # interruptions
+_MAX_INTERRUPTIONS = 200  # that ``run.json`` keeps
 
 
 def set_up_run(
@@ -38,7 +38,7 @@ def set_up_run(
 ) -> Run:
     """Build this rank's stages, pipeline and optimizer (collective).
 
-    The memory that they need is estimated before the model is loaded, and shown with ``show_overview``.
+    Their memory is estimated before the model is loaded, and shown with ``show_overview``.
     """
     rank_folder = checkpoint_part.rank_folder(run_folder.shard_root, place.rank)
     first_local_rank = place.rank - run_folder.local_rank % place.local_world_size
@@ -82,9 +82,8 @@ def restore_state(run: Run, run_folder: RunFolder, screen: Console) -> ResumedPr
     """
     progress = ResumedProgress()
     if run_folder.resumed:
-        progress = resume_run(
-            run, run_folder, Console(quiet=True) if run.place.is_follower else screen
-        )
+        resume_screen = Console(quiet=True) if run.place.is_follower else screen
+        progress = resume_run(run, run_folder, resume_screen)
     # A replica that follows others gets their weights, and its machines need not have the adapter.
     if run.config.lora.adapter is not None and not progress.step and not run.place.is_follower:
         load_initial_adapter(run)
@@ -127,9 +126,6 @@ def record_interruption(
         say_detail(screen, "", line)
     earlier = read_run_info(run_folder.folder).get("interruptions", [])
     when = f"{datetime.datetime.now():%Y-%m-%d %H:%M:%S}"
-    record = {
-        "time": when,
-        "step": step,
-        "cause": cause or "the command had ended, and was resumed",
-    }
+    cause = cause or "the command had ended, and was resumed"
+    record = {"time": when, "step": step, "cause": cause}
     run_folder.update_info(interruptions=[*earlier, record][-_MAX_INTERRUPTIONS:])

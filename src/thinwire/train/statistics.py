@@ -103,8 +103,8 @@ def gather_running_stats(run: Run) -> dict[str, Tensor]:
     }
     return {
         name: torch.tensor(values, dtype=torch.float32)
-        for rank_sums in ranks.gather_json(local_statistics)
-        for name, values in rank_sums.items()
+        for rank_statistics in ranks.gather_json(local_statistics)
+        for name, values in rank_statistics.items()
     }
 
 

@@ -37,6 +37,7 @@ def train_step(
         after_backward: A function that is called after the backward pass.
     """
     optimizer: Any = run.optimizer
+    # Replicas that add up their gradients divide their losses by the targets of all of them.
     num_targets = None if run.replicas.reducer is None else batch.targets
     if run.needs_closure:
         next_batch = None  # Such an optimizer passes the same samples twice.
@@ -54,15 +55,14 @@ def train_step(
         return result
     optimizer.zero_grad(set_to_none=True)
     # The forward pass updates running statistics, before anyone knows whether it is finite.
-    statistics = [
-        (x, x.clone()) for norm in run.norm_layers if norm.training for x in norm.buffers()
-    ]
+    buffers = [x for norm in run.norm_layers if norm.training for x in norm.buffers()]
+    saved_buffers = [(x, x.clone()) for x in buffers]
     result = compute_gradients()
     if run.scale.is_bad_step(result):
-        for buffer, saved in statistics:
+        for buffer, saved in saved_buffers:
             buffer.copy_(saved)
         return SkippedStep(**vars(result))
-    if run.scale.update(result.overflow):
+    if run.scale.update(result.overflow):  # After an overflow, only the loss scale changes.
         run.stopwatch.begin_step()
         with run.stopwatch.running():
             optimizer.step()
@@ -71,21 +71,18 @@ def train_step(
 
 def _accumulate_epoch(run: Run, step: int, epoch: int) -> None:
     """Accumulate the gradient of the mean loss of an epoch, in which a short batch counts less."""
-    batches = list(
-        itertools.islice(run.iter_batches(epoch * run.steps_per_epoch), run.steps_per_epoch)
-    )
+    first_step = epoch * run.steps_per_epoch
+    batches = list(itertools.islice(run.iter_batches(first_step), run.steps_per_epoch))
     num_targets = sum(batch.targets for batch in batches)
     for batch, next_batch in zip(batches, [*batches[1:], None], strict=True):
         _forward_backward(run, step, batch, num_targets, next_batch, measure=False)
 
 
 def load_batch(run: Run, batch: ReplicaBatch) -> Batch:
-    training = run.samples.training
-    return (
-        training.get_batch(batch.indices, batch.epoch)
-        if len(batch.indices)
-        else make_filler_batch(training)
-    )
+    """Return the samples of a batch, or a filler if this replica has none in the step."""
+    if not len(batch.indices):
+        return make_filler_batch(run.samples.training)
+    return run.samples.training.get_batch(batch.indices, batch.epoch)
 
 
 def compute_step_loss(run: Run, step: int) -> float:

@@ -47,9 +47,8 @@ def time_stages(
     ``target_share`` is the share of the positions that have a target.
     """
     for stage in build_stages(config, model, place):
-        inputs, _ = model.meta_stage_io(
-            stage.stage_index, config.num_stages, config.microbatch_rows
-        )
+        rows = config.microbatch_rows
+        inputs, _ = model.meta_stage_io(stage.stage_index, config.num_stages, rows)
         zeros = [
             torch.zeros_like(x, device=place.device, requires_grad=x.requires_grad) for x in inputs
         ]

@@ -58,16 +58,10 @@ def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout:
             status: dict[str, Any] = {"failed": True} if failed.is_set() else {}
             if not has_ended:
                 idle = round(time.monotonic() - status_line.STATE.moved)
-                status |= {
-                    "host": socket.gethostname(),
-                    "text": status_line.STATE.text,
-                    "idle": idle,
-                }
-            busy = {
-                rank: progress
-                for rank, progress in enumerate(ranks.gather_json(status))
-                if progress
-            }
+                host = socket.gethostname()
+                status |= {"host": host, "text": status_line.STATE.text, "idle": idle}
+            statuses = ranks.gather_json(status)
+            busy = {rank: progress for rank, progress in enumerate(statuses) if progress}
             if not busy:
                 return
             lines = {

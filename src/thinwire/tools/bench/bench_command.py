@@ -163,7 +163,7 @@ def measure(options: Options) -> int:
     import thinwire.tools.bench.run
     from thinwire.native import library
     from thinwire.tools.bench import report, timing
-    from thinwire.train.report.overview import LiveLine, console
+    from thinwire.utils.console.screen import LiveLine, console
 
     selected: list[Codec] | None = None
     if options.codecs is not None:

@@ -44,7 +44,7 @@ def run(arguments: Sequence[str]) -> int:
     specs = _specs(options)
     from thinwire.tools.check import report
     from thinwire.tools.check.suite import examine
-    from thinwire.train.report.overview import LiveLine, console
+    from thinwire.utils.console.screen import LiveLine, console
 
     with contextlib.suppress(ValueError):  # only the main thread may set handlers
         signal.signal(signal.SIGINT, signal.default_int_handler)  # the live line cleans up

@@ -138,9 +138,8 @@ class AutoPlanner:
         self.probed_at = time.monotonic()
         self._step_s = step_s
         for pair, route in probed.items():
-            ratios = [
-                new / old for new, old in zip(route[1:3], self.routes[pair][1:3], strict=True)
-            ]
+            rates = zip(route[1:3], self.routes[pair][1:3], strict=True)
+            ratios = [new / old for new, old in rates]
             if max(*ratios, *(1 / ratio for ratio in ratios)) > _LINK_CHANGE:
                 self.routes[pair] = route
         network = measurements.build_network(self.config, self.routes)
@@ -156,9 +155,8 @@ class AutoPlanner:
         if self._last_choice is None or self._last_choice[0] != inputs:
             chosen = self.widths.choose(self.pairs, is_first=is_first)
             with_torch = chosen
-            if (
-                OFF_PAIR in self.pairs.values()
-            ):  # else leaving an edge to torch gains next to nothing
+            # If all edges are compressed, leaving one to torch gains next to nothing.
+            if OFF_PAIR in self.pairs.values():
                 with_torch = self.widths.choose(self.pairs, can_disable=True, is_first=is_first)
             self._last_choice = inputs, chosen, with_torch
         _, chosen, with_torch = self._last_choice
@@ -198,8 +196,8 @@ class AutoPlanner:
         )
 
     def _is_restart_worthwhile(self, current_s: float, expected_s: float, steps_left: int) -> bool:
-        """Return whether a restart pays off over ``steps_left`` steps; never with local steps, or if
-        replicas may be lost."""
+        """Return whether a restart pays off over ``steps_left`` steps; never with local steps, or
+        if replicas may be lost."""
         if self.config.parallel.sync_every is not None or self.config.parallel.is_tolerant:
             return False
         return (
@@ -273,12 +271,11 @@ def choose_initial_plan(
     timed, model = make_timing_setup(config, task.build_model(config, data), extent)
     links = list_links(config)
     if "gradients" in automatic:
-        specs = (
-            _filter_compatible(config, _ADAPTIVE_BITS) if LAYERS in automatic else _EXCHANGE_BITS
-        )
-        spec = measurements.choose_exchange(
-            timed, model, place, specs, _find_saved_spec(config, specs, saved_spec)
-        )
+        specs = _EXCHANGE_BITS
+        if LAYERS in automatic:
+            specs = _filter_compatible(config, _ADAPTIVE_BITS)
+        saved_spec = _find_saved_spec(config, specs, saved_spec)
+        spec = measurements.choose_exchange(timed, model, place, specs, saved_spec)
         config = _replace_exchange(config, spec)
         screen.print(f"auto: gradients {spec}", soft_wrap=True, markup=False)
     if not links or not {"forward", "backward"} & set(automatic):
@@ -294,19 +291,19 @@ def choose_initial_plan(
     pairs = dict.fromkeys((link.edge for link in links), initial)
     may_leave = not config.has_own_widths  # torch's own operations would pad every micro-batch.
     pairs = _broadcast_pairs(widths.choose(pairs, may_leave) if place.rank == 0 else None)
-    automatic_plan = AutoPlanner(config, widths, routes, pairs, restarts)
-    config = ResolvedConfig.of(config, plan=automatic_plan.plan)
-    automatic_plan.config = config
+    planner = AutoPlanner(config, widths, routes, pairs, restarts)
+    config = ResolvedConfig.of(config, plan=planner.plan)
+    planner.config = config
     if place.rank == 0:
         expected_ms = 1e3 * widths.step_seconds(pairs)
         torch_ms = 1e3 * widths.step_seconds(dict.fromkeys(pairs, OFF_PAIR))
         expected = f"; {expected_ms:.0f} ms a step are expected, {torch_ms:.0f} by torch alone"
         screen.print(f"auto: {describe_plan(config.plan)}{expected}", soft_wrap=True, markup=False)
-    return config, automatic_plan
+    return config, planner
 
 
 def _find_saved_spec(config: Config, specs: Iterable[str], saved_spec: str | None) -> str | None:
-    """Return the one of ``specs`` that a resumed run has stored as ``saved_spec``, if there is one."""
+    """Return the one of ``specs`` that a resumed run has stored as ``saved_spec``, if any."""
     if saved_spec is None:
         return None
     for spec in specs:
@@ -349,17 +346,17 @@ def _broadcast_pairs(pairs: Pairs | None) -> Pairs:
     return {int(edge): (forward, backward) for edge, (forward, backward) in items}
 
 
-def update_plan(automatic: AutoPlanner, run: Run, journal: Journal, step: int) -> PlanConfig | None:
+def update_plan(planner: AutoPlanner, run: Run, journal: Journal, step: int) -> PlanConfig | None:
     """Change the plan after a measured step if that pays off (collective). Returns the new plan, or
     None. Raises Replan if it needs a restart."""
     is_first = step <= run.steps_per_epoch
-    _record_coding_errors(automatic, run, visit=(step - 1) // run.steps_per_epoch)
+    _record_coding_errors(planner, run, visit=(step - 1) // run.steps_per_epoch)
     stages = [stage.stage_index for stage in run.stages]
     step_s = statistics.median(journal.clock.steps_ms[-_RECENT:]) / 1e3
     remaining = run.steps - step
     timings = {
         "compute": {str(stage): journal.compute_s / len(stages) for stage in stages},
-        "since": time.monotonic() - automatic.probed_at,
+        "since": time.monotonic() - planner.probed_at,
         "step": step_s,
         "exchange": journal.exchange_s,
     }
@@ -368,19 +365,19 @@ def update_plan(automatic: AutoPlanner, run: Run, journal: Journal, step: int) -
     for rank_timings in all_timings:  # a step waits for the slowest replica
         for stage, seconds in rank_timings["compute"].items():
             compute[int(stage)] = max(seconds, compute.get(int(stage), 0.0))
-    automatic.update_compute_times(compute)
+    planner.update_compute_times(compute)
     step_s = all_timings[0]["step"]
     exchange_s = min(rank_timings["exchange"] for rank_timings in all_timings)
-    if automatic.vote_to_coarsen(exchange_s, step_s, remaining):
+    if planner.vote_to_coarsen(exchange_s, step_s, remaining):
         raise Replan(step)
-    if automatic.should_probe(all_timings[0]["since"], step_s):
-        probes = ranks.gather_json(measurements.probe_links(run, automatic.routes))
-        automatic.update_routes(measurements.merge_slowest_routes(itertools.chain(*probes)), step_s)
+    if planner.should_probe(all_timings[0]["since"], step_s):
+        probes = ranks.gather_json(measurements.probe_links(run, planner.routes))
+        planner.update_routes(measurements.merge_slowest_routes(itertools.chain(*probes)), step_s)
 
     # The leading rank decides, and all others take its decision.
     decided: Any = None
     if run.is_leader:
-        pairs, needs_restart = automatic.propose_schemes(remaining, is_first)
+        pairs, needs_restart = planner.propose_schemes(remaining, is_first)
         decided = None if pairs is None else [list(pairs.items()), needs_restart]
     decided = next(filter(None, ranks.gather_json(decided)), None)
     if decided is None:
@@ -388,28 +385,28 @@ def update_plan(automatic: AutoPlanner, run: Run, journal: Journal, step: int) -
     items, needs_restart = decided
     if needs_restart:
         raise Replan(step)
-    automatic.pairs = {int(edge): (forward, backward) for edge, (forward, backward) in items}
-    plan = automatic.config.plan
-    run.pipeline.recode(tw.Plan(plan.forward, plan.backward, automatic.pairs, plan.tied))
-    return automatic.plan
+    planner.pairs = {int(edge): (forward, backward) for edge, (forward, backward) in items}
+    plan = planner.config.plan
+    run.pipeline.recode(tw.Plan(plan.forward, plan.backward, planner.pairs, plan.tied))
+    return planner.plan
 
 
-def _record_coding_errors(automatic: AutoPlanner, run: Run, visit: int) -> None:
+def _record_coding_errors(planner: AutoPlanner, run: Run, visit: int) -> None:
     """Record the coding errors of the last step, in which most samples had been seen ``visit``
     times."""
-    if automatic.plan.forward == OFF:
+    if planner.plan.forward == OFF:
         return
     for report in run.pipeline.fidelity_reports():
         edge = report["edge"]
         error = report["relative_error"]
         direction = 1 if report["direction"] == "backward" else 0  # the index in a pair
-        pair = automatic.pairs.get(edge)
+        pair = planner.pairs.get(edge)
         if pair is None or error is None:
             continue
         scheme = tw.scheme(pair[direction])
         if not scheme.has_first:
-            automatic.widths.errors[edge, direction] = pair[direction], error
+            planner.widths.errors[edge, direction] = pair[direction], error
         elif visit == 0:
-            automatic.widths.first_errors[edge] = str(scheme.codec_at(visit)), error
+            planner.widths.first_errors[edge] = str(scheme.codec_at(visit)), error
         else:
-            automatic.widths.errors[edge, direction] = str(scheme.codec_at(visit)), error
+            planner.widths.errors[edge, direction] = str(scheme.codec_at(visit)), error

@@ -60,19 +60,16 @@ def measure_pipeline(
     """
     routes = _measure_links(config, place, links)
     ranks.barrier()
-    stages = {
-        str(s.stage_index): times for s, times in time_stages(config, model, place, target_share)
-    }
+    stage_times = time_stages(config, model, place, target_share)
+    stages = {str(stage.stage_index): times for stage, times in stage_times}
     by_rank = ranks.gather_json([routes, stages])
-    slowest_routes = merge_slowest_routes(
-        route for rank_routes, _ in by_rank for route in rank_routes
-    )
+    slowest_routes = merge_slowest_routes(route for measured, _ in by_rank for route in measured)
     compute: dict[int, Compute] = {}
     for _, rank_stages in by_rank:  # A step waits for the slowest replica of each stage.
         for stage, (forward, backward) in rank_stages.items():
-            so_far = compute.get(int(stage), Compute(0.0, 0.0))
+            worst = compute.get(int(stage), Compute(0.0, 0.0))
             compute[int(stage)] = Compute(
-                max(so_far.forward, forward), max(so_far.backward, backward)
+                max(worst.forward, forward), max(worst.backward, backward)
             )
     with own_group() as group:
         codings = _measure_coding_costs(config, model, ladders, group) if place.rank == 0 else None
@@ -157,9 +154,8 @@ def probe_links(run: Run, last_routes: Routes) -> list[tuple[int, int, Route]]:
                 # A probe does not saturate both directions, so those rates are scaled.
                 there_busy = route.out_busy * rate_out / route.out
                 back_busy = route.back_busy * rate_in / route.back
-                routes.append(
-                    (first, second, Route(latency, rate_out, rate_in, there_busy, back_busy))
-                )
+                probed = Route(latency, rate_out, rate_in, there_busy, back_busy)
+                routes.append((first, second, probed))
     return routes
 
 

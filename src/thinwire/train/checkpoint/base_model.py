@@ -14,9 +14,8 @@ def record_or_check(config: Config, folder: Path) -> None:
     from thinwire.tasks.pretrained import provenance
 
     run_info = run_folder.read_run_info(folder)
-    if "base" in run_info or run_info.get(
-        "committed"
-    ):  # Runs of earlier releases have recorded none.
+    # Runs of earlier releases have checkpoints, but have recorded no base.
+    if "base" in run_info or run_info.get("committed"):
         check_unchanged(config, folder)
     elif _has_full_base_model(config):
         run_folder.update_run_info(folder, base=provenance.identify_model(config.model.source))
@@ -28,9 +27,8 @@ def check_unchanged(config: Config, folder: Path) -> None:
 
     # Without adapters, all weights come from the run's checkpoint.
     if config.lora.rank is not None and _has_full_base_model(config):
-        provenance.check_base(
-            config.model.source, run_folder.read_run_info(folder).get("base", {}), str(folder)
-        )
+        base = run_folder.read_run_info(folder).get("base", {})
+        provenance.check_base(config.model.source, base, str(folder))
 
 
 def _has_full_base_model(config: Config) -> bool:

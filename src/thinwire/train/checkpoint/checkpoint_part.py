@@ -126,8 +126,8 @@ def begin_write(
 ) -> Callable[[], Shard]:
     """Begin to write the shard of ``step``, and return the function that completes it.
 
-    ``write_files`` puts files into a folder and returns the manifest's values; training has to pause only
-    for this. A shard of the same step is replaced.
+    ``write_files`` puts files into a folder and returns the manifest's values; training has to
+    pause only for this. A shard of the same step is replaced.
     """
     for leftover in list_unfinished(rank_path):
         _remove_path(leftover)

@@ -80,9 +80,8 @@ class _Pending(NamedTuple):
 def checkpoint_key(shard: checkpoint_part.Shard) -> Key:
     """Return the key of the checkpoint that a shard belongs to."""
     manifest = shard.manifest
-    return Key(
-        manifest["step"], manifest["attempt"], manifest["world_size"], len(manifest.get("lost", ()))
-    )
+    lost = len(manifest.get("lost", ()))
+    return Key(manifest["step"], manifest["attempt"], manifest["world_size"], lost)
 
 
 class Checkpoints:
@@ -216,11 +215,8 @@ class Checkpoints:
             nbytes = work.result().nbytes
         except (OSError, SafetensorError) as error:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
-        intact = (
-            shard
-            for folder in self._managed_folders()
-            for shard in checkpoint_part.iter_shards(folder)
-        )
+        folders = self._managed_folders()
+        intact = (shard for folder in folders for shard in checkpoint_part.iter_shards(folder))
         shards = [shard for shard in intact if shard.manifest["run"] == self._run_folder.run]
         keys = [(shard.manifest["rank"], checkpoint_key(shard)) for shard in shards]
         reports = ranks.gather_json({"problem": problem, "bytes": nbytes, "held": keys})
@@ -257,10 +253,7 @@ class Checkpoints:
                     yield folder
 
     def _delete_old_shards(
-        self,
-        shards: Sequence[checkpoint_part.Shard],
-        complete: Iterable[Key],
-        best_step: int,
+        self, shards: Sequence[checkpoint_part.Shard], complete: Iterable[Key], best_step: int
     ) -> None:
         """Delete all ``shards`` except those of the last two complete checkpoints, of the best
         one, and of the last one before the loss began to diverge."""
@@ -274,11 +267,8 @@ class Checkpoints:
         kept_folders = {shard.folder for shard in shards if checkpoint_key(shard) in kept_keys}
         all_folders = {shard.folder for shard in shards}
         all_folders.update(checkpoint_part.step_folders(self._rank_folder).values())
-        best = {
-            p.folder
-            for p in shards
-            if checkpoint_key(p).step == best_step or checkpoint_key(p) in sound
-        }
+        key_of = {shard.folder: checkpoint_key(shard) for shard in shards}
+        best = {folder for folder, key in key_of.items() if key.step == best_step or key in sound}
         for folder in sorted(all_folders - kept_folders):
             self._run.pipeline.release(folder)
             if folder in best:  # kept for its weights, without its references
@@ -293,11 +283,8 @@ class Checkpoints:
     def _delete_unused_references(self, kept_shards: Iterable[checkpoint_part.Shard]) -> None:
         """Delete stored references that none of the kept shards uses, left from other stages or
         another plan."""
-        manifests = [
-            shard.manifest["pipeline"]
-            for shard in kept_shards
-            if shard.folder.parent == self._rank_folder
-        ]
+        local = [shard for shard in kept_shards if shard.folder.parent == self._rank_folder]
+        manifests = [shard.manifest["pipeline"] for shard in local]
         used_rows = {rows_of(store) for pipeline in manifests for store in pipeline["references"]}
         for file in storage.list_row_files(self._rank_folder / checkpoint_part.REFERENCES):
             if file.stem.rpartition("-")[0] not in used_rows:
@@ -345,9 +332,8 @@ def _create_save_timer(run: Run, done: int) -> SaveTimer | None:
     minutes = run.config.checkpoint.minutes
     averages = run.replicas.averages
     # Each elastic replica goes by its own clock, which it can't if all must average to save.
-    needs_others = (
-        run.place.coordinator is not None and averages is not None and not averages.agrees
-    )
+    is_elastic = run.place.coordinator is not None
+    needs_others = is_elastic and averages is not None and not averages.agrees
     return None if minutes is None or needs_others else SaveTimer(60 * minutes, done)
 
 

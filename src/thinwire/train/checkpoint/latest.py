@@ -105,9 +105,8 @@ def find_checkpoint(
             lines.append(f"step {key.step} is skipped: there is no shard of {missing}")
             continue
         same_layout = key.world_size == world_size and fitting[key] == world_size
-        shards, is_complete, damaged = _verify_shards(
-            usable.shards.get(key, {}), key, rank, same_layout
-        )
+        local = usable.shards.get(key, {})
+        shards, is_complete, damaged = _verify_shards(local, key, rank, same_layout)
         lines += [f"{line}, so it is skipped" for line in damaged]
         if is_complete:
             return LatestCheckpoint(key, same_layout, shards, min(writers[key])), lines
@@ -199,9 +198,8 @@ def _find_intact_replica(
 ) -> tuple[LatestCheckpoint, list[str]] | None:
     """Return a checkpoint that was complete once, if a replica still has all its shards."""
     shards, _, _ = _verify_shards(visible, key, rank, same_layout=False)
-    sizes = ranks.gather_json(
-        [[writer, shards_per_replica(shard)] for writer, shard in shards.items()]
-    )
+    local_sizes = [[writer, shards_per_replica(shard)] for writer, shard in shards.items()]
+    sizes = ranks.gather_json(local_sizes)
     by_writer = {writer: size for pairs in sizes for writer, size in pairs}
     for first, size in sorted(by_writer.items()):
         if first % size == 0 and by_writer.keys() >= {*range(first, first + size)}:
@@ -222,9 +220,8 @@ def scan_shards(run_folder: RunFolder) -> _VisibleShards:
     a shard, the fuller one."""
     shards: dict[Key, dict[int, checkpoint_part.Shard]] = {}
     damaged = []
-    for folder in _iter_step_folders(
-        [run_folder.shard_root / checkpoint_part.COPY, *run_folder.all_shard_roots()]
-    ):
+    parents = [run_folder.shard_root / checkpoint_part.COPY, *run_folder.all_shard_roots()]
+    for folder in _iter_step_folders(parents):
         try:
             shard = checkpoint_part.read_shard(folder)
         except checkpoint_part.DamagedError as error:

@@ -12,16 +12,7 @@ import torch
 import thinwire as tw
 from thinwire.pipeline.state import STATE_FORM, counters
 from thinwire.utils import json_checks
-from thinwire.utils.json_checks import (
-    Sometimes,
-    list_of,
-    number,
-    optional,
-    record,
-    text,
-    values_of,
-    whole,
-)
+from thinwire.utils.json_checks import Sometimes, list_of, number, optional, text, values_of, whole
 
 
 def software_versions() -> dict[str, str]:
@@ -47,7 +38,7 @@ def _is_process_count(value: Any) -> bool:
 
 def _is_file_listing(value: Any) -> bool:
     """Return whether these are files inside the folder, each with a size and a digest."""
-    is_listing = values_of(record({"bytes": whole, "xxh3": text}))
+    is_listing = values_of(json_checks.record({"bytes": whole, "xxh3": text}))
     return is_listing(value) and all(_is_safe_relative_path(name) for name in value)
 
 

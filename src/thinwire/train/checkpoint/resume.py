@@ -107,9 +107,8 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
     if not all(ranks.gather_json(run.replicas.are_weights_in_sync())):
         load_weights(run, run_folder, checkpoint)
         run.replicas.reset_exchange(progress.step)
-        _print_resume_line(
-            screen, "the replicas' weights differ: all go on with those of the first one"
-        )
+        line = "the replicas' weights differ: all go on with those of the first one"
+        _print_resume_line(screen, line)
     say_detail(screen, f"resume: goes on after step {progress.step} of {run.steps}")
     return progress
 
@@ -123,9 +122,8 @@ def _has_same_stages(run: Run, run_folder: RunFolder, manifest: Mapping[str, Any
     """Return whether a shard has the stages that this rank has now, cut at the same places."""
     if manifest["stages"] != [stage.stage_index for stage in run.stages]:
         return False
-    return run.task.partition_key(
-        read_saved_config(manifest, run_folder.folder)
-    ) == run.task.partition_key(run.config)
+    saved_config = read_saved_config(manifest, run_folder.folder)
+    return run.task.partition_key(saved_config) == run.task.partition_key(run.config)
 
 
 def _print_resume_line(screen: Console, line: str) -> None:
@@ -136,9 +134,8 @@ def _gather_metadata(
     checkpoint: LatestCheckpoint, run_folder: RunFolder, rank: int
 ) -> dict[str, Any]:
     """Return the facts that all manifests share, from the first rank that has one (collective)."""
-    local: dict[str, Any] = {
-        "complete": (run_folder.folder / metrics.SUMMARY).exists() and rank == 0
-    }
+    has_summary = (run_folder.folder / metrics.SUMMARY).exists()
+    local: dict[str, Any] = {"complete": has_summary and rank == 0}
     if checkpoint.shards:
         manifest = checkpoint.shards[min(checkpoint.shards)].manifest
         local |= {name: manifest[name] for name in _SHARED_FIELDS}
@@ -168,8 +165,8 @@ def _check_resumable(
         return
     if run.steps < metadata["steps"]:
         raise ConfigError(
-            f"{prefix}: {run.steps} steps are fewer than its {metadata['steps']}; a resumed run can "
-            "only train longer"
+            f"{prefix}: {run.steps} steps are fewer than its {metadata['steps']}; a resumed run "
+            "can only train longer"
         )
     if metadata["complete"] and step == run.steps:
         raise RunCompleteError(
@@ -189,8 +186,8 @@ def _describe_differences(run: Run, metadata: Mapping[str, Any]) -> list[str]:
     lines = []
     if run.steps > metadata["steps"]:
         lines.append(
-            f"note: {run.steps} steps instead of {metadata['steps']}: from here on the learning rate "
-            "follows the longer schedule"
+            f"note: {run.steps} steps instead of {metadata['steps']}: from here on the learning "
+            "rate follows the longer schedule"
         )
     threads = torch.get_num_threads()
     if threads != metadata["threads"]:
@@ -241,11 +238,8 @@ def _restore_own_shard(
     state = dict(shard.manifest["journal"])
     was_stopped = shard.manifest["attempt"] != run_folder.attempt  # else the same process continues
     has_steps_left = checkpoint.key.step < run.steps
-    if (
-        was_stopped
-        and has_steps_left
-        and _timing_settings(old_config) != _timing_settings(run.config)
-    ):
+    is_same_timing = _timing_settings(old_config) == _timing_settings(run.config)
+    if was_stopped and has_steps_left and not is_same_timing:
         # An average of the times with both settings would describe neither.
         state["clock"] = {}
         steps_ms = ()
@@ -372,9 +366,7 @@ def first_replica_shards(checkpoint: LatestCheckpoint) -> dict[int, checkpoint_p
 
 
 def fetch_entries(
-    tensors: Mapping[str, torch.Tensor],
-    shards: Mapping[int, checkpoint_part.Shard],
-    rank: int,
+    tensors: Mapping[str, torch.Tensor], shards: Mapping[int, checkpoint_part.Shard], rank: int
 ) -> dict[str, weights.Entry]:
     """Return the entries of ``tensors``, read from local shards or received from the first rank
     that has them (collective). All ranks send and receive in the same order, by receiver and
@@ -395,9 +387,8 @@ def fetch_entries(
             if name not in owners:
                 raise ConfigError(f"--resume: no shard of the checkpoint holds {name}")
             if rank == owners[name]:
-                ranks.send_bytes(
-                    weights.serialize_entry(_read_entries(local[name], [name])[name]), receiver
-                )
+                entry = _read_entries(local[name], [name])[name]
+                ranks.send_bytes(weights.serialize_entry(entry), receiver)
             elif rank == receiver:
                 entries[name] = weights.deserialize_entry(ranks.receive_bytes(owners[name]))
     return entries

@@ -197,7 +197,7 @@ def clear_if_unstarted(folder: Path) -> None:
 
 
 def write_run_id(folder: Path, run_id: str | None = None) -> None:
-    """Write ``run_id.json`` with this run id, or a new one, to ``folder``."""
+    """Write ``run.json`` with this run id, or a new one, to ``folder``."""
     metrics.write_json(folder / _RUN, {"run": run_id or secrets.token_hex(8), "parts": []})
 
 
@@ -220,11 +220,8 @@ def open_new(config: Config, folder: Path | None, rank: int, local_rank: int) ->
     local = None
     if rank == 0:
         assert folder is not None
-        local = {
-            "folder": str(folder),
-            "run": read_run_info(folder)["run"],
-            "attempt": secrets.token_hex(8),
-        }
+        run_id = read_run_info(folder)["run"]
+        local = {"folder": str(folder), "run": run_id, "attempt": secrets.token_hex(8)}
     identity = ranks.gather_json(local)[0]
     run_folder = _build_run_folder(
         config, Path(identity["folder"]), identity["run"], identity["attempt"], local_rank, False
@@ -260,9 +257,8 @@ def open_read_only(config: Config, folder: Path, rank: int, local_rank: int) -> 
     for other, report in enumerate(reports):
         if report["run"] != reports[0]["run"]:
             raise ConfigError(f"--resume {folder} is another run on rank {other} than on rank 0")
-    return _build_run_folder(
-        config, folder, reports[0]["run"], reports[0]["attempt"], local_rank, True
-    )
+    first = reports[0]
+    return _build_run_folder(config, folder, first["run"], first["attempt"], local_rank, True)
 
 
 def _build_run_folder(

@@ -33,8 +33,8 @@ class Stop:
     """Tracks whether this process has been asked to stop.
 
     ``on_phase`` is called with the phase and the run folder when a run reaches ``"training"``,
-    ``"closing"`` (its last step is saved) or ``"complete"``. If ``reports_stop`` is true, this process
-    reports the stop to the user.
+    ``"closing"`` (its last step is saved) or ``"complete"``. If ``reports_stop`` is true, this
+    process reports the stop to the user.
     """
 
     def __init__(

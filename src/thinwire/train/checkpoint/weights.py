@@ -43,9 +43,7 @@ def collect_entries(
 
 
 def load_entries(
-    entries: Mapping[str, Entry],
-    tensors: Mapping[str, Tensor],
-    optimizer: torch.optim.Optimizer,
+    entries: Mapping[str, Entry], tensors: Mapping[str, Tensor], optimizer: torch.optim.Optimizer
 ) -> None:
     """Copy ``entries`` into the parameters and buffers of the same names, and into the optimizer.
 

@@ -81,20 +81,16 @@ def choose_arrangement(
         note = None
         if len(sites.machines) > 1:
             free = fixed._replace(starter=False)
-            note = report.suggest_first_host(
-                Search(fit.work, sites, plans, gradients, free, costs), best
-            )
+            free_search = Search(fit.work, sites, plans, gradients, free, costs)
+            note = report.suggest_first_host(free_search, best)
     lines = report.explain_choices(search, candidates, best, _describe_dtype(config, fit, reason))
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
         say(screen, note)
     changes = fitting.changed_settings(config, fit, explicit)
     rates = [rate for pair, rate in sites.rates.items() if {*pair} <= {*best.layout.order}]
-    return Arrangement(
-        _merge_settings(best, explicit, changes),
-        best.count_processes(sites),
-        min(rates, default=None),
-    )
+    values = _merge_settings(best, explicit, changes)
+    return Arrangement(values, best.count_processes(sites), min(rates, default=None))
 
 
 def _describe_dtype(config: Config, fit: fitting.Fit, reason: str) -> str:
@@ -132,9 +128,8 @@ def _fit_to_machines(
     if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:
         fewer = fitting.replace_targets(config, request.fewer_targets)
         fit = fitting.fit_to_memory(fewer, data, sites, fixed, any_dtype)
-        _warn_fewer_targets(
-            screen, config, fit, f"would take {report.format_duration(seconds)} to copy"
-        )
+        reason = f"would take {report.format_duration(seconds)} to copy"
+        _warn_fewer_targets(screen, config, fit, reason)
     return fit, sites
 
 

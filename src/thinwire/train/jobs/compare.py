@@ -56,14 +56,14 @@ def run_comparison(
                 minutes=config.checkpoint.minutes,
             ),
         )
-        sub_folder = run_folder.create_subfolder(stored, name, run_config, place.rank)
+        folder = run_folder.create_subfolder(stored, name, run_config, place.rank)
         if runs:
             say(screen, f"\nThe same steps {_LABELS.get(name, f'in {name}')}:")
         runs[name] = train(
             run_config,
             data,
             place,
-            sub_folder,
+            folder,
             screen,
             stop,
             show_overview=not runs,

@@ -44,8 +44,8 @@ from thinwire.train.checkpoint.checkpoints import Checkpoints
 from thinwire.train.checkpoint.new_folder import atomic_folder
 from thinwire.train.checkpoint.resume import fetch_entries
 from thinwire.train.evaluation import evaluate
-from thinwire.train.jobs import export
 from thinwire.train.jobs.evaluate import build_eval_plan
+from thinwire.train.jobs.result import find_shards
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices
@@ -68,7 +68,7 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
         raise ConfigError(f"{folder} was trained {how}: there is nothing to compensate")
     torch.set_num_threads(config.threads or torch.get_num_threads())
     screen = console(config.json)
-    shards = export.find_result_shards(folder)
+    shards = find_shards(folder)
     scores = {}
     with waiting(screen, "reading the data …"):
         data = task_of(config).load_data(config)
@@ -76,12 +76,10 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
 
     @waiting(screen, "building the model …")
     def load_run(plan: PlanConfig) -> Run:
-        run = build_run(
-            ResolvedConfig.of(config, plan=plan, ref=Config.ref), data, place, temporary
-        )
-        run.load_state(
-            fetch_entries(run.model.named_tensors(run.stages), dict(enumerate(shards)), 0)
-        )
+        run_config = ResolvedConfig.of(config, plan=plan, ref=Config.ref)
+        run = build_run(run_config, data, place, temporary)
+        tensors = run.model.named_tensors(run.stages)
+        run.load_state(fetch_entries(tensors, dict(enumerate(shards)), 0))
         return run
 
     def record_score(name: str, run: Run) -> None:
@@ -92,14 +90,11 @@ def compensate_run(config: Config, folder: Path, options: Namespace) -> int:
         scores[name] = result.scores
         say(screen, f"{options.split} loss with {forward_text(run.config.plan)}, {name}: {result}")
 
-    oom_guard = out_of_memory.oom_as_config_error(
-        "all stages are in this process; try --device cpu"
-    )
     with (
         atomic_folder(options.out) as temporary,
         process_group(),
         upcast_if_slow(config),
-        oom_guard,
+        out_of_memory.oom_as_config_error("all stages are in this process; try --device cpu"),
     ):
         record_score("as trained", load_run(trained))
         run = load_run(used)
@@ -208,9 +203,8 @@ def _save_run(
     run: Run, folder: Path, manifest: dict[str, Any], screen: Console
 ) -> run_folder.RunFolder:
     """Save the run in ``folder``, with a checkpoint at the step of ``manifest``."""
-    run = dataclasses.replace(
-        run, config=ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
-    )
+    config = ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
+    run = dataclasses.replace(run, config=config)
     run_folder.write_run_id(folder)
     stored = run_folder.open_new(run.config, folder, 0, 0)
     stored.record_settings(run.config, manifest["step"], run.config.plan)

@@ -101,13 +101,12 @@ def _measure_links(config: Config, place: RankPlace, screen: Console) -> list[di
     def print_progress(number: int, first: int, second: int) -> None:
         screen.print(f"link {number} of {len(pairs)}: ranks {first} and {second}", markup=False)
 
+    measured = measure_links_in_turn(transports, pairs, print_progress)
     links_from_here = [
         {"from": first, "to": second, "emulated": rate is not None}
         | dataclasses.asdict(link)
         | {"ways": link.effective_rates}
-        for (first, second), link in measure_links_in_turn(
-            transports, pairs, print_progress
-        ).items()
+        for (first, second), link in measured.items()
     ]
     for transport in transports:
         transport.close()

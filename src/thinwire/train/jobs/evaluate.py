@@ -107,9 +107,8 @@ def _load_statistics(run: Run, path: Path) -> None:
 def collect_warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:
     """Return a warning if the codec was switched off although it is part of the trained model."""
     line = overview.sparse_codec_warning(trained.forward)
-    is_off_as_trained = (
-        OFF in request.codecs and not request.recalibrate and request.statistics is None
-    )
+    has_trained_statistics = not request.recalibrate and request.statistics is None
+    is_off_as_trained = OFF in request.codecs and has_trained_statistics
     return [line] if line is not None and is_off_as_trained else []
 
 

@@ -111,10 +111,8 @@ def _limit_threads(
 
     A resumed run keeps its number of threads, since the last digits of its losses depend on it.
     """
-    limit, count = (
-        torch.get_num_threads(),
-        threads.share_idle_cores(config, process.local_world_size),
-    )
+    limit = torch.get_num_threads()
+    count = threads.share_idle_cores(config, process.local_world_size)
     count = ranks.gather_json(count)[process.rank - process.local_rank]  # alike on a machine
     if threads.requested_threads(config, process.local_world_size):
         return

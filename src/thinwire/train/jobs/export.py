@@ -27,8 +27,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint import base_model, checkpoint_part, metrics, resume
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.new_folder import atomic_folder
-from thinwire.train.checkpoint.run_folder import RunFolder
-from thinwire.train.checkpoint.run_folder import read_run_info as read_facts
+from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 from thinwire.train.checkpoint.weights import MODEL_FILE
 from thinwire.train.jobs import publish, result
 from thinwire.train.place import RankPlace
@@ -62,9 +61,8 @@ def export_run(
         exporting.check_gguf(config, form, folder, dtype)
     shards = result.find_shards(folder, step)
     check_destinations(config)
-    _write_export(
-        config, folder, lambda _: open_weights(shards), shards[0].manifest["step"], form, out, dtype
-    )
+    saved_step = shards[0].manifest["step"]
+    _write_export(config, folder, lambda _: open_weights(shards), saved_step, form, out, dtype)
     return 0
 
 
@@ -107,7 +105,7 @@ def _is_export_of_run(out: Path, folder: Path) -> bool:
         return False
     if resumed_settings.is_early_export(out):
         return out.resolve().parent == folder.resolve()
-    return bool(provenance.read_card_metadata(out).get("run") == read_facts(folder)["run"])
+    return bool(provenance.read_card_metadata(out).get("run") == read_run_info(folder)["run"])
 
 
 def is_export_current(config: Config, folder: Path) -> bool:
@@ -128,10 +126,8 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
             raise ConfigError(f"step {step} of {run_folder.folder}, its result, is damaged")
 
     # Each shard that rank 0 can't read is sent by the first rank that can.
-    files = {
-        shard: part.folder / MODEL_FILE
-        for shard, part in resume.first_replica_shards(latest).items()
-    }
+    local_shards = resume.first_replica_shards(latest)
+    files = {writer: shard.folder / MODEL_FILE for writer, shard in local_shards.items()}
     held = ranks.gather_json([[shard, path.stat().st_size] for shard, path in files.items()])
     senders: dict[int, tuple[int, int]] = {}
     for rank, shards in enumerate(held):
@@ -153,7 +149,7 @@ def gather_and_export(config: Config, place: RankPlace, run_folder: RunFolder) -
 
 def export_local_copy(config: Config, folder: Path) -> None:
     """Write the model of a complete run to ``export_to``, from the shards on this machine."""
-    shards = find_result_shards(folder)
+    shards = result.find_shards(folder)
     _write_final_export(config, folder, lambda _: open_weights(shards), shards[0].manifest["step"])
 
 
@@ -212,7 +208,7 @@ def _write_export(
 ) -> None:
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
-    facts = read_facts(folder)
+    run_info = read_run_info(folder)
     if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_has_base(config)):
         base_model.check_unchanged(config, folder)
     replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
@@ -236,15 +232,14 @@ def _write_export(
             publish.update_base_path(temporary, out)
         shutil.rmtree(scratch)
         as_trained = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-        recorded = provenance.make_card_metadata(facts["run"], step, facts.get("base", {}))
+        recorded = provenance.make_card_metadata(run_info["run"], step, run_info.get("base", {}))
         publish.write_model_card(as_trained, form, step, temporary, recorded)
     values = sum(tensor.numel() for tensor in layout.values())
     merged = ", merged into their base" if form in ("hf", gguf.MERGED) and config.lora.rank else ""
     content = f"{values:,} values in {len(weights)} tensors{merged}"
     kind = "adapter" if form in ("adapter", gguf.ADAPTER) else "model"
-    say_detail(
-        screen, f"step {step} of {folder}: {content}, in {out}", f"{kind} of step {step}: {out}"
-    )
+    brief = f"{kind} of step {step}: {out}"
+    say_detail(screen, f"step {step} of {folder}: {content}, in {out}", brief)
     plan = config.plan
     if config.num_stages > 1 and (
         plan.merge or (plan.forward != OFF and tw.scheme(plan.forward).sparse)
@@ -284,8 +279,3 @@ def _format_ollama_hint(form: str, folder: Path, out: Path) -> str:
 def open_weights(shards: list[checkpoint_part.Shard]) -> Mapping[str, Tensor]:
     """Return the weights of a checkpoint by name; each is read when it is asked for."""
     return TensorFiles(shard.folder / MODEL_FILE for shard in shards)
-
-
-def find_result_shards(folder: Path) -> list[checkpoint_part.Shard]:
-    """Return the shards that make up the run's result. Raises ConfigError unless all are here."""
-    return result.find_shards(folder)

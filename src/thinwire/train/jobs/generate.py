@@ -52,10 +52,8 @@ def run_generation(
     transport, _, _ = build_transports(config, place)
     forward = config.plan.forward
     codec = request.codec or _choose_codec(forward, request.converses)
-    local_generator = generation.make_local_generator(
-        request.temperature, request.top_p, request.seed
-    )
-    generator = local_generator or TextGenerator(
+    local = generation.make_local_generator(request.temperature, request.top_p, request.seed)
+    generator = local or TextGenerator(
         module,
         transport,
         codec,
@@ -86,9 +84,8 @@ def run_generation(
                 generation.encode_chat, answer_prompt, generator.switch_weights
             )
             marker = process.answering if process else None
-            document = conversation.Conversation(config, request, model, marker).run_loop(
-                run_folder.folder
-            )
+            chat = conversation.Conversation(config, request, model, marker)
+            document = chat.run_loop(run_folder.folder)
         else:
             document = _answer_single_prompt(generation, request, answer_prompt, config.json)
     generator.close()
@@ -122,10 +119,8 @@ def _load_stage(
     if skipped and place.rank == 0:
         line = f"note: the model is that of step {latest.key.step}, since {'; '.join(skipped)}"
         say(console(to_stderr=True), line)
-    with (
-        wait_for_all_ranks(config.pipeline.first_deadline),
-        out_of_memory.annotate_oom(place.device),
-    ):
+    timeout = config.pipeline.first_deadline
+    with wait_for_all_ranks(timeout), out_of_memory.annotate_oom(place.device):
         (stage,) = generation.model.build_stages_on([place.rank], place.device)
     tensors = generation.model.named_tensors([stage])
     # Without adapters, the copies would be a second model.
@@ -147,9 +142,8 @@ def _answer_single_prompt(
 ) -> dict[str, Any]:
     """Answer the one prompt of ``thinwire generate``."""
     if request.system:
-        prompt = generation.encode_chat(
-            conversation.build_messages(request.system, [request.prompt])
-        )
+        messages = conversation.build_messages(request.system, [request.prompt])
+        prompt = generation.encode_chat(messages)
     else:
         prompt = generation.encode(request.prompt, request.chat)
     unprinted = request.prompt if generation.continues and not request.chat else ""
@@ -213,8 +207,7 @@ def _generate_answer(
     if room < 1 or not len(prompt):
         raise ConfigError(
             f"the prompt has {len(prompt)} tokens, but the model takes 1 to "
-            f"{generation.max_length - 1}, "
-            "to leave room for the answer"
+            f"{generation.max_length - 1}, to leave room for the answer"
         )
     # A message is decoded alone, as a chat program does it before it sends the message back.
     is_joined = generation.continues and not request.converses

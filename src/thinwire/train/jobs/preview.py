@@ -183,9 +183,8 @@ def _print_preview(document: dict[str, Any], screen: Console) -> None:
     more = "" if document["complete"] else f" read in {_SECONDS:g} s, and more"
     if "share" in document:
         more += f"; {100 * document['share']:.3g} % of the mix"
-    screen.print(
-        Text(f"{document['path']}: {document['format']}, {counted(document['rows'], 'row')}{more}")
-    )
+    rows = counted(document["rows"], "row")
+    screen.print(Text(f"{document['path']}: {document['format']}, {rows}{more}"))
     splits = [f"{count:,} {name}" for name, count in document["splits"].items() if count]
     classes = [f"{name} ({count:,})" for name, count in document["classes"].items()]
     for name, values in (

@@ -126,9 +126,8 @@ def push_to_hub(folder: Path, repository: str) -> str:
         api = HfApi()
         address = api.create_repo(repository, private=True, exist_ok=True)
         remote = (name for name in api.list_repo_files(repository) if name not in files)
-        replaced = (
-            () if gguf.MODELFILE in files else MODEL_PATTERNS
-        )  # GGUF files stand beside a model.
+        # GGUF files stand beside a model.
+        replaced = () if gguf.MODELFILE in files else MODEL_PATTERNS
         stale = [name for name in remote if matches_any(name, replaced)]
         operations: list[CommitOperationAdd | CommitOperationDelete] = [
             *(CommitOperationDelete(name) for name in stale),

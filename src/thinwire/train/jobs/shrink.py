@@ -29,7 +29,7 @@ from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.new_folder import atomic_folder
-from thinwire.train.jobs import export
+from thinwire.train.jobs import export, result
 from thinwire.utils import devices
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console, say, small_table, waiting
@@ -90,7 +90,7 @@ def _load_source_model(
         if is_inherited and setting.of(run) not in (None, ()):
             values[setting.name] = setting.of(run)
     values.update(overrides)
-    weights = export.open_weights(export.find_result_shards(folder))
+    weights = export.open_weights(result.find_shards(folder))
     if KINDS[run.model.kind] == VISION:
         return values | {"model.path": run.model.path}, weights
     task_of(run).export(run, weights, "hf", folder, scratch)

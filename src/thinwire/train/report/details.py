@@ -20,8 +20,6 @@ def describe_details(summary: Mapping[str, Any]) -> list[str]:
         describe_bits(summary),
         _describe_prefix_saving(summary),
         describe_prediction_gain(links),
-    ]
-    lines += [
         summary["bound"]["sentence"],
         describe_disk_writes(summary),
         describe_skipped_messages(links),
@@ -141,10 +139,4 @@ def _format_traffic_cells(traffic: dict[str, Any], steady: str) -> list[str]:
     if not traffic["values"]:
         return sent
     bits = 8 * (traffic["payload_bytes"] + traffic["header_bytes"]) / traffic["values"]
-    return [
-        *sent,
-        f"{bits:.2f}",
-        steady,
-        f"{32 / bits:.2f}",
-        f"{16 / bits:.2f}",
-    ]
+    return [*sent, f"{bits:.2f}", steady, f"{32 / bits:.2f}", f"{16 / bits:.2f}"]

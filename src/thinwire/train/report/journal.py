@@ -142,13 +142,7 @@ class Journal:
     Every rank has one, since gathering counters is collective; only rank 0 writes and prints.
     """
 
-    def __init__(
-        self,
-        run: Run,
-        run_folder: RunFolder,
-        screen: Console,
-        done: int = 0,
-    ) -> None:
+    def __init__(self, run: Run, run_folder: RunFolder, screen: Console, done: int = 0) -> None:
         self.clock = Clock()
         self.checkpoints = CheckpointTotals()
         self.best = Best()
@@ -171,9 +165,8 @@ class Journal:
         self._timeline = Timeline(run, folder, done)
         self._trace = Trace(run, run_folder.folder, done)
         logs = run.place.rank == run.place.data_shard == 0
-        self.loggers = Loggers(
-            parse_logger_names(run.config) if logs else [], run_folder, run.config, done
-        )
+        logger_names = parse_logger_names(run.config) if logs else []
+        self.loggers = Loggers(logger_names, run_folder, run.config, done)
         self._live = LiveLine(screen)
         self._screen = screen
         self._steps = run.steps
@@ -220,9 +213,8 @@ class Journal:
         if self._writer is None and run.is_leader:
             self._writer = MetricsWriter(run_folder.folder, self.step)
             run_folder.has_taken_over = True
-            self.loggers = Loggers(
-                parse_logger_names(run.config), run_folder, run.config, self.step
-            )
+            logger_names = parse_logger_names(run.config)
+            self.loggers = Loggers(logger_names, run_folder, run.config, self.step)
             self._screen.quiet = False
 
     def should_read_counters(self, step: int) -> bool:
@@ -255,8 +247,8 @@ class Journal:
         targets: int = 0,
     ) -> None:
         """Record a step. With ``is_logged``, all ranks also read the links' counters; with
-        ``is_measured``, the coding errors are recorded. ``targets`` counts those in the batches of all
-        replicas."""
+        ``is_measured``, the coding errors are recorded. ``targets`` counts those in the batches of
+        all replicas."""
         self.take_over_if_leader()
         ended = time.perf_counter()
         self.step = step
@@ -337,9 +329,9 @@ class Journal:
     def _report_replica_changes(self, step: int) -> dict[str, Any]:
         """Print this step's changes among replicas, and return them for the step's record."""
         replicas = self._run.replicas
-        changes: dict[str, Any] = (
-            {"round_steps": replicas.round_steps} if replicas.round_steps else {}
-        )
+        changes: dict[str, Any] = {}
+        if replicas.round_steps:
+            changes["round_steps"] = replicas.round_steps
         lines = []
         shares = replicas.exchange_shares
         if shares != self._last_shares:

@@ -52,28 +52,22 @@ def _open_tensorboard(run_folder: RunFolder, config: Config, done: int) -> Logge
 def _open_wandb(run_folder: RunFolder, config: Config, done: int) -> Logger:
     wandb = importlib.import_module("wandb")
     settings = wandb.Settings(console="off", quiet=True)
-    run = wandb.init(
-        id=run_folder.run,
-        dir=run_folder.folder,
-        settings=settings,
-        **_build_init_kwargs("WANDB", run_folder, config),
-    )
+    kwargs = _build_init_kwargs("WANDB", run_folder, config)
+    run = wandb.init(id=run_folder.run, dir=run_folder.folder, settings=settings, **kwargs)
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
 def _open_trackio(run_folder: RunFolder, config: Config, done: int) -> Logger:
-    run = importlib.import_module("trackio").init(
-        **_build_init_kwargs("TRACKIO", run_folder, config)
-    )
+    trackio = importlib.import_module("trackio")
+    run = trackio.init(**_build_init_kwargs("TRACKIO", run_folder, config))
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
 def _build_init_kwargs(service: str, run_folder: RunFolder, config: Config) -> dict[str, Any]:
+    default_name = f"{run_folder.folder.absolute().name}-{run_folder.run[:4]}"
     return {
         "project": os.environ.get(f"{service}_PROJECT", "thinwire"),
-        "name": os.environ.get(
-            f"{service}_NAME", f"{run_folder.folder.absolute().name}-{run_folder.run[:4]}"
-        ),
+        "name": os.environ.get(f"{service}_NAME", default_name),
         "config": values_of(config),
         "resume": "allow",
     }

@@ -31,9 +31,7 @@ from thinwire.train.report.opening import print_labelled
 from thinwire.train.report.page import report
 from thinwire.train.report.scores import format_scores
 from thinwire.utils import devices
-from thinwire.utils.console.screen import VERBOSE, is_calm, say, say_detail, small_table
-from thinwire.utils.console.screen import LiveLine as LiveLine
-from thinwire.utils.console.screen import console as console
+from thinwire.utils.console.screen import VERBOSE, console, is_calm, say, say_detail, small_table
 from thinwire.utils.console.words import Detail, counted, format_microbatches, listed, shell_line
 from thinwire.utils.units import bytes_text
 
@@ -98,10 +96,9 @@ def format_overview(
     edges = f"; edges {config.plan.edges}" if config.plan.edges else ""
     schemes = f"; forward {forward_text(config.plan)}, backward {config.plan.backward}{edges}"
     carrier = "encrypted" if isinstance(dist.group.WORLD, SealedGroup) else link.transport
+    layout = describe_layout(config)
     text: list[str] = [
-        Detail(
-            f"model: {model.num_parameters:,} parameters{model.adapter_summary} in {describe_layout(config)}"
-        ),
+        Detail(f"model: {model.num_parameters:,} parameters{model.adapter_summary} in {layout}"),
         Detail(f"{task.noun}: {data.description}, {listed(counts)}, sha256 {data.sha256[:12]}"),
         Detail(f"links: {carrier}, {emulated}{schemes if config.num_stages > 1 else ''}"),
         Detail(
@@ -259,16 +256,12 @@ def print_results(screen: Console, summary: Mapping[str, Any], folder: Path) -> 
     screen.print()
     last = summary["train_loss"]
     if "val_loss_before" not in summary and last is not None:
-        first = next(
-            (record["loss"] for record in read_metrics(folder) if record.get("loss")), None
-        )
+        losses = (record["loss"] for record in read_metrics(folder) if record.get("loss"))
+        first = next(losses, None)
         if first is not None:
             say(screen, f"training loss {first:.4f} in the first step, {last:.4f} in the last")
-    for line in (
-        *format_results(summary),
-        *explain_exchange_choice(summary),
-        *format_final_notes(summary),
-    ):
+    lines = format_results(summary) + explain_exchange_choice(summary) + format_final_notes(summary)
+    for line in lines:
         say(screen, line)
     for example in summary.get("examples", ()):
         for name in filter(example.get, ("prompt", "before", "after")):
@@ -283,9 +276,8 @@ def print_results(screen: Console, summary: Mapping[str, Any], folder: Path) -> 
         say(screen, f"traffic: {_describe_traffic(summary['traffic'])}")
     say_detail(screen, summary["bound"]["brief"])
     say(screen, f"report: {folder / report.REPORT}")
-    say_detail(
-        screen, f"run folder: {folder}; details: {shell_line('thinwire', 'inspect', str(folder))}"
-    )
+    inspect_command = shell_line("thinwire", "inspect", str(folder))
+    say_detail(screen, f"run folder: {folder}; details: {inspect_command}")
     config = summary["config"]
     if config["train"]["quick"] and config["model"]["kind"] == "gpt":
         line = "thinwire train --quick --compare --link.rate 10mbit"
@@ -357,9 +349,8 @@ def format_results(summary: Mapping[str, Any]) -> list[str]:
             )
             suffix = "" if exact == coded else f"; over compressed links {coded}"
             before = summary.get(f"{split}_loss_before")
-            if (
-                before is not None
-            ):  # ``codec_reliance_warning`` says it if the codecs make a difference.
+            # ``codec_reliance_warning`` says it if the codecs make a difference.
+            if before is not None:
                 suffix = f" after training, {before:.4f} before"
             lines.append(f"{name} loss {exact}{suffix}")
     return lines
@@ -373,14 +364,15 @@ def _are_losses_finite(summary: Mapping[str, Any], split: str) -> bool:
 
 def format_final_notes(summary: Mapping[str, Any]) -> list[str]:
     """Return notes on the trained model, and on resources that the run lacked."""
-    adapted = sparse_codec_warning(summary["config"]["plan"]["forward"]) or codec_reliance_warning(
-        summary
-    )
+    forward = summary["config"]["plan"]["forward"]
+    adapted = sparse_codec_warning(forward) or codec_reliance_warning(summary)
     lines = [
         slow_disk_warning(summary["references"], summary["train_s"]),
         full_cache_warning(summary),
+        first_visits_note(summary),
+        slow_zstd_note(summary),
+        adapted and f"note: {adapted}",
     ]
-    lines += [first_visits_note(summary), slow_zstd_note(summary), adapted and f"note: {adapted}"]
     if skipped := summary.get("skipped_steps"):
         lines.append(f"note: {counted(skipped, 'step')} skipped for numbers that were not finite")
     if best := summary.get("best_step"):

@@ -85,7 +85,5 @@ class Best:
         if loss < lowest:
             self.step = step
             self.loss = loss
-        if (
-            run.place.coordinator is not None
-        ):  # Elastic replicas all take the record of the oldest one.
+        if run.place.coordinator is not None:  # Elastic replicas take the record of the oldest.
             vars(self).update(run.replicas.gather(vars(self))[0])

@@ -171,12 +171,9 @@ def _suggest_link_flag(links: list[dict[str, Any]], config: Config) -> str:
         caches = config.plan.forward.startswith("delta")
         forward, backward = budgets.sufficient_pairs(config.num_stages, caches)[-1]
         default = backward if direction == "backward" else forward
-        has_more = bits > (budgets.parse_budget(default) or 0)
-        return (
-            f"--{direction} '{default}'"
-            if has_more
-            else task_of(config).suggest_more_compute(config)
-        )
+        if bits > (budgets.parse_budget(default) or 0):
+            return f"--{direction} '{default}'"
+        return task_of(config).suggest_more_compute(config)
     match = re.search(r"int(\d)", spec)
     if match is None:
         return "--forward 'delta(int4)'" if direction == "forward" else "--backward int8"

@@ -11,13 +11,8 @@ import torch
 from thinwire import ranks
 from thinwire.planning.estimate import memory
 from thinwire.train.checkpoint.manifest import software_versions
+from thinwire.train.report import step_costs
 from thinwire.train.report.journal import Journal
-from thinwire.train.report.step_costs import (
-    compute_step_costs,
-    describe_bottleneck,
-    suggest_flag,
-    summarize_bottleneck,
-)
 from thinwire.train.report.traffic import gather_reference_reports, gather_traffic
 
 if TYPE_CHECKING:
@@ -37,7 +32,8 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
     timed = journal.clock.steps  # a run resumed on other processes is timed from there on
     pipeline = dataclasses.replace(run.config.pipeline, ahead=journal.depth)
     config = dataclasses.replace(run.config.draft(), pipeline=pipeline)
-    costs = compute_step_costs(per_rank, timed, hops, config, run.machines.latency or 0.0)
+    latency_s = run.machines.latency or 0.0
+    costs = step_costs.compute_step_costs(per_rank, timed, hops, config, latency_s)
     train_s = per_rank[0]["step_s"]
     coded = links + sent.exchanges + sent.tensor_parallel
     replicas = _summarize_replicas(run, journal)
@@ -66,9 +62,9 @@ def build_summary(run: Run, journal: Journal, scores: dict[str, float]) -> dict[
         "bound": {
             **dataclasses.asdict(costs),
             "by": costs.bottleneck,
-            "next": suggest_flag(costs, coded, config),
-            "sentence": describe_bottleneck(costs, coded, config),
-            "brief": summarize_bottleneck(costs, coded, run.steps, config),
+            "next": step_costs.suggest_flag(costs, coded, config),
+            "sentence": step_costs.describe_bottleneck(costs, coded, config),
+            "brief": step_costs.summarize_bottleneck(costs, coded, run.steps, config),
         },
         "memory": held,
         "busy": [min(1.0, rank["compute_s"] / rank["step_s"]) for rank in per_rank],

@@ -45,12 +45,10 @@ class Timeline:
         means = [round(1e3 * seconds / self._steps, 2) for seconds in self._sums.values()]
         self._sums = dict.fromkeys(_TIMERS, 0.0)
         self._steps = 0
-        times = ranks.gather_json(
-            [[s.stage_index for s in run.stages], *means], run.groups.pipeline
-        )
-        min_wait = min(
-            waiting for _, _, _, waiting, _, _ in times
-        )  # as the summary takes a real link
+        stage_indices = [stage.stage_index for stage in run.stages]
+        times = ranks.gather_json([stage_indices, *means], run.groups.pipeline)
+        # As in the summary, the time of a real link is the shortest wait of any rank.
+        min_wait = min(waiting for _, _, _, waiting, _, _ in times)
         rows = [
             {
                 "stages": stages,

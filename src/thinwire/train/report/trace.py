@@ -68,24 +68,20 @@ class Trace:
         for stage in run.pipeline.stages:
             here = stage.stage_index
             for method, name in _PASSES.items():
-                self._trace_method(stage, method, f"{name}, stage {here}")
+                self._wrap(stage, method, f"{name}, stage {here}")
             for end, peer in ((stage.previous, here - 1), (stage.next, here + 1)):
                 if end is not None:
-                    self._trace_method(
-                        end.outgoing, "send", "send", f"{prefix}stage {here} → {peer}"
-                    )
-                    self._trace_method(
-                        end.incoming, "receive", "receive", f"{prefix}stage {peer} → {here}"
-                    )
-        self._trace_method(run.pipeline.transport, "wait", "wait")
-        self._trace_method(run.optimizer, "step", "optimizer")
+                    self._wrap(end.outgoing, "send", "send", f"{prefix}stage {here} → {peer}")
+                    self._wrap(end.incoming, "receive", "receive", f"{prefix}stage {peer} → {here}")
+        self._wrap(run.pipeline.transport, "wait", "wait")
+        self._wrap(run.optimizer, "step", "optimizer")
         label = f"rank {place.rank} ↔ replicas"
         if run.replicas.exchanges_after_step:
-            self._trace_method(run.replicas, "end_step", "exchange", label)
+            self._wrap(run.replicas, "end_step", "exchange", label)
         elif run.replicas.has_peers:
-            self._trace_method(run.replicas.reducer, "average", "exchange", label)
+            self._wrap(run.replicas.reducer, "average", "exchange", label)
 
-    def _trace_method(self, owner: Any, method: str, name: str, link: str = "") -> None:
+    def _wrap(self, owner: Any, method: str, name: str, link: str = "") -> None:
         inner = getattr(owner, method)
 
         def call_and_record(*args: Any, **kwargs: Any) -> Any:
@@ -114,9 +110,8 @@ class Trace:
         self._steps = range(0)
         self._spans = []
         if self._run.place.rank == 0:
-            write_atomically(
-                self._folder / TRACE, json.dumps({"traceEvents": [*_to_chrome_events(traces)]})
-            )
+            events = [*_to_chrome_events(traces)]
+            write_atomically(self._folder / TRACE, json.dumps({"traceEvents": events}))
         return self._folder / TRACE
 
 
@@ -142,10 +137,8 @@ def _to_chrome_events(traces: list[Any]) -> Iterator[dict[str, Any]]:
     spans = [(rank + 1, Span(*span)) for rank, _, rank_spans in traces for span in rank_spans]
     zero = min((span.begin for _, span in spans), default=0)
     links = traces[-1][0] + 2
-    for pid, name in (
-        *((r + 1, f"rank {r} on {host}") for r, host, _ in traces),
-        (links, "links"),
-    ):
+    processes = [(rank + 1, f"rank {rank} on {host}") for rank, host, _ in traces]
+    for pid, name in [*processes, (links, "links")]:
         yield {"ph": "M", "pid": pid, "name": "process_name", "args": {"name": name}}
     sent = {span[1:4]: span.end for _, span in spans if span.name == "send"}
     for number, (pid, span) in enumerate(sorted(spans, key=lambda s: (s[1].begin, -s[1].end))):

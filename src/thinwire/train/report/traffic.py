@@ -76,11 +76,8 @@ def _iter_byte_counts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[st
         # A summary of an earlier release knows neither the transport's own bytes, nor by how much
         # those of an evaluation were compressed.
         plain = report["payload_bytes"] + report["header_bytes"]
-        yield (
-            kind,
-            report.get("sent_bytes", plain),
-            report.get("uncompressed_bytes", report["raw_bytes"]),
-        )
+        uncompressed = report.get("uncompressed_bytes", report["raw_bytes"])
+        yield kind, report.get("sent_bytes", plain), uncompressed
         evaluated = report.get("evaluation_sent_bytes", report["evaluation_bytes"])
         yield (
             EVALUATION if report["edge"] >= 0 else kind,
@@ -90,7 +87,7 @@ def _iter_byte_counts(reports: Iterable[Mapping[str, Any]]) -> Iterable[tuple[st
 
 
 def gather_traffic(run: Run, all_pipelines: bool = False) -> Traffic:
-    """Gather the traffic of this pipeline, or of all with ``all_pipelines`` (collective in those)."""
+    """Gather the traffic of this pipeline, or of ``all_pipelines`` (collective in those)."""
     place = run.place
     reports = run.pipeline.link_reports()
     for report in reports:

@@ -29,11 +29,8 @@ class Runs:
 
     def read_all(self) -> list[dict[str, Any]]:
         """Return each run as it stands now. Raises ConfigError."""
-        folders = [
-            *dict.fromkeys(
-                run.absolute() for parent in self._folders for run in _expand_compared_runs(parent)
-            )
-        ]
+        runs = (run for parent in self._folders for run in _expand_compared_runs(parent))
+        folders = [*dict.fromkeys(run.absolute() for run in runs)]
         common = os.path.commonpath([folder.parent for folder in folders])
         return [
             self._read_run(folder) | {"name": str(folder.relative_to(common))} for folder in folders
@@ -77,9 +74,9 @@ def _build_page_data(folder: Path, history: History) -> dict[str, Any]:
     plan = run_info.get("plan", {})
     if settings.get("pipeline.stages") == "1":
         plan = {"gradients": plan.get("gradients")}
-    events = (
-        history.events if "plan" in history.latest else [(0, format_plan(plan)), *history.events]
-    )
+    events = history.events
+    if "plan" not in history.latest:
+        events = [(0, format_plan(plan)), *events]
     traffic = metrics.get("traffic")
     kinds = [*traffic["kinds"], traffic | {"kind": "total"}] if traffic else []
     scores = [
@@ -123,9 +120,8 @@ def _machine_rows(run_info: Mapping[str, Any], summary: Mapping[str, Any]) -> It
         peak = None
         busy = "–"
         if is_measured:
-            peak = summary["memory"][number][
-                "ram_peak" if rank["device"] == "cpu" else "device_peak"
-            ]
+            peak_key = "ram_peak" if rank["device"] == "cpu" else "device_peak"
+            peak = summary["memory"][number][peak_key]
             busy = f"{100 * summary['busy'][number]:.0f} %"
         sizes = [
             _format_bytes(size) if size else "–" for size in (rank["capacity"], rank["need"], peak)
@@ -149,10 +145,8 @@ def _flatten_settings(table: Mapping[str, Any], prefix: str = "") -> Iterator[tu
         if isinstance(value, dict):
             yield from _flatten_settings(value, f"{prefix}{name}.")
         elif value not in ("", []):
-            yield (
-                prefix + name,
-                value if isinstance(value, str) else json.dumps(value, ensure_ascii=False),
-            )
+            text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+            yield prefix + name, text
 
 
 def _describe_status(
@@ -189,16 +183,12 @@ def _headline_figures(metrics: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for name, label in (("val_loss", "validation loss"), ("loss", "training loss")):
         if metrics.get(name) is not None:
             before = metrics.get(f"{name}_before")
-            yield (
-                f"{metrics[name]:.4f}",
-                label if before is None else f"{label}; {before:.4f} before",
-            )
+            caption = label if before is None else f"{label}; {before:.4f} before"
+            yield f"{metrics[name]:.4f}", caption
             break
     if milliseconds := metrics.get("step_ms_median", metrics.get("step_ms")):
-        yield (
-            f"{milliseconds:,.0f} ms",
-            "a step, median" if "step_ms_median" in metrics else "a step",
-        )
+        caption = "a step, median" if "step_ms_median" in metrics else "a step"
+        yield f"{milliseconds:,.0f} ms", caption
     for unit in ("tokens", "images", "texts"):
         if rate := metrics.get(f"{unit}_per_s"):
             digits = 1 if rate < 10 else 0
@@ -241,11 +231,8 @@ def _format_bytes(nbytes: float) -> str:
 def _link_rows(
     metrics: Mapping[str, Any], plan: Mapping[str, Any], has_replicas: bool
 ) -> Iterator[list[str]]:
-    for link in (
-        *metrics.get("links", ()),
-        *metrics.get("exchanges", ()),
-        *metrics.get("tensor", ()),
-    ):
+    links = [*metrics.get("links", ()), *metrics.get("exchanges", ()), *metrics.get("tensor", ())]
+    for link in links:
         direction = link.get("direction", "exchange")
         bits = link.get("bits_per_value")
         name = f"rank {link['rank']}, {direction}" if "rank" in link else direction
@@ -257,18 +244,10 @@ def _link_rows(
             "–" if plan.get("edges") else plan.get(direction.replace("exchange", "gradients"), "–")
         )
         sent = link.get("sent_bytes", link["payload_bytes"] + link["header_bytes"])
-        yield [
-            name,
-            link.get("exchange", link.get("codec", usual)),
-            f"{bits:.2f}" if bits else "–",
-            _format_bytes(sent),
-        ]
+        codec = link.get("exchange", link.get("codec", usual))
+        yield [name, codec, f"{bits:.2f}" if bits else "–", _format_bytes(sent)]
         kinds = link.get("kinds", {})
         if len(kinds) > 1:
             for kind, counts in kinds.items():
-                yield [
-                    f"\N{EM SPACE}of kind {kind}",
-                    "",
-                    "",
-                    _format_bytes(counts["payload_bytes"] + counts["header_bytes"]),
-                ]
+                nbytes = counts["payload_bytes"] + counts["header_bytes"]
+                yield [f"\N{EM SPACE}of kind {kind}", "", "", _format_bytes(nbytes)]

@@ -72,11 +72,8 @@ class History:
             for line in tail:
                 with contextlib.suppress(*PARSE_ERRORS):
                     self._add_record(json.loads(line, parse_constant=lambda name: None))
-        for series, limit in (
-            (self.sent, _MAX_POINTS),
-            (self.validation, _MAX_POINTS),
-            (self.times, 300),
-        ):
+        limits = (self.sent, _MAX_POINTS), (self.validation, _MAX_POINTS), (self.times, 300)
+        for series, limit in limits:
             while len(series) > limit:
                 del series[-2::-2]
 

@@ -32,13 +32,13 @@ _PAGE = """<!doctype html>
 
 def render_page(runs: list[dict[str, Any]], live: bool = False) -> bytes:
     """Return the HTML page; a ``live`` one polls its server for updates."""
-    script = f"/*\n{_read_assets('uplot/LICENSE')}*/\n{_read_assets('uplot/uPlot.iife.min.js', 'page.js')}"
+    code = _read_assets("uplot/uPlot.iife.min.js", "page.js")
+    script = f"/*\n{_read_assets('uplot/LICENSE')}*/\n{code}"
+    data = json.dumps({"runs": runs, "live": live}, separators=(",", ":"))
     return _PAGE.format(
         digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
         style=_read_assets("uplot/uPlot.min.css", "page.css"),
-        data=json.dumps({"runs": runs, "live": live}, separators=(",", ":")).replace(
-            "<", "\\u003c"
-        ),
+        data=data.replace("<", "\\u003c"),
         script=script,
     ).encode()
 

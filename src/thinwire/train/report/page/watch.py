@@ -100,11 +100,9 @@ def run(arguments: Sequence[str]) -> int:
     add("--port", type=within(0, 65535), help=f"default {_PORT}, or any if that is taken")
     options = parser.read(arguments)
     with _bind_server(Runs(options.runs), options.host, options.port) as server:
-        host = (
-            interfaces.outward()
-            if options.host in ("0.0.0.0", "::")
-            else options.host or "localhost"
-        )
+        host = options.host or "localhost"
+        if host in ("0.0.0.0", "::"):
+            host = interfaces.outward()
         shown = f"[{host}]" if ":" in host else host
         print(f"http://{shown}:{server.server_port}{server.root}  (Ctrl-C ends it)", flush=True)
         server.serve_forever(poll_interval=3600)
