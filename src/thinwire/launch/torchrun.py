@@ -68,7 +68,7 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
         return torchrun_resume_command(folder, size, local_size)
 
     stop = Stop(reports_stop=local_rank == 0)
-    start = worker.WorkerContext(
+    context = worker.WorkerContext(
         rank,
         size,
         local_rank,
@@ -86,34 +86,34 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
         nonlocal peers
         if local_size < size:
             peers = Rendezvous(rank, size, verbose=local_rank == 0)
-        _prepare_and_run(config, folder, start, request)
+        _prepare_and_run(config, folder, context, request)
 
-    return worker.run_guarded(start, run_job)
+    return worker.run_guarded(context, run_job)
 
 
 def _prepare_and_run(
-    raw_config: Config, resume_dir: Path | None, start: worker.WorkerContext, request: Request
+    raw_config: Config, resume_dir: Path | None, context: worker.WorkerContext, request: Request
 ) -> None:
     """Check the settings and create the run folder, as a starting process does otherwise."""
-    if start.rank == 0 and raw_config.nproc and raw_config.processes != start.world_size:
-        notify(f"--nproc {raw_config.nproc} is ignored: torchrun set {start.world_size}")
-    launcher = Launcher(start.world_size, start.local_world_size)
-    config = resolve(raw_config, launcher, None if start.rank else notify)
+    if context.rank == 0 and raw_config.nproc and raw_config.processes != context.world_size:
+        notify(f"--nproc {raw_config.nproc} is ignored: torchrun set {context.world_size}")
+    launcher = Launcher(context.world_size, context.local_world_size)
+    config = resolve(raw_config, launcher, None if context.rank else notify)
     check_machine(config)
-    if request is None and start.local_rank == 0:
+    if request is None and context.local_rank == 0:
         warning = device.unused_gpu_note(config.device)
         if warning:
             notify(warning)
     needs_data = not isinstance(request, GenerateRequest)
-    if needs_data and data_ranks.needs_data(config, start.rank, start.world_size):
+    if needs_data and data_ranks.needs_data(config, context.rank, context.world_size):
         data = task_of(config).load_data(config)
-        print_line = overview.make_line_printer(config, quiet=start.rank != 0)
+        print_line = overview.make_line_printer(config, quiet=context.rank != 0)
         config = choose_defaults(config, data, print_line)
     folder = resume_dir
-    if folder is None and start.rank == 0 and request is None:
+    if folder is None and context.rank == 0 and request is None:
         consistency.check_out_folder(config)
         folder = run_folder.create_new(config)
-    worker.run_request(config, folder, resume_dir is not None, start, request)
+    worker.run_request(config, folder, resume_dir is not None, context, request)
 
 
 class Rendezvous:

@@ -169,12 +169,12 @@ class ForkedProcess:
 
 
 def _run_child(
-    target: Callable[[], int], stdin: int, stderr: Path | None, mask: Iterable[int]
+    target: Callable[[], int], stdin_fd: int, stderr: Path | None, mask: Iterable[int]
 ) -> NoReturn:
     """Call ``target`` in a forked child, and exit without the parent's cleanup or exit handlers."""
     code = 1
     try:
-        os.dup2(stdin, 0)
+        os.dup2(stdin_fd, 0)
         if stderr is not None:
             with stderr.open("wb") as stderr_file, Path(os.devnull).open("wb") as devnull:
                 os.dup2(stderr_file.fileno(), 2)

@@ -72,7 +72,7 @@ def _run_builtin_job(
     def resume_line(folder: Path) -> str:
         return job.offer.again if job.offer else resume_command(folder, config.address)
 
-    start = worker.WorkerContext(
+    context = worker.WorkerContext(
         rank,
         size,
         local_rank,
@@ -91,19 +91,19 @@ def _run_builtin_job(
         opens=job.opens,
         answering=worker_dir / workers.ANSWERING,
     )
-    attach_stop(start.stop)
+    attach_stop(context.stop)
     # The starter passes an interrupt on. Some supervisors send SIGTERM to all processes at once.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, lambda number, frame: start.stop.request(number))
+    signal.signal(signal.SIGTERM, lambda number, frame: context.stop.request(number))
 
     def connect_and_run() -> None:
         if job.contact is None:
-            _dispatch_job(config, job, start, worker_dir)
+            _dispatch_job(config, job, context, worker_dir)
             return
         client = RankClient(config, rank, size, **vars(job.contact))
         coordinator = client if config.parallel.elastic else None
         connected = dataclasses.replace(
-            start, rank=rank % size, init_group=client.init_group, coordinator=coordinator
+            context, rank=rank % size, init_group=client.init_group, coordinator=coordinator
         )
         try:
             _dispatch_job(config, job, connected, worker_dir)
@@ -116,7 +116,7 @@ def _run_builtin_job(
     status_line.report("meeting the other processes")
     is_shown = local_rank == 0 and (job.request is None or _is_arrange_job(job))
     with status_line.pulsing(console(config.json)) if is_shown else contextlib.nullcontext():
-        return worker.run_guarded(start, connect_and_run)
+        return worker.run_guarded(context, connect_and_run)
 
 
 def _is_arrange_job(job: Job) -> bool:
@@ -137,7 +137,9 @@ def _init_local_group(config: Config, job: Job, worker_dir: Path, rank: int) -> 
     dist.init_process_group("gloo", f"file://{worker_dir / name}", timeout, config.processes, rank)
 
 
-def _dispatch_job(config: Config, job: Job, start: worker.WorkerContext, worker_dir: Path) -> None:
+def _dispatch_job(
+    config: Config, job: Job, context: worker.WorkerContext, worker_dir: Path
+) -> None:
     plugins.load_all(config.plugin, quiet=True)  # The starter has said what is not loaded.
     if job.offer is not None:
         _check_revision(config, job.offer.revision)
@@ -147,7 +149,7 @@ def _dispatch_job(config: Config, job: Job, start: worker.WorkerContext, worker_
     scratch = Path(job.scratch or worker_dir)
     request = from_json(job.request)
     if isinstance(request, ArrangeRequest):
-        chosen = worker.arrange_machines(resolved, start, request, scratch)
+        chosen = worker.arrange_machines(resolved, context, request, scratch)
         if chosen is not None:
             arrangement = preparing.finalize_arrangement(chosen, request, scratch)
             write_json(worker_dir / workers.ARRANGED, arrangement)
@@ -155,7 +157,7 @@ def _dispatch_job(config: Config, job: Job, start: worker.WorkerContext, worker_
     folder = None if job.folder is None else Path(job.folder)
     # Under thinwire start, each machine has made its run folder beforehand.
     has_folder = job.resumed or job.offer is not None
-    worker.run_request(resolved, folder, has_folder, start, request, scratch)
+    worker.run_request(resolved, folder, has_folder, context, request, scratch)
 
 
 def _check_revision(config: Config, expected: str | None) -> None:
