@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from thinwire.tasks.vision import idx
+from benchmarks.common import idx
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")
 Batches = list[tuple[Tensor, Tensor]]

@@ -14,7 +14,7 @@ from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
 import thinwire as tw
-from thinwire.tasks.vision import idx
+from benchmarks.common import idx
 
 TRAINED, USED = "topk:0.1", "raw"
 

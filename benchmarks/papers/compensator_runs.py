@@ -21,7 +21,7 @@ from typing import Any
 from PIL import Image
 from sklearn.datasets import load_digits
 
-from thinwire.tasks.vision import idx
+from benchmarks.common import idx
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")
 ALONE = ("--parallel.inprocess", "--link.rate=none", "--backward=raw", "--pipeline.microbatches=2")

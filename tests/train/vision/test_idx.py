@@ -11,9 +11,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.common import idx
 from tests.images import Bytes, idx_bytes, labelled, write_idx
 from thinwire.config.config import ConfigError
-from thinwire.tasks.vision import files, idx, parts
+from thinwire.tasks.vision import files, parts
 from thinwire.tasks.vision.parts import ImageSplit, RawImages
 
 
