@@ -269,15 +269,10 @@ class Model(ABC):
 
     def main_stage_io(self, stage_index: int, num_stages: int, rows: int) -> tuple[Tensor, Tensor]:
         """Return the input and the output of a stage for a micro-batch of ``rows`` samples."""
-        last = num_stages - 1
-        return (
-            self.meta_input(rows)
-            if stage_index == 0
-            else self.meta_boundary(stage_index - 1, rows),
-            self.meta_output(rows)
-            if stage_index == last
-            else self.meta_boundary(stage_index, rows),
-        )
+        x = self.meta_input(rows) if stage_index == 0 else self.meta_boundary(stage_index - 1, rows)
+        if stage_index == num_stages - 1:
+            return x, self.meta_output(rows)
+        return x, self.meta_boundary(stage_index, rows)
 
     def meta_stage_io(
         self, stage_index: int, num_stages: int, rows: int

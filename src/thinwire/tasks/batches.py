@@ -116,14 +116,11 @@ class Samples(ABC):
         probes = [*map(self.get_batch, spaced_indices(len(self), 8 * rows).split(rows))]
         positions = sum(probe.inputs.numel() for probe in probes)
         valid = sum(x.inputs.numel() if x.lengths is None else int(x.lengths.sum()) for x in probes)
-        counts = [
-            (probe.target != IGNORED).reshape(len(probe.target), -1).sum(1) for probe in probes
-        ]
+        counts = [(x.target != IGNORED).reshape(len(x.target), -1).sum(1) for x in probes]
         targets, width = torch.cat(counts), positions / sum(map(len, counts))
         peak = int(targets.max()) / max(probe.inputs.shape[1] for probe in probes)
-        return Extent(
-            longest, round(width), valid / positions, int(targets.sum()) / positions, peak
-        )
+        trained = int(targets.sum()) / positions
+        return Extent(longest, round(width), valid / positions, trained, peak)
 
     def sample_ids(self, indices: Tensor, epoch: int) -> Tensor:
         """Return the ids under which links cache the samples at ``indices`` in ``epoch``."""
@@ -218,9 +215,8 @@ class BatchSampler:
         counts, shares = self.counts, self._shares
         if self.local_counts or self.min_last_batch == 0:
             return int((-(-counts // shares)).max())
-        return int(
-            (counts // shares + (counts % shares >= torch.tensor(self.min_last_batch))).min()
-        )
+        keeps_last = counts % shares >= torch.tensor(self.min_last_batch)
+        return int((counts // shares + keeps_last).min())
 
     @property
     def num_dropped(self) -> int:

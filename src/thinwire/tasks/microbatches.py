@@ -93,6 +93,9 @@ class Microbatching(NamedTuple):
             saving = cls.from_config(config, model).estimate_saving(extent)
             if saving:
                 sharing = PrefixSharing(frozenset(filter(None, extent.prefixes)), saving)
+        padded_rows = None
+        if config.needs_padding:
+            padded_rows = config.microbatch_rows * pipeline.microbatches
         return cls(
             share=config.shares[replica],
             batch=config.train.batch,
@@ -103,9 +106,7 @@ class Microbatching(NamedTuple):
             packs=model is not None and model.can_pack,
             has_own_widths=config.has_own_widths,
             declared_rows=1 if pipeline.microbatch_tokens else config.microbatch_rows,
-            padded_rows=config.microbatch_rows * pipeline.microbatches
-            if config.needs_padding
-            else None,
+            padded_rows=padded_rows,
             sharing=sharing,
         )
 
@@ -154,16 +155,14 @@ class Microbatching(NamedTuple):
         return dataclasses.replace(batch, **tensors), shapes
 
     def _split_with_prefixes(self, batch: Batch) -> tuple[Batch, list[Shape]]:
-        prefixes = shared_prefixes.match_prefixes(
-            shared_prefixes.extract_prompts(batch), self.sharing.prefixes
-        )
+        prompts = shared_prefixes.extract_prompts(batch)
+        prefixes = shared_prefixes.match_prefixes(prompts, self.sharing.prefixes)
         groups = self.group_rows(sample_sizes(batch), prefixes)
         shared = [_group_prefix(rows, prefixes) for rows in groups]
         batch, counts = shared_prefixes.split_off_prefixes(batch, groups, shared)
         assert batch.lengths is not None
-        chunks = batch.lengths.split(
-            [n + len(rows) for n, rows in zip(counts, groups, strict=True)]
-        )
+        num_rows = [n + len(rows) for n, rows in zip(counts, groups, strict=True)]
+        chunks = batch.lengths.split(num_rows)
         return batch, [
             SharedShape(len(lengths), int(lengths.max()), prefix_rows)
             for lengths, prefix_rows in zip(chunks, counts, strict=True)
@@ -275,9 +274,8 @@ def _group_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
 
 def _num_positions(rows: Sequence[int], sizes: Sequence[Size], prefixes: Sequence[Prefix]) -> int:
     """Return the number of positions that a micro-batch computes."""
-    return sum(sum(sizes[row]) for row in rows) - (len(rows) - 1) * len(
-        _group_prefix(rows, prefixes)
-    )
+    saved = (len(rows) - 1) * len(_group_prefix(rows, prefixes))
+    return sum(sum(sizes[row]) for row in rows) - saved
 
 
 def sample_sizes(batch: Batch) -> list[Size]:

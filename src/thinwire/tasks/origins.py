@@ -6,13 +6,9 @@ import itertools
 import re
 from collections.abc import Iterable, Sequence
 
-import numpy as np
-import torch
-from torch import Tensor
-
 from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Samples
-from thinwire.tasks.pretrained.large import PackedSamples, RecordSamples, StoredSplit, WindowSamples
+from thinwire.tasks.pretrained.large import StoredSplit, WindowSamples
 from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
 from thinwire.tasks.pretrained.places import Place, unpack_places
 from thinwire.tasks.pretrained.samples import TextSamples
@@ -60,40 +56,15 @@ def _truncate_list(items: list[str], limit: int) -> list[str]:
 
 def _find_places(data: Data, samples: Samples, indices: Sequence[int]) -> list[Place]:
     """Return the places of all texts in these samples, or nothing if they are not known."""
-    if not isinstance(data, Texts | Pairs):
-        return []
-    split = data.train
-    if isinstance(split, StoredSplit):
-        records = (
-            split.records[k] for index in indices for k in _find_stored_texts(samples, index)
-        )
-        return [(record.path, record.place) for record in records]
     if isinstance(samples, PairSamples):
         samples = samples.inputs
-    if split.places is None or not isinstance(samples, TextSamples):
+    if not isinstance(data, Texts | Pairs) or not isinstance(samples, TextSamples | WindowSamples):
         return []
-    spans = samples.selected[list(indices)]
-    firsts = _find_texts(samples, samples.starts[spans])
-    lasts = _find_texts(samples, samples.stops[spans] - 1)
-    texts = (k for first, last in zip(firsts, lasts, strict=True) for k in range(first, last + 1))
+    split = data.train
+    texts = (text for index in indices for text in samples.find_texts(index))
+    if isinstance(split, StoredSplit):
+        records = (split.records[text] for text in texts)
+        return [(record.path, record.place) for record in records]
+    if split.places is None:
+        return []
     return unpack_places(split.places, texts)
-
-
-def _find_texts(samples: TextSamples, positions: Tensor) -> list[int]:
-    """Return the numbers of the texts to which the tokens at ``positions`` belong."""
-    return (torch.searchsorted(samples.tokens.starts, positions, right=True) - 1).tolist()
-
-
-def _find_stored_texts(samples: Samples, index: int) -> Iterable[int]:
-    """Return the numbers of the texts on disk that make up a sample."""
-    if isinstance(samples, RecordSamples):
-        return [int(samples.selected[index])]
-    if isinstance(samples, PackedSamples):
-        packs = samples.packs
-        group = np.searchsorted(packs.starts, index, "right") - 1
-        return range(packs.first_pieces[group], packs.first_pieces[group + 1])
-    assert isinstance(samples, WindowSamples)
-    stream = samples.stream
-    offsets = [index * stream.step, min((index + 1) * stream.step, stream.size - 1)]
-    first, last = np.searchsorted(stream.texts.starts, offsets, "right") - 1
-    return range(first, last + 1)

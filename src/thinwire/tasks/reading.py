@@ -41,10 +41,8 @@ def make_pretrained_request(config: Config, classes: Sequence[str] | None = None
         completions=data.loss == "completion",
         has_classes=bool(classes),
     )
-    validation = data.validation_path
-    return Request(
-        data.path, columns, form, validation, (*(classes or ()),), data.held_out, data.seed
-    )
+    names = tuple(classes or ())
+    return Request(data.path, columns, form, data.validation_path, names, data.held_out, data.seed)
 
 
 def why_field_unused(field: Field) -> str | None:

@@ -34,11 +34,10 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
             return _list_image_files(data)
         if kind == LANGUAGE and not switches(data.rules).weighs_texts_against_tables:
             return _list_legacy_files(data)
-        request = (
-            reading.make_gpt_request(data)
-            if kind == LANGUAGE
-            else reading.make_pretrained_request(config)
-        )
+        if kind == LANGUAGE:
+            request = reading.make_gpt_request(data)
+        else:
+            request = reading.make_pretrained_request(config)
         if request.wanted.labelled:  # The classes are checked where the model is known.
             columns = dataclasses.replace(request.wanted, has_classes=True)
             request = dataclasses.replace(request, wanted=columns)

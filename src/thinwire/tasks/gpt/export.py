@@ -54,12 +54,8 @@ def save_as_gpt2(
     }
     (out / "config.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
     layout = dict(_to_gpt2_tensor(*item) for item in layout_of(weights).items())
-    write_tensors(
-        layout,
-        (_to_gpt2_tensor(*item) for item in weights.items()),
-        out / "model.safetensors",
-        dtype,
-    )
+    tensors = (_to_gpt2_tensor(*item) for item in weights.items())
+    write_tensors(layout, tensors, out / "model.safetensors", dtype)
 
 
 def _to_gpt2_tensor(name: str, tensor: Tensor) -> tuple[str, Tensor]:
@@ -67,7 +63,5 @@ def _to_gpt2_tensor(name: str, tensor: Tensor) -> tuple[str, Tensor]:
         return _OTHER_NAMES[name], tensor
     _, block, layer, kind = name.split(".")
     is_matrix = tensor.ndim == 2
-    return (
-        f"transformer.h.{block}.{_BLOCK_NAMES[layer]}.{kind}",
-        tensor.T.contiguous() if is_matrix else tensor,
-    )
+    gpt2_name = f"transformer.h.{block}.{_BLOCK_NAMES[layer]}.{kind}"
+    return gpt2_name, tensor.T.contiguous() if is_matrix else tensor

@@ -5,7 +5,7 @@ from __future__ import annotations
 from thinwire.config.config import Config, ConfigError
 from thinwire.utils.ram import physical_memory
 
-_VOCABULARY = 256  # as in ``data``, which needs torch
+_VOCABULARY = 256  # as in ``text``, which needs torch
 _TRAINED_BYTES = 16  # a parameter in fp32, its gradient and AdamW's two moments
 _FROZEN_BYTES = 4
 # fp32 values a block keeps for its backward, in units of dim: two norms, q k v, attention, its
@@ -33,9 +33,9 @@ def check_size(config: Config, local_processes: int) -> None:
     model = config.model
     raise ConfigError(
         f"model.layers {model.layers}, model.dim {model.dim}, model.context {model.context} and "
-        f"train.batch {config.train.batch} need {_format_gb(weights)} for {_format_count(parameters)} "
-        f"parameters and {_format_gb(activations)} for activations, but this machine has "
-        f"{_format_gb(memory)}; lower the largest of them"
+        f"train.batch {config.train.batch} need {_format_gb(weights)} for "
+        f"{_format_count(parameters)} parameters and {_format_gb(activations)} for activations, "
+        f"but this machine has {_format_gb(memory)}; lower the largest of them"
     )
 
 

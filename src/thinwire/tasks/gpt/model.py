@@ -35,7 +35,7 @@ class Block(nn.Module):
         self.mlp_out = nn.Linear(4 * config.dim, config.dim)
 
     def forward(self, x_btd: Tensor, cache: list[Tensor] | None = None) -> Tensor:
-        """Run the block. ``cache`` caches the keys and values of previous positions, and is
+        """Run the block. ``cache`` holds the keys and values of previous positions, and is
         updated in place."""
         batch, tokens, _ = x_btd.shape
         qkv = self.qkv(self.attention_norm(x_btd))
@@ -107,11 +107,7 @@ class GptStage(BuiltInStage):
 
 
 def build_stage(
-    config: ModelConfig,
-    stage_index: int,
-    num_stages: int,
-    seed: int,
-    layers: range | None = None,
+    config: ModelConfig, stage_index: int, num_stages: int, seed: int, layers: range | None = None
 ) -> GptStage:
     """Return one stage with its initial weights, on the CPU and in fp32.
 
@@ -187,16 +183,14 @@ class Gpt(Model):
         return f"the embedding and {self.config.train.frozen} of {self.config.model.layers} blocks"
 
     def block_range(self, stage_index: int) -> range:
-        return cuts.stage_blocks(
-            cuts.stage_ends(self.config, self.config.model.layers), stage_index
-        )
+        ends = cuts.stage_ends(self.config, self.config.model.layers)
+        return cuts.stage_blocks(ends, stage_index)
 
     def build_stages(self, indices: Sequence[int]) -> list[BuiltInStage]:
         config = self.config
+        seed = config.train.seed
         stages = [
-            build_stage(
-                config.model, index, config.num_stages, config.train.seed, self.block_range(index)
-            )
+            build_stage(config.model, index, config.num_stages, seed, self.block_range(index))
             for index in indices
         ]
         if config.model.tied:

@@ -114,10 +114,8 @@ class GptTask(Task):
         assert isinstance(data, Text)
         max_train, max_eval = sample_limits(config)
         context = config.model.context
-        return Splits(
-            ChunkSamples(data.train, context, max_train),
-            ChunkSamples(data.validation, context, max_eval),
-        )
+        training = ChunkSamples(data.train, context, max_train)
+        return Splits(training, ChunkSamples(data.validation, context, max_eval))
 
     def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.gpt.model import Gpt

@@ -37,9 +37,8 @@ from thinwire.utils.disk import by_name
 from thinwire.utils.errors import DataError
 
 VOCABULARY = 256
-_MIN_DOCUMENTS = (
-    10  # from this many on, whole documents are held out; otherwise the end of the text is
-)
+#: From this many on, whole documents are held out; otherwise the end of the text is.
+_MIN_DOCUMENTS = 10
 _MIN_PARAGRAPH = 80  # bytes; shorter ones ("Note:", "and") are shared without being the same text
 _SEPARATOR = b"\n\n"
 _CRLF = b"\r\n"
@@ -62,18 +61,16 @@ class StreamTokens:
         rows = []
         for row in indices:
             first, last = int(row.min()), int(row.max())
-            content = torch.frombuffer(
-                bytearray(self._stream.read(first, last + 1)), dtype=torch.uint8
-            )
-            rows.append(content[row - first])
+            content = bytearray(self._stream.read(first, last + 1))
+            rows.append(torch.frombuffer(content, dtype=torch.uint8)[row - first])
         return torch.stack(rows)
 
 
 class ChunkSamples(batches.Samples):
     """A stream of tokens that is cut into chunks of ``context``; a short last chunk is padded.
 
-    ``loss_mask`` marks the tokens that the loss counts; None means all. With ``limit``, only that many
-    samples from the start are used.
+    ``loss_mask`` marks the tokens that the loss counts; None means all. With ``limit``, only that
+    many samples from the start are used.
     """
 
     def __init__(
@@ -162,10 +159,8 @@ def load_text(config: DataConfig, context: int, cache_dir: Path | None = None) -
     corpus = _read_corpus(config, cache_dir)
     train: bytes | TextStream
     if corpus.validation:
-        train, validation = (
-            _SEPARATOR.join(texts.values()) for texts in (corpus.texts, corpus.validation)
-        )
-        train = corpus.stream or train
+        train = corpus.stream or _SEPARATOR.join(corpus.texts.values())
+        validation = _SEPARATOR.join(corpus.validation.values())
     else:
         train, validation = _split_documents(corpus.texts, config.held_out, config.seed)
     source = config.path or _BUILT_IN
@@ -184,8 +179,8 @@ def load_text(config: DataConfig, context: int, cache_dir: Path | None = None) -
 class _Corpus:
     """Texts by name, or a ``stream`` of stored texts.
 
-    ``validation`` has the validation texts, if there are any. ``skipped`` counts the items that were left
-    out, by reason.
+    ``validation`` has the validation texts, if there are any. ``skipped`` counts the items that
+    were left out, by reason.
     """
 
     texts: dict[str, bytes]
@@ -233,12 +228,10 @@ def _corpus_from_records(dataset: Records, config: DataConfig) -> _Corpus:
     root, skipped = files.roots(str(config.path), config.rules), dataset.skipped | by_reason(unused)
     validation = {} if dataset.validation is None else _texts_by_name(dataset.validation, root)
     if isinstance(dataset.train, StoredRecords):
-        return _Corpus(
-            {}, skipped, validation, dataset.notes, TextStream(dataset.train, _SEPARATOR), left_out
-        )
-    return _Corpus(
-        _texts_by_name(dataset.train, root), skipped, validation, dataset.notes, None, left_out
-    )
+        stream = TextStream(dataset.train, _SEPARATOR)
+        return _Corpus({}, skipped, validation, dataset.notes, stream, left_out)
+    texts = _texts_by_name(dataset.train, root)
+    return _Corpus(texts, skipped, validation, dataset.notes, None, left_out)
 
 
 def _corpus_from_documents(contents: Contents, root: str) -> _Corpus:
@@ -338,13 +331,9 @@ def _split_documents(
                 chosen.update(group)
                 size += group_size
         if size >= quota / 2:
-            parts = [
-                _SEPARATOR.join(
-                    text for name, text in documents.items() if (name in chosen) == is_held_out
-                )
-                for is_held_out in (False, True)
-            ]
-            return parts[0], parts[1]
+            train = [text for name, text in documents.items() if name not in chosen]
+            held_out = [text for name, text in documents.items() if name in chosen]
+            return _SEPARATOR.join(train), _SEPARATOR.join(held_out)
     joined = _SEPARATOR.join(documents.values())
     cut = _unix_length(joined) - round(quota)
     if _CRLF in joined:

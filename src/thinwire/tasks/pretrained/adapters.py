@@ -35,8 +35,8 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     Args:
         model: A model of the transformers library without weights. It is changed in place.
         config: The run's settings. Without ``lora.rank`` the model is returned as it is.
-        adds_new_layers: Whether ``find_new_layers`` are trained too, which needs the base's files. An
-            export names them in ``lora.modules_to_save`` instead.
+        adds_new_layers: Whether ``find_new_layers`` are trained too, which needs the base's
+            files. An export names them in ``lora.modules_to_save`` instead.
 
     Raises:
         ConfigError: A setting names a layer that the model lacks or that can't be trained so.
@@ -75,10 +75,8 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
 def _add_from_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
     """Adapt the layers that PEFT's own arguments name, so that a stored adapter fits."""
     frozen = [*_frozen_modules(model)]
-    layout.setdefault(
-        "target_modules", _resolve_targets(model, config.lora.targets, config.data.rules)
-    )
-    targets = layout.pop("target_modules")
+    default_targets = _resolve_targets(model, config.lora.targets, config.data.rules)
+    targets = layout.pop("target_modules", default_targets)
     settings = _lora_kwargs(model, config.lora, []) | layout
     peft_model = _inject_lora(model, _ALL_LINEAR if targets == [_ALL_LINEAR] else targets, settings)
     _check_targets(peft_model, (), ())
@@ -146,9 +144,8 @@ def _match_suffix(suffix: str, names: Iterable[str]) -> list[str]:
 
 def _unknown_layer_error(setting: str, name: str, layers: Iterable[str]) -> ConfigError:
     candidates = {layer.rpartition(".")[2]: layer for layer in layers}
-    return ConfigError(
-        f"--lora.{setting}: the model has no layer '{name}'{nearest(name, candidates)}"
-    )
+    hint = nearest(name, candidates)
+    return ConfigError(f"--lora.{setting}: the model has no layer '{name}'{hint}")
 
 
 def _frozen_modules(module: nn.Module, prefix: str = "") -> Iterator[str]:

@@ -30,14 +30,8 @@ _TEMPLATE, _NAMED_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
 PROCESSOR_FILES = (
     *("generation_config.json", "preprocessor_config.json", "processor_config.json"),
     *("*processor_config.json", _TEMPLATE, "chat_template.json", f"{_NAMED_TEMPLATES}/*.jinja"),
-    *(
-        "tokenizer*.json",
-        "tokenizer.model*",
-        "special_tokens_map.json",
-        "added_tokens.json",
-        "*vocab*.json",
-        "*vocab*.txt",
-    ),
+    *("tokenizer*.json", "tokenizer.model*", "special_tokens_map.json", "added_tokens.json"),
+    *("*vocab*.json", "*vocab*.txt"),
     *("merges.txt", "*.model", "*.spm", "*.tiktoken", "*.tokenizer", "tekken.json", "bpe.codes"),
     *("dict.txt", "emoji.json", "byte_maps.json", "normalizer.json", "word_*.json"),
 )

@@ -43,8 +43,8 @@ class TemplateError(ValueError):
 
 
 class Answer(NamedTuple):
-    """The characters of an assistant's message: its header from ``header_start``, then its own text from
-    ``start`` to ``stop``."""
+    """The characters of an assistant's message: its header from ``header_start``, then its own
+    text from ``start`` to ``stop``."""
 
     header_start: int
     start: int
@@ -117,9 +117,8 @@ class ChatTemplate:
         try:
             text = self.render([_ASKED, _ANSWERED])
         except TemplateError as error:
-            raise TemplateError(
-                f"the template fails: {one_line(error.__cause__ or error)}"
-            ) from None
+            reason = one_line(error.__cause__ or error)
+            raise TemplateError(f"the template fails: {reason}") from None
         if _QUESTION not in text or _ANSWER not in text:
             raise TemplateError("the template does not write the contents of a chat's messages")
 
@@ -200,9 +199,8 @@ class ChatTemplate:
             return dict
         if not is_rendered(_QUESTION, _ASKED) and is_rendered(_QUESTION, _content_to_parts(_ASKED)):
             return _content_to_parts
-        if not is_rendered(_NAME, _ASKED, _CALLED) and is_rendered(
-            _NAME, _ASKED, _arguments_to_json(_CALLED)
-        ):
+        json_call = _arguments_to_json(_CALLED)
+        if not is_rendered(_NAME, _ASKED, _CALLED) and is_rendered(_NAME, _ASKED, json_call):
             return _arguments_to_json
         return dict
 
@@ -236,9 +234,8 @@ class ChatTemplate:
         """Return what follows an answer before a message of ``role``."""
         chat = [_ASKED, _CALLED if role == TOOL else _ANSWERED]
         final = _text_after(self.render(chat), _ANSWER)
-        gap = _text_after(self.render([*chat, _make_message(role, _NEXT)]), _ANSWER).partition(
-            _NEXT
-        )[0]
+        continued = self.render([*chat, _make_message(role, _NEXT)])
+        gap = _text_after(continued, _ANSWER).partition(_NEXT)[0]
         unended = final.removesuffix(self._eos)
         if gap.startswith(final):
             closing = final
@@ -271,10 +268,8 @@ class ChatTemplate:
         """Whether a last call of a tool ends as if no result were to follow, as with OLMo 3."""
         try:
             closing, _, final = self._ending(TOOL)
-            return (
-                _NAME in _text_after(self.render([_ASKED, _CALLED]), _QUESTION)
-                and closing not in final
-            )
+            call = _text_after(self.render([_ASKED, _CALLED]), _QUESTION)
+            return _NAME in call and closing not in final
         except TemplateError:  # it knows no tools
             return False
 
@@ -303,15 +298,12 @@ class ChatTemplate:
                 header, body = _split_after(text, prompt.header)
                 body, rest = self._split_at_answer_end(body, after)
                 if edits and len(indices) == 1:
-                    body = self._restore_thought(
-                        body, messages[index], prompt, index > last_question
-                    )
+                    is_last = index > last_question
+                    body = self._restore_thought(body, messages[index], prompt, is_last)
                 if edits and after is None:
                     body = self._append_stop_tag(body, messages[-1])
-                start, stop = (
-                    len(header) + _prefilled_length(body, prompt.thought),
-                    len(header + body),
-                )
+                start = len(header) + _prefilled_length(body, prompt.thought)
+                stop = len(header + body)
                 learned = is_learned(messages[index])
                 answers.append(Answer(length, length + start, length + stop, learned))
                 text = header + body + rest
@@ -331,14 +323,14 @@ class ChatTemplate:
         first, *others = _PLACEHOLDER.split(self.render(chat))
         pieces, numbers = [first, *others[1::2]], [0, *map(int, others[::2]), len(chat)]
         if "".join(pieces) != self.render_checked(messages):
-            raise _missing_answers_error("it changes with the contents of the messages")
+            raise _no_answers_error("it changes with the contents of the messages")
         for piece, (begin, end) in zip(pieces, itertools.pairwise(numbers), strict=True):
             if begin in runs and end == runs[begin].stop:
                 yield from self._separate_answers(piece, runs.pop(begin), messages)
             else:
                 yield piece, range(0)
         if runs:
-            raise _missing_answers_error(f"it leaves out a message next to message {min(runs) + 1}")
+            raise _no_answers_error(f"it leaves out a message next to message {min(runs) + 1}")
 
     def _separate_answers(
         self, text: str, indices: range, messages: Sequence[Message]
@@ -353,12 +345,10 @@ class ChatTemplate:
         elif len({is_learned(messages[index]) for index in indices}) == 1:
             yield text, indices
         else:
-            raise _missing_answers_error(
-                f"it joins message {indices[0] + 1} with one of another weight"
-            )
+            raise _no_answers_error(f"it joins message {indices[0] + 1} with one of another weight")
 
     def _split_at_answer_end(self, text: str, next_role: str | None) -> tuple[str, str]:
-        """Split ``text`` where its answer ends, before a message of ``next_role`` or the chat's end."""
+        """Split ``text`` where its answer ends; ``next_role`` is None at the chat's end."""
         ending = self._ending(USER)
         if next_role is None:
             extra = ending.final.removeprefix(ending.closing)
@@ -451,7 +441,7 @@ def _overlap_mask(
     return mask
 
 
-def _missing_answers_error(reason: str) -> TemplateError:
+def _no_answers_error(reason: str) -> TemplateError:
     return TemplateError(
         f"the answers can't be found in the text of the chat template, since {reason}; leave out "
         "--data.loss assistant, or give another template with --data.chat-template"

@@ -172,10 +172,8 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
         dtype = torch.float32 if quantization_of(Files(source)) is None else None
         base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
-        weights = {
-            **weights,
-            **_untrained_weights(config, weights, folder, find_new_layers(model, config)),
-        }
+        new_layers = find_new_layers(model, config)
+        weights = {**weights, **_untrained_weights(config, weights, folder, new_layers)}
         if _needs_own_base(model.config, load_hf_config(config, source=config.model.source)):
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
@@ -194,9 +192,8 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
     if name == str(out.absolute()) and peft_model.active_peft_config.target_parameters:
         _print_note("AutoPeftModel would adapt the experts twice; load the folder with pipeline()")
     check_space(out, sum(tensor.nbytes for tensor in weights.values()))
-    peft_model.save_pretrained(
-        out, state_dict=trained.adapter_state_dict(), save_embedding_layers=False
-    )
+    state_dict = trained.adapter_state_dict()
+    peft_model.save_pretrained(out, state_dict=state_dict, save_embedding_layers=False)
     if rows:  # The run's model has no wrappers of PEFT for them.
         tensors = load((out / ADAPTER_FILE).read_bytes())
         tensors |= {f"{PEFT_PREFIX}{layer}{ROWS_SUFFIX}": x for layer, x in rows.items()}
@@ -216,14 +213,14 @@ def is_base_readable(base: Files) -> bool:
 
 
 def _untrained_weights(
-    config: Config, weights: Mapping[str, Tensor], folder: Path, new_names: Sequence[str]
+    config: Config, weights: Mapping[str, Tensor], folder: Path, new_layers: Sequence[str]
 ) -> dict[str, Tensor]:
     """Return the weights of new layers that a run under older rules initialized but did not train.
 
     They are named like layers that were trained whole, and adapters on them are merged.
     """
     saved = _saved_layer_names(weights)
-    if not (layers := [layer for layer in new_names if not is_within(layer, saved)]):
+    if not (layers := [layer for layer in new_layers if not is_within(layer, saved)]):
         return {}
     trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     names = {
@@ -306,11 +303,7 @@ def rebuild_model(config: Config, folder: Path, stages: int) -> Pretrained:
     cuts = config.pipeline.cuts if stages == config.num_stages else None
     pipeline = dataclasses.replace(config.pipeline, stages=stages, cuts=cuts)
     try:
-        return Pretrained(
-            dataclasses.replace(config.draft(), pipeline=pipeline),
-            1,
-            (),
-            config_source(config, folder),
-        )
+        recut = dataclasses.replace(config.draft(), pipeline=pipeline)
+        return Pretrained(recut, 1, (), config_source(config, folder))
     except OSError as error:
         raise ConfigError(f"{folder}: {one_line(error)}") from None

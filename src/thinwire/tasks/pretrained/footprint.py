@@ -59,7 +59,7 @@ def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) 
     if heads is None or device.type == "cpu":
         return ()
 
-    def is_math_kernel(dtype: str, is_masked: bool) -> bool:
+    def uses_math(dtype: str, is_masked: bool) -> bool:
         kernel = kernel_of(device, getattr(torch, dtype), heads, is_masked)
         if kernel is None:
             return False
@@ -67,9 +67,7 @@ def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) 
         return kernel.name == MATH or (kernel.repeats and config.train.compile is not None)
 
     # Packed rows and sliding windows have a mask, and other rows have none.
-    return tuple(
-        d for d in _ATTENTION_DTYPES if is_math_kernel(d, False) or is_math_kernel(d, True)
-    )
+    return tuple(d for d in _ATTENTION_DTYPES if uses_math(d, False) or uses_math(d, True))
 
 
 def attention_dtype(config: Config, is_mixed: bool) -> str:
@@ -105,9 +103,7 @@ class Footprint:
         is_half = is_mixed or config.model.dtype == "bfloat16"
         values = _values_per_block(stage, text, positions)
         trainable = {block_prefix(name) for name, p in stage.named_parameters() if p.requires_grad}
-        saving = [
-            values[block] for block in values if block in trainable or not config.train.frozen
-        ]
+        saving = [n for block, n in values.items() if block in trainable or not config.train.frozen]
         twin = stage.meta_stages[stage.stage_index]
         traced = _trace_saved_bytes(twin, inputs, config, is_mixed) if is_traceable else None
         self._saved, self._copies = traced or _guess_saved_bytes(
@@ -121,10 +117,8 @@ class Footprint:
         self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
         is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
         self._inputs = len(saving) * self._boundary / (2 if is_narrow else 1)
-        self._blocks, self._logits = (
-            max(len(saving), 1),
-            positions[1] * getattr(text, "vocab_size", 0),
-        )
+        self._blocks = max(len(saving), 1)
+        self._logits = positions[1] * getattr(text, "vocab_size", 0)
         self._heads = heads_of(text) if attention_of(text) == "sdpa" else None
         self._attending = len(saving)
         self._positions = positions[0]
@@ -190,7 +184,7 @@ def _guess_saved_bytes(
             extra += active * width * (2 if is_narrow or is_mixed else 4)  # the sorted tokens
             if config.model.dtype not in QUANTIZED:
                 copies += weight.nbytes
-    extra = max(0, extra - 2 * 4 * width * len(blocks - {None}))  # _KEPT has two norms a block.
+    extra = max(0, extra - 2 * 4 * width * len(blocks - {None}))  # _SAVED_BYTES has two norms.
     if values:
         saved += positions * extra
     else:
@@ -283,6 +277,5 @@ def _head_bytes(stage: Any, num_logits: float, load: Load, config: Config) -> fl
     copies = 2  # the gradient of a chunk, and the sum over the chunks
     if config.model.dtype == "bfloat16" and switches(config.data.rules).mixes_lora_precision:
         copies += 1  # The master weights are cast to bfloat16, and that copy gets a gradient too.
-    return (5 if is_plain else 8) * min(
-        load.trained * num_logits, LOGITS_A_CHUNK
-    ) + copies * learned
+    chunk_logits = min(load.trained * num_logits, LOGITS_A_CHUNK)
+    return (5 if is_plain else 8) * chunk_logits + copies * learned

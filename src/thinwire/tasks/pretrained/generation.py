@@ -43,9 +43,8 @@ class PretrainedGeneration(Generation):
         model = rebuild_model(config, folder, config.num_stages)
         self.model, self.eos_token, self.max_length = model, self._tokenizer.end, limit
         self._hf_model: Any = base_of(model.module)
-        self._hf_model.generation_config = settings = _load_generation_config(
-            source, self._hf_model.config
-        )
+        settings = _load_generation_config(source, self._hf_model.config)
+        self._hf_model.generation_config = settings
         self.notes = [
             f"{name} of {_GENERATION} is ignored"
             for name, off in _IGNORED.items()
@@ -65,9 +64,7 @@ class PretrainedGeneration(Generation):
         A custom decoding loop receives them and only returns them, so the model does not run.
         """
 
-        def return_processors(
-            model: Any, input_ids: Tensor, logits_processor: Any, **others: Any
-        ) -> Any:
+        def get_processors(model: Any, input_ids: Tensor, logits_processor: Any, **_: Any) -> Any:
             return logits_processor
 
         options = {"max_new_tokens": max_tokens, "max_length": None, "do_sample": False}
@@ -76,7 +73,7 @@ class PretrainedGeneration(Generation):
                 return self._hf_model.generate(
                     prompt,
                     attention_mask=torch.ones_like(prompt),
-                    custom_generate=return_processors,
+                    custom_generate=get_processors,
                     use_cache=False,
                     cache_implementation=None,
                     **options,

@@ -52,14 +52,12 @@ class StoredSplit:
     @functools.cached_property
     def tokens(self) -> Tokens:
         """Placeholder tokens: about as many as the texts have, and all of them 0."""
-        context = self.builder.context
-        count = (
-            self.stream.num_samples
-            if self.windows
-            else int(self.stream.size / self.stream.bytes_per_token)
-        )
-        count = self.packs.num_tokens if self.builder.packed and not self.windows else count
-        length = count * context + 1 if self.windows else count
+        if self.windows:
+            length = self.stream.num_samples * self.builder.context + 1
+        else:
+            length = int(self.stream.size / self.stream.bytes_per_token)
+            if self.builder.packed:
+                length = self.packs.num_tokens
         ids = torch.zeros(1, dtype=torch.int32).expand(length)
         return Tokens(ids, torch.tensor([0, length]))
 
@@ -77,10 +75,9 @@ class StoredSplit:
         elif self.builder.packed:
             cut = 100 * self.packs.truncated_fraction()
             effect = f"long ones are split; about {cut:.1f} % of the tokens are cut off"
-        exact = (
-            "" if self.builder.classes else "; --data.long-texts split tokenizes all at the start"
-        )
-        return f"these data are tokenized as training needs them, and {effect}{exact}"
+        if not self.builder.classes:
+            effect += "; --data.long-texts split tokenizes all at the start"
+        return f"these data are tokenized as training needs them, and {effect}"
 
     @functools.cached_property
     def packs(self) -> Packs:
@@ -126,10 +123,8 @@ class TokenStream:
 
     def __init__(self, records: StoredRecords, builder: SplitBuilder) -> None:
         self.texts, self._tokenizer = TextStream(records), builder.tokenizer
-        self.context, self.tokens = (
-            builder.context,
-            functools.lru_cache(_CACHE_SIZE)(self._read_sample),
-        )
+        self.context = builder.context
+        self.tokens = functools.lru_cache(_CACHE_SIZE)(self._read_sample)
         self.size = len(self.texts)
         length = min(self.size // _NUM_PROBES, 1 << 12)
         offsets = [at * (self.size - length) // _NUM_PROBES for at in range(_NUM_PROBES)]
@@ -155,9 +150,8 @@ class TokenStream:
         if first:
             content, ends = texts[0]
             texts[0] = content[content.find(b" ", 0, _LONGEST_WORD) + 1 :], ends
-        return self._tokenizer.encode_stream(
-            [(text.decode(errors="ignore"), ends) for text, ends in texts]
-        )
+        decoded = [(text.decode(errors="ignore"), ends) for text, ends in texts]
+        return self._tokenizer.encode_stream(decoded)
 
 
 class WindowSamples(ChunkSamples):
@@ -175,6 +169,13 @@ class WindowSamples(ChunkSamples):
         rows = torch.tensor([self.stream.tokens(number) for number in indices.tolist()])
         batch = Batch(rows[:, :-1], rows[:, 1:].clone(), indices, self.valid_lengths(indices))
         return batch if self._end is None else separate_texts(batch, batch.inputs == self._end)
+
+    def find_texts(self, index: int) -> range:
+        """Return the numbers of the stored texts that make up a sample."""
+        stream = self.stream
+        offsets = [index * stream.step, min((index + 1) * stream.step, stream.size - 1)]
+        first, last = np.searchsorted(stream.texts.starts, offsets, "right") - 1
+        return range(first, last + 1)
 
     def count_targets(self, indices: Tensor) -> int:
         if self._end is None:
@@ -196,12 +197,10 @@ class RecordSamples(TextSamples):
         self, records: StoredRecords, builder: SplitBuilder, pad: int, limit: int | None = None
     ) -> None:
         self.selected = batches.spaced_indices(len(records), limit)
-        self.context, self.pad, self._records, self._builder = (
-            builder.context,
-            pad,
-            records,
-            builder,
-        )
+        self.context = builder.context
+        self.pad = pad
+        self._records = records
+        self._builder = builder
         self.labels = None
         if builder.classes:
             self.labels = torch.from_numpy(records.classes(builder.classes))
@@ -222,12 +221,15 @@ class RecordSamples(TextSamples):
             records = [self._records[row] for row in self.selected[indices].tolist()]
             split = self._builder.build_split(records)
             apart = switches(self._builder.config.data.rules).keeps_texts_apart
-            samples = TextSamples(
-                split.tokens, self.context, self.pad, split.labels, separate=apart
-            )
+            tokens = split.tokens
+            samples = TextSamples(tokens, self.context, self.pad, split.labels, separate=apart)
             batch = samples.get_batch(torch.arange(len(indices)))
             self._latest = key, dataclasses.replace(batch, sample_ids=indices)
         return self._latest[1]
+
+    def find_texts(self, index: int) -> range:
+        row = int(self.selected[index])
+        return range(row, row + 1)
 
 
 class Packs:
@@ -246,8 +248,8 @@ class Packs:
         firsts = [0]
         while (first := firsts[-1]) < len(records):
             firsts.append(max(following[first], first + 1))
-        self.first_pieces = np.array(firsts)
-        pieces = -(-np.diff(ends[self.first_pieces]) // budget)
+        self._first_records = np.array(firsts)
+        pieces = -(-np.diff(ends[self._first_records]) // budget)
         self.starts = np.concatenate([[0], pieces.cumsum()])
 
     def __len__(self) -> int:
@@ -268,16 +270,20 @@ class Packs:
         return estimates
 
     def _tokenize_records(self, first: int, end: int) -> Tokens:
-        return self._builder.tokenizer.encode_for_lm(
-            self._records[first:end], self._builder.config.data.loss
-        )
+        loss = self._builder.config.data.loss
+        return self._builder.tokenizer.encode_for_lm(self._records[first:end], loss)
 
     def locate_sample(self, index: int) -> tuple[Tokens, int, int]:
         """Return the tokens of a sample's group, and where the sample begins and ends in them."""
         group = int(np.searchsorted(self.starts, index, "right")) - 1
-        tokens = self._tokens(*self.first_pieces[group : group + 2].tolist())
+        tokens = self._tokens(*self._first_records[group : group + 2].tolist())
         first = min((index - int(self.starts[group])) * self.context, len(tokens.ids) - 1)
         return tokens, first, min(first + self.context + 1, len(tokens.ids))
+
+    def find_records(self, index: int) -> range:
+        """Return the numbers of the records in a sample's group."""
+        group = np.searchsorted(self.starts, index, "right") - 1
+        return range(self._first_records[group], self._first_records[group + 1])
 
     def truncated_fraction(self) -> float:
         """Estimate the share of the tokens that are beyond the last sample of their group."""
@@ -303,9 +309,10 @@ class PackedSamples(TextSamples):
         groups, firsts, ends = zip(*map(self.packs.locate_sample, indices.tolist()), strict=True)
         before = torch.tensor([0, *(len(tokens.ids) for tokens in groups[:-1])]).cumsum(0)
         spans = before + torch.tensor(firsts), before + torch.tensor(ends)
-        samples = TextSamples(
-            concat_tokens(groups), self.context, self.pad, spans=spans, separate=True
-        )
-        return dataclasses.replace(
-            samples.get_batch(torch.arange(len(indices))), sample_ids=indices
-        )
+        joined = concat_tokens(groups)
+        samples = TextSamples(joined, self.context, self.pad, spans=spans, separate=True)
+        batch = samples.get_batch(torch.arange(len(indices)))
+        return dataclasses.replace(batch, sample_ids=indices)
+
+    def find_texts(self, index: int) -> range:
+        return self.packs.find_records(index)

@@ -32,8 +32,8 @@ def split_validation(
     if not held_keys:
         repeats = f", {len(records)} times" if len(records) > 1 else ""
         raise ConfigError(
-            f"{records[0].where}: there is one text only{repeats}; give more, so that some can be kept "
-            "for validation, or others with --data.validation, or set that to 0"
+            f"{records[0].where}: there is one text only{repeats}; give more, so that some can "
+            "be kept for validation, or others with --data.validation, or set that to 0"
         )
     return (
         [record for record, at in zip(records, keys, strict=True) if at not in held_keys],
@@ -85,8 +85,7 @@ def mix_datasets(data: DataConfig, read: Callable[[str], Records], packed: bool 
 def _split_passages(records: Sequence[Record]) -> Iterator[Record]:
     for record in records:
         if isinstance(record.content, str):
-            yield from (
-                dataclasses.replace(record, content=p) for p in _PASSAGE.findall(record.content)
-            )
+            for passage in _PASSAGE.findall(record.content):
+                yield dataclasses.replace(record, content=passage)
         else:
             yield record

@@ -62,9 +62,9 @@ def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | No
     """
     source = source or config.model.source
     names = dict(enumerate(classes))
-    changes: dict[str, Any] = (
-        {"id2label": names, "label2id": {n: i for i, n in names.items()}} if names else {}
-    )
+    changes: dict[str, Any] = {}
+    if names:
+        changes = {"id2label": names, "label2id": {n: i for i, n in names.items()}}
     with wrap_model_errors(source):
         hf_config = configuration(source, **changes)
     text = hf_config.get_text_config()
@@ -140,9 +140,8 @@ def _check_kind(kind: str, hf_config: Any) -> None:
         "image-classifier": auto.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES,
     }
     fitting = [other for other, names in kinds.items() if name in names]
-    if name in auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not getattr(
-        hf_config, "is_decoder", False
-    ):
+    is_decoder = getattr(hf_config, "is_decoder", False)
+    if name in auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES and not is_decoder:
         fitting = [other for other in fitting if other != "causal-lm"]  # it reads both ways
     fitting += ["causal-lm"] if _has_vision_tower(hf_config) and "causal-lm" not in fitting else []
     if fitting and kind not in fitting:
@@ -266,26 +265,21 @@ class Pretrained(Model):
             _checkpoint_activations(model, config)
         if alpha := config.train.neftune_noise_alpha:
             reader = model.get_encoder() if model.config.is_encoder_decoder else model
-            reader.get_input_embeddings().register_forward_hook(
-                functools.partial(_add_neftune_noise, alpha)
-            )
+            add_noise = functools.partial(_add_neftune_noise, alpha)
+            reader.get_input_embeddings().register_forward_hook(add_noise)
         self.module = _prepare_lora(model, config, adds_new_layers=source is None)
         trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
-            self.stages = split(
-                trained, config.num_stages, self._blocks_per_stage(config), adapter=adapter
-            )
+            balance = self._blocks_per_stage(config)
+            self.stages = split(trained, config.num_stages, balance, adapter=adapter)
         except ValueError as error:
             raise ConfigError(f"--pipeline.stages: {one_line(error)}") from None
         self._add_router_loss()
         # A model whose stages hand over anything else than values for each position is left alone.
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
-        self._is_by_position = KINDS[config.model.kind] == CAUSAL and all(
-            layout.input == 0 for layout in layouts
-        )
-        self.can_pack = self._is_by_position and all(
-            stage.model_part.packs for stage in self.stages
-        )
+        is_causal = KINDS[config.model.kind] == CAUSAL
+        self._is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
+        self.can_pack = self._is_by_position and all(s.model_part.packs for s in self.stages)
         self._shorter: dict[int, Pretrained] = {}
         self._footprints: dict[tuple[Hashable, int, bool], footprint.Footprint] = {}
         self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
@@ -454,10 +448,8 @@ class Pretrained(Model):
         if key not in self._footprints:
             model = self.copy_for_length(load.positions)
             inputs, _ = model.meta_stage_io(index, len(self.stages), 1)
-            positions = (
-                model.context,
-                model.all_meta_inputs(1)[-1].shape[1],
-            )  # the latter of a decoder
+            # The last input is the decoder's, if the model has one.
+            positions = model.context, model.all_meta_inputs(1)[-1].shape[1]
             stage = self.stages[index]
             alike = stage.shape_key(inputs), load.positions, load.is_mixed
             self._footprints[key] = self._footprints.get(alike) or footprint.Footprint(

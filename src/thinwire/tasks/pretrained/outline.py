@@ -25,8 +25,7 @@ _SPLITS = ("train", "validation", "test")
 _METADATA = (
     *("context", "pad", "classes", "cut"),
     *("sha256", "source", "skipped", "whole", "notes", "left_out", "separator", "date"),
-    "prompts",
-    "system",
+    *("prompts", "system"),
 )
 
 
@@ -59,14 +58,14 @@ def from_bytes(data: bytes) -> Texts:
 
 
 def _unpack_split(tensors: dict[str, Tensor], name: str) -> TextSplit | None:
-    starts, ids, counts, targets, labels = (
+    starts, ids, loss_mask, targets, labels = (
         tensors.get(f"{name}.{key}") for key in ("starts", "ids", "counts", "targets", "labels")
     )
     if starts is None:
         return None
     if ids is None:
         ids = torch.zeros(1, dtype=torch.int32).expand(int(starts[-1]))
-    return TextSplit(Tokens(ids, starts, counts, targets), labels, tensors.get(f"{name}.places"))
+    return TextSplit(Tokens(ids, starts, loss_mask, targets), labels, tensors.get(f"{name}.places"))
 
 
 assert set(_SPLITS + _METADATA) == {field.name for field in dataclasses.fields(Texts)}

@@ -32,7 +32,7 @@ class PairSplit:
 
     inputs: Tokens
     outputs: Tokens
-    places: Tensor | None = None  # as in ``Part``
+    places: Tensor | None = None  # as in ``TextSplit``
 
 
 @dataclasses.dataclass(frozen=True)
@@ -124,18 +124,12 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
         both = split_validation(dataset.train, data.held_out, data.seed)
     tokenizer = Tokenizer.from_config(config)
     builder = PairBuilder(config, tokenizer, model, limit)
-    splits = [
-        builder.build_split(split)
-        if split
-        else PairSplit(tokens_from_lists([]), tokens_from_lists([]))
-        for split in both
-    ]
+    empty = PairSplit(tokens_from_lists([]), tokens_from_lists([]))
+    splits = [builder.build_split(records) if records else empty for records in both]
     test = None if dataset.test is None else builder.build_split(dataset.test)
     present = [*splits, *([] if test is None else [test])]
     texts = [[split.inputs for split in present], [split.outputs for split in present]]
-    longest = [
-        max(int(tokens.starts.diff().max()) for tokens in side if len(tokens)) for side in texts
-    ]
+    longest = [max(int(x.starts.diff().max()) for x in side if len(x)) for side in texts]
     digest = hashlib.sha256(json.dumps(longest).encode())
     for side in texts:
         for tokens in side:
@@ -173,13 +167,10 @@ class PairBuilder:
 
     def build_split(self, records: Sequence[Record]) -> PairSplit:
         inputs, targets = self.tokenize_pairs(records)
-        outputs = [self._shift_right(ids) for ids in targets]
+        shifted = [self._shift_right(ids) for ids in targets]
         flat = torch.tensor([token for ids in targets for token in ids], dtype=torch.int32)
-        return PairSplit(
-            tokens_from_lists(inputs),
-            tokens_from_lists(outputs, targets=flat),
-            pack_places(records),
-        )
+        outputs = tokens_from_lists(shifted, targets=flat)
+        return PairSplit(tokens_from_lists(inputs), outputs, pack_places(records))
 
     def _tokenize_side(self, records: Sequence[Record], **texts: list[str]) -> list[list[int]]:
         """Tokenize source or target texts, and truncate long ones before their end token."""

@@ -24,7 +24,7 @@ from thinwire.utils.console.words import counted
 class TextSplit:
     """A split of tokenized texts, with one int64 label for each if they have labels.
 
-    ``places`` holds the locations of the texts in their files; see ``_places.pack_places``.
+    ``places`` holds the locations of the texts in their files; see ``pack_places``.
     """
 
     tokens: Tokens
@@ -44,10 +44,10 @@ class TextSplit:
         """Whether there is anything to predict."""
         if self.labels is not None:
             return len(self.labels) > 0
-        counts, targets = self.tokens.loss_mask, self.tokens.targets
+        mask, targets = self.tokens.loss_mask, self.tokens.targets
         if targets is not None:
             return bool((targets != IGNORED).any())
-        return len(self.tokens.ids) > 1 and (counts is None or bool(counts[1:].any()))
+        return len(self.tokens.ids) > 1 and (mask is None or bool(mask[1:].any()))
 
 
 @dataclasses.dataclass
@@ -89,23 +89,19 @@ class SplitBuilder:
             self.cut += count_truncated(self.config, records, sizes, self.context)
             return TextSplit(tokens, places=pack_places(records))
         if not self.classes:
-            return self._fit_to_context(
-                records, self.tokenizer.encode_for_lm(records, self.config.data.loss)
-            )
+            tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss)
+            return self._fit_to_context(records, tokens)
         tokens, sizes = self.tokenizer.encode_for_classifier(records, self.context)
         self.cut += count_truncated(self.config, records, sizes, self.context)
         if self.skipped is not None:
             tokens = _strip_padding(tokens, self.skipped)
-        return TextSplit(
-            tokens, torch.tensor(list(map(self.class_index, records))), pack_places(records)
-        )
+        labels = torch.tensor(list(map(self.class_index, records)))
+        return TextSplit(tokens, labels, pack_places(records))
 
     def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that fit into a sample, and count the others as dropped."""
         sizes = self.tokenizer.encode_for_lm(records, self.config.data.loss).starts.diff().tolist()
-        short = [
-            record for record, size in zip(records, sizes, strict=True) if size <= self.context
-        ]
+        short = [record for record, n in zip(records, sizes, strict=True) if n <= self.context]
         self.dropped += len(records) - len(short)
         return short
 
@@ -146,9 +142,8 @@ class SplitBuilder:
             self.masked += before - len(spans)
         firsts = torch.tensor([first for first, _ in spans], dtype=torch.int64)
         owners = torch.searchsorted(tokens.starts[:-1], firsts, right=True) - 1
-        return TextSplit(
-            _select_spans(tokens, spans), places=pack_places(records[k] for k in owners.tolist())
-        )
+        places = pack_places(records[k] for k in owners.tolist())
+        return TextSplit(_select_spans(tokens, spans), places=places)
 
     def class_index(self, record: Record) -> int:
         """Return the index of a record's class. Raises ConfigError for an unknown label."""
@@ -191,7 +186,7 @@ def count_truncated(
     long = [index for index, size in enumerate(sizes) if size > limit]
     if long and not config.model.context:
         raise ConfigError(
-            f"{records[long[0]].where} has {sizes[long[0]]:,} tokens, but {config.model.path} takes "
-            f"at most {limit:,}; set --model.context {limit} to cut texts there"
+            f"{records[long[0]].where} has {sizes[long[0]]:,} tokens, but {config.model.path} "
+            f"takes at most {limit:,}; set --model.context {limit} to cut texts there"
         )
     return len(long)

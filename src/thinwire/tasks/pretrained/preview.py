@@ -28,11 +28,9 @@ class Preview:
         #: The classes that the model has already.
         self.classes: list[str] | None = [*config.data.classes] or None
         with contextlib.suppress(ConfigError):  # A tokenizer alone will do.
-            configuration = load_hf_config(config)
-            self._limit, self.classes = (
-                task.max_positions(configuration),
-                task.model_classes(config, configuration),
-            )
+            hf_config = load_hf_config(config)
+            self._limit = task.max_positions(hf_config)
+            self.classes = task.model_classes(config, hf_config)
 
     def list_left_out(self, dataset: Records) -> tuple[LeftOut, ...]:
         """Return all that a run leaves out of ``dataset``."""
@@ -47,9 +45,8 @@ class Preview:
         config, hf = self._config, self._tokenizer.hf
         if KINDS[config.model.kind] == SEQ2SEQ:
             limit = min(self._limit, config.model.context or self._limit)
-            (source,), (target,) = pairs.PairBuilder(
-                config, self._tokenizer, None, limit
-            ).tokenize_pairs([record])
+            pair_builder = pairs.PairBuilder(config, self._tokenizer, None, limit)
+            (source,), (target,) = pair_builder.tokenize_pairs([record])
             ids, counts = [*source, *target], [False] * len(source) + [True] * len(target)
         else:
             classes = self.classes or (None if record.tags else [*dataset.classes])

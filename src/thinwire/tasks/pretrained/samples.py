@@ -63,9 +63,8 @@ def separate_texts(batch: Batch, ends: Tensor) -> Batch:
     valid = torch.arange(ends.shape[1]) < batch.lengths[:, None]
     lengths = texts.new_zeros(len(ends), int((texts * valid).max()) + 1)
     lengths.scatter_add_(1, texts * valid, valid.long())
-    return dataclasses.replace(
-        batch, target=batch.target.masked_fill(ends, IGNORED), lengths=lengths
-    )
+    target = batch.target.masked_fill(ends, IGNORED)
+    return dataclasses.replace(batch, target=target, lengths=lengths)
 
 
 class TextSamples(batches.Samples):
@@ -137,6 +136,13 @@ class TextSamples(batches.Samples):
             return batch
         texts = (torch.searchsorted(self.tokens.starts, x, right=True) for x in (at, at + 1))
         return separate_texts(batch, torch.ne(*texts))
+
+    def find_texts(self, index: int) -> range:
+        """Return the numbers of the texts that make up a sample."""
+        span = self.selected[index]
+        positions = torch.stack([self.starts[span], self.stops[span] - 1])
+        first, last = (torch.searchsorted(self.tokens.starts, positions, right=True) - 1).tolist()
+        return range(first, last + 1)
 
     def count_targets(self, indices: Tensor) -> int:
         if self.labels is not None:

@@ -47,6 +47,5 @@ class Seq2Seq(CausalTask):
         from thinwire.tasks.pretrained.model import build_meta_model
         from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 
-        return Seq2SeqGeneration(
-            config, folder, self.max_positions(build_meta_model(config).config)
-        )
+        limit = self.max_positions(build_meta_model(config).config)
+        return Seq2SeqGeneration(config, folder, limit)

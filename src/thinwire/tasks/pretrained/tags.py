@@ -46,11 +46,8 @@ def tokenize_tagged(
             for record, offsets in zip(chunk, encoded["offset_mapping"], strict=True)
             for target in _align_tags(record, offsets, tag_ids)
         ]
-        parts.append(
-            tokens_from_lists(
-                encoded["input_ids"], targets=torch.tensor(targets, dtype=torch.int32)
-            )
-        )
+        target_ids = torch.tensor(targets, dtype=torch.int32)
+        parts.append(tokens_from_lists(encoded["input_ids"], targets=target_ids))
     return concat_tokens(parts), sizes
 
 

@@ -107,24 +107,19 @@ class CausalTask(Task):
                 build_cuttable_model(config)
             return outline.from_bytes(cache.read_bytes())
         model = build_cuttable_model(config)
-        scratch, classes = model.config.get_text_config(), self.model_classes(config, model.config)
-        vocab_size = getattr(scratch, "vocab_size", None)
+        text_config = model.config.get_text_config()
+        classes = self.model_classes(config, model.config)
+        vocab_size = getattr(text_config, "vocab_size", None)
         skipped = None
         if pools_last_token(model) and switches(config.data.rules).pools_by_pad_token:
-            skipped = scratch.pad_token_id
-        data = texts.load_texts(
-            config,
-            self.max_positions(model.config),
-            classes,
-            vocab_size,
-            cache_dir,
-            skipped,
-            tokenizer,
-        )
+            skipped = text_config.pad_token_id
+        limit = self.max_positions(model.config)
+        data = texts.load_texts(config, limit, classes, vocab_size, cache_dir, skipped, tokenizer)
         if cache is not None and not isinstance(data.train, StoredSplit):
-            scratch = cache.with_name(f"{cache.name}-{os.getpid()}")
-            scratch.write_bytes(outline.to_bytes(data, with_tokens=True))
-            scratch.rename(cache)
+            # The rename is atomic, so no other process reads half a file.
+            temporary = cache.with_name(f"{cache.name}-{os.getpid()}")
+            temporary.write_bytes(outline.to_bytes(data, with_tokens=True))
+            temporary.rename(cache)
         return data
 
     def check_weights(self, config: Config) -> None:
@@ -186,21 +181,17 @@ class CausalTask(Task):
         def build_samples(split: TextSplit | StoredSplit, limit: int | None) -> Samples:
             if isinstance(split, StoredSplit):
                 return split.build_samples(data.pad, limit)
+            tokens = split.tokens
             if data.whole or (packs and separate):
-                spans = pack_texts(split.tokens, data.context)
-                return TextSamples(
-                    split.tokens, data.context, data.pad, None, limit, spans, separate
-                )
+                spans = pack_texts(tokens, data.context)
+                return TextSamples(tokens, data.context, data.pad, None, limit, spans, separate)
             if packs:
-                return ChunkSamples(split.tokens.ids, data.context, limit, split.tokens.loss_mask)
-            return TextSamples(
-                split.tokens, data.context, data.pad, split.labels, limit, separate=separate
-            )
+                return ChunkSamples(tokens.ids, data.context, limit, tokens.loss_mask)
+            return TextSamples(tokens, data.context, data.pad, split.labels, limit, None, separate)
 
         test = None if data.test is None else build_samples(data.test, max_eval)
-        return Splits(
-            build_samples(data.train, max_train), build_samples(data.validation, max_eval), test
-        )
+        training = build_samples(data.train, max_train)
+        return Splits(training, build_samples(data.validation, max_eval), test)
 
     def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.models.cutting import base_of
@@ -228,9 +219,8 @@ class CausalTask(Task):
         from thinwire.tasks.pretrained.generation import PretrainedGeneration
         from thinwire.tasks.pretrained.model import build_meta_model
 
-        return PretrainedGeneration(
-            config, folder, self.max_positions(build_meta_model(config).config)
-        )
+        limit = self.max_positions(build_meta_model(config).config)
+        return PretrainedGeneration(config, folder, limit)
 
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         from thinwire.tasks.pretrained.exporting import save_base_files
@@ -263,11 +253,10 @@ class TextClassifier(CausalTask):
         """Return the classes in ``data.classes``, or those of the model's existing head."""
         if config.data.classes:
             return list(config.data.classes)
-        settings = hf_config
-        if not any(self.head in name for name in settings.architectures or []):
+        if not any(self.head in name for name in hf_config.architectures or []):
             return None
-        numbers = [str(index) for index in range(settings.num_labels)]
-        names = [str(settings.id2label.get(int(index), index)) for index in numbers]
+        numbers = [str(index) for index in range(hf_config.num_labels)]
+        names = [str(hf_config.id2label.get(int(index), index)) for index in numbers]
         return numbers if names == [f"LABEL_{index}" for index in numbers] else names
 
     def build_generation(self, config: Config, folder: Path) -> Generation:

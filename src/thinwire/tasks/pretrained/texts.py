@@ -34,9 +34,8 @@ from thinwire.utils.console.words import counted
 from thinwire.utils.errors import DataError
 
 _NUM_PROBES = 501  # chats whose system prompts are compared
-_MIN_TEXTS = (
-    10  # from this many on, whole texts are held out; otherwise the end of the joined texts is
-)
+#: From this many on, whole texts are held out; otherwise the end of the joined texts is.
+_MIN_TEXTS = 10
 _BEGINNING, _SHORT = 16, 256  # tokens of a text that is to be continued, and of a short prompt
 
 
@@ -118,15 +117,10 @@ def load_texts(
         tokenizer: The run's tokenizer, if it has been loaded.
     """
     data, dataset = config.data, read_records(config, model_classes, cache_dir)
-    builder = make_builder(
-        config, tokenizer or Tokenizer.from_config(config), dataset, limit, model_classes
-    )
-    builder.skipped, packed, classes, context = (
-        skipped,
-        builder.packed,
-        builder.classes,
-        builder.context,
-    )
+    tokenizer = tokenizer or Tokenizer.from_config(config)
+    builder = make_builder(config, tokenizer, dataset, limit, model_classes)
+    builder.skipped = skipped
+    packed, classes, context = builder.packed, builder.classes, builder.context
     whole = packed and switches(data.rules).packs_whole_chats and not dataset.train.are_texts
     train, validation = _split_records(builder, dataset, is_by_text=not packed or whole)
     training: TextSplit | StoredSplit | None = None
@@ -136,16 +130,15 @@ def load_texts(
     training = training or builder.build_split(train)
     if validation is None:
         assert isinstance(training, TextSplit)
-        training, val_split = _hold_out_tail(
-            training, data.held_out, switches(data.rules).keeps_texts_apart
-        )
+        separate = switches(data.rules).keeps_texts_apart
+        training, val_split = _hold_out_tail(training, data.held_out, separate)
+    elif validation:
+        val_split = builder.build_split(validation)
     else:
-        val_split = (
-            builder.build_split(validation) if validation else TextSplit(tokens_from_lists([]))
-        )
+        val_split = TextSplit(tokens_from_lists([]))
     test = None if dataset.test is None else builder.build_split(dataset.test)
     splits = {"train": training, "validate": val_split, "test": test}
-    _check_vocab(config, splits.values(), vocab_size, builder.tokenizer)
+    _check_vocab(config, splits.values(), vocab_size, tokenizer)
     needed = splits | ({"validate": None} if validation is not None and not validation else {})
     if empty := [purpose for purpose, split in needed.items() if split and not split.has_targets]:
         advice = "--model.context" if builder.cut or builder.dropped else "--data.loss"
@@ -160,7 +153,7 @@ def load_texts(
         val_split,
         test,
         context,
-        builder.tokenizer.choose_pad_token(vocab_size),
+        tokenizer.choose_pad_token(vocab_size),
         (*classes,),
         builder.cut,
         _hash_splits([*splits.values()], context, classes),
@@ -171,13 +164,13 @@ def load_texts(
             *_length_notes(builder),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),
-            *_template_notes(config, dataset, builder.tokenizer),
+            *_template_notes(config, dataset, tokenizer),
             *dataset.notes,
         ),
-        list_left_out(config, dataset, builder.tokenizer),
-        find_separator(builder.tokenizer.hf) if is_pair(dataset.train[0].content) else None,
-        builder.tokenizer.date,
-        _pick_example_prompts(config, builder.tokenizer, validation, val_split),
+        list_left_out(config, dataset, tokenizer),
+        find_separator(tokenizer.hf) if is_pair(dataset.train[0].content) else None,
+        tokenizer.date,
+        _pick_example_prompts(config, tokenizer, validation, val_split),
         common_system_prompt(dataset.train),
     )
 
@@ -325,9 +318,8 @@ def _resolve_classes(
 ) -> tuple[str, ...]:
     """Return the classes in order: numbers by value, and names alphabetically."""
     train, splits = records.train, records.parts.values()
-    tags = {
-        str(tag) for split in splits if isinstance(split, RecordList) for tag in split.tag_counts()
-    }
+    in_memory = [split for split in splits if isinstance(split, RecordList)]
+    tags = {str(tag) for split in in_memory for tag in split.tag_counts()}
     if tags:
         is_known = bool(config.data.classes) or tags <= {*(model_classes or ())}
         return tuple(model_classes if model_classes and is_known else sort_tags(tags))
@@ -348,10 +340,10 @@ def _split_records(
     if dataset.validation is not None or data.validation == 0:
         return dataset.train, dataset.validation or ()
     train: Sequence[Record] = dataset.train
-    if data.long_texts == "drop" and not (
-        train := builder.drop_long(train)
-    ):  # none of them is held out
-        return train, ()
+    if data.long_texts == "drop":
+        train = builder.drop_long(train)  # so that no long text is held out
+        if not train:
+            return train, ()
     if len(train) < _MIN_TEXTS and not is_by_text:
         return train, None
     return split_validation(train, data.held_out, data.seed)

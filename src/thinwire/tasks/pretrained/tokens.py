@@ -97,10 +97,9 @@ class Tokenizer:
         origin = Files(source)
         fault, files = "", ["tokenizer.json"]  # which is enough, whatever the class names
         try:
-            tokenizer = transformers.AutoTokenizer.from_pretrained(
+            self.hf: Any = transformers.AutoTokenizer.from_pretrained(
                 origin.source, revision=origin.revision, trust_remote_code=False
             )
-            self.hf: Any = tokenizer
             names = self.hf.vocab_files_names.values()
             files = list(dict.fromkeys([*files, *names])) if names else []
         except Exception as error:  # noqa: BLE001  whatever is wrong with its files
@@ -124,10 +123,9 @@ class Tokenizer:
             self._day = datetime.date.fromisoformat(date) if date else datetime.date.today()
         except ValueError:
             raise ConfigError(f"--data.date {date} is not a date; write it as 2026-01-31") from None
+        aliases = switches(rules).aliases_reasoning
         self._templates = {
-            tools: ChatTemplate(
-                self.hf, tools, self._is_legacy, switches(rules).aliases_reasoning, self._day
-            )
+            tools: ChatTemplate(self.hf, tools, self._is_legacy, aliases, self._day)
             for tools in (False, True)
         }
         if template is not None:
@@ -144,9 +142,8 @@ class Tokenizer:
     @classmethod
     def from_config(cls, config: Config) -> Tokenizer:
         """Return the tokenizer that turns the data of a run into tokens."""
-        return cls(
-            config.model.source, config.data.chat_template, config.data.rules, config.data.date
-        )
+        data = config.data
+        return cls(config.model.source, data.chat_template, data.rules, data.date)
 
     @property
     def date(self) -> str | None:
@@ -221,10 +218,7 @@ class Tokenizer:
             return None
         if not torch.equal(before.ids, after.ids):
             return None
-        masks = [
-            [] if tokens.loss_mask is None else tokens.loss_mask.tolist()
-            for tokens in (before, after)
-        ]
+        masks = [[] if x.loss_mask is None else x.loss_mask.tolist() for x in (before, after)]
         if masks[0] != masks[1]:
             return None
         if field.key == "weight":
@@ -236,9 +230,8 @@ class Tokenizer:
     def encode_stream(self, texts: Sequence[tuple[str, bool]]) -> list[int]:
         """Tokenize consecutive texts, and append the EOS token to those flagged as complete."""
         ids: list[int] = []
-        for piece, (_, ends) in zip(
-            self.encode_texts([text for text, _ in texts]), texts, strict=True
-        ):
+        pieces = self.encode_texts([text for text, _ in texts])
+        for piece, (_, ends) in zip(pieces, texts, strict=True):
             ids += self._append_eos(piece) if ends else piece
         return ids
 
@@ -267,9 +260,8 @@ class Tokenizer:
         Texts of more than ``limit`` tokens are truncated before their end token.
         """
         parts = [self._encode_truncated(chunk, limit) for chunk in iter_chunks(records)]
-        return concat_tokens([tokens for tokens, _ in parts]), [
-            size for _, chunk in parts for size in chunk
-        ]
+        sizes = [size for _, chunk in parts for size in chunk]
+        return concat_tokens([tokens for tokens, _ in parts]), sizes
 
     def _encode_truncated(self, records: Sequence[Record], limit: int) -> tuple[Tokens, list[int]]:
         texts = [self._classifier_input(record) for record in records]
@@ -376,18 +368,13 @@ class Tokenizer:
         encoded = self.hf(
             text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
         )
-        spans = [
-            (
-                self._rendered_length(record, text, index, True),
-                self._rendered_length(record, text, index + 1, False),
-            )
-            for index, message in enumerate(record.content)
-            if is_learned(message)
-        ]
-        mask = [
-            any(first <= start < stop for first, stop in spans)
-            for start, _ in encoded["offset_mapping"]
-        ]
+        spans = []
+        for index, message in enumerate(record.content):
+            if is_learned(message):
+                first = self._rendered_length(record, text, index, True)
+                spans.append((first, self._rendered_length(record, text, index + 1, False)))
+        offsets = encoded["offset_mapping"]
+        mask = [any(first <= start < stop for first, stop in spans) for start, _ in offsets]
         return encoded["input_ids"], mask
 
     def _rendered_length(self, record: Record, text: str, count: int, prompt: bool) -> int:

@@ -109,12 +109,11 @@ class TrainedModel:
     def adapter_state_dict(self) -> dict[str, Tensor]:
         """Return the state dict of PEFT's model, in which only the adapter has values."""
         prefix = next(n for n, m in self._run.module.named_modules() if m is self._adapted)
-        return {
-            f"{prefix}.{name}": self._read_tensor(name)
-            if _LORA in name or SAVED_INFIX in name
-            else x
-            for name, x in self._tensors.items()
-        }
+        state = {}
+        for name, tensor in self._tensors.items():
+            is_adapter = _LORA in name or SAVED_INFIX in name
+            state[f"{prefix}.{name}"] = self._read_tensor(name) if is_adapter else tensor
+        return state
 
     def read_token_rows(self) -> dict[str, Tensor]:
         """Return the rows of the trainable tokens by layer; of tied layers, the embedding's.
@@ -146,10 +145,8 @@ class TrainedModel:
         for path, layer in self._adapted.named_modules():
             if not hasattr(layer, "lora_A"):
                 continue
-            pattern = (
-                "{}.lora_{}.default.weight" if layer.lora_A else "{}.lora_embedding_{}.default"
-            )
-            a, b = (self._read_tensor(pattern.format(path, factor)).float() for factor in "AB")
+            key = "{}.lora_{}.default.weight" if layer.lora_A else "{}.lora_embedding_{}.default"
+            a, b = (self._read_tensor(key.format(path, factor)).float() for factor in "AB")
             is_transposed = not layer.lora_A
             if (experts := getattr(layer, "num_experts", 1)) > 1:
                 a, b = a.unflatten(0, (experts, -1)), b.unflatten(1, (-1, experts)).permute(2, 0, 1)
@@ -158,10 +155,8 @@ class TrainedModel:
                 a, b = b.mT, a.mT
             name = f"{path}.{getattr(layer, 'parameter_name', 'weight')}"
             yield plain_name(name), a, b, layer.scaling["default"]
-        for (
-            name,
-            layer,
-        ) in self._token_layers.items():  # One factor puts the changes into their rows.
+        # One factor puts the changes into their rows.
+        for name, layer in self._token_layers.items():
             ids, changes = self._read_token_deltas(name)
             yield name, changes, functional.one_hot(ids, len(layer.weight)).T.float(), 1.0
 
@@ -173,9 +168,8 @@ class TrainedModel:
     def _merge_layer(self, path: str) -> dict[str, Tensor]:
         """Let PEFT merge a copy of one of its layers, and return the tensors of that."""
         layer: Any = copy.deepcopy(self._adapted.get_submodule(path))
-        values = {
-            name: self._read_tensor(f"{path}.{name}", copies=True) for name in layer.state_dict()
-        }
+        names = list(layer.state_dict())
+        values = {name: self._read_tensor(f"{path}.{name}", copies=True) for name in names}
         layer.load_state_dict(values, assign=True)
         del values  # which may be narrower than float32
         for module in layer.float().modules():  # Each tensor of fused experts has its own wrapper.

@@ -95,9 +95,8 @@ def _read_head_rows(model: Any, config: Config, ids: list[int]) -> _Head | None:
         if remote is not None:
             tensor = remote.get_slice(sources[0])
             with contextlib.suppress(NoRanges):  # Then the shard has to be downloaded after all.
-                return (
-                    _sample_head_rows(tensor, ids) if tensor.shape == [*head.weight.shape] else None
-                )
+                fits = tensor.shape == [*head.weight.shape]
+                return _sample_head_rows(tensor, ids) if fits else None
         files.check_access_and_room(stored.shards([name]))
         weight = dict(stored.read([name])).get(name)
     if weight is None or weight.shape != head.weight.shape:

@@ -30,7 +30,8 @@ def decode_images(
     """Read the pixels of ``listing``, resized to ``size`` pixels a side if that is given.
 
     Resizing keeps the aspect ratio: the centre of the image is cropped and then scaled bilinearly.
-    With ``legacy``, transparency is ignored, as in the first release. Raises a one-line ConfigError.
+    With ``legacy``, transparency is ignored, as in the first release. Raises a one-line
+    ConfigError.
     """
     reader = _ImageReader(size, legacy)
     splits = listing.parts

@@ -117,18 +117,14 @@ class ResNet(Model):
 
     def _make_stage(self, index: int) -> ResNetStage:
         first = self._stops[index - 1] if index else 0
-        stage = ResNetStage(
-            self.kind, index, first, self._stops[index], self.shape[0], self.classes
-        )
+        stop = self._stops[index]
+        stage = ResNetStage(self.kind, index, first, stop, self.shape[0], self.classes)
         if (source := self.config.model.path) is not None:
-            leaves = tuple(
-                name for name, module in stage.named_modules() if not [*module.children()]
-            )
+            leaves = tuple(name for name, layer in stage.named_modules() if not [*layer.children()])
             with _wrap_checkpoint_errors(source):
                 layout = configuration_of(source)[LAYOUT]
-                apply_layout(
-                    stage, {n: sizes for n, sizes in layout.items() if n.startswith(leaves)}
-                )
+                stage_layout = {n: sizes for n, sizes in layout.items() if n.startswith(leaves)}
+                apply_layout(stage, stage_layout)
         return stage
 
     def build_stages(self, indices: Sequence[int]) -> list[BuiltInStage]:

@@ -106,16 +106,17 @@ class VisionTask(Task):
             raise ConfigError(
                 f"{counted(rows, 'image')} of {height}×{width} in a micro-batch need "
                 f"{needed / 1e9:,.1f} GB for activations in each process, but this machine has "
-                f"{memory / 1e9:,.1f} GB; lower {self.memory_options}, or raise --pipeline.microbatches"
+                f"{memory / 1e9:,.1f} GB; lower {self.memory_options}, or raise "
+                "--pipeline.microbatches"
             )
 
     def check_samples(self, config: Config, data: Data, count: int) -> None:
-        parts = config.pipeline.microbatches
-        minimum = self.min_rows * parts
+        microbatches = config.pipeline.microbatches
+        minimum = self.min_rows * microbatches
         if count < minimum:
             raise ConfigError(
-                f"{data.source}: {counted(count, 'image')} to train on, fewer than the {minimum} of "
-                f"a step of {parts} micro-batches; give more images or lower "
+                f"{data.source}: {counted(count, 'image')} to train on, fewer than the {minimum} "
+                f"of a step of {microbatches} micro-batches; give more images or lower "
                 "--pipeline.microbatches"
             )
 
@@ -132,14 +133,11 @@ class VisionTask(Task):
             augmentation = Augmentation(config.train.seed, config.data.variants)
         test = None
         if data.test is not None:
-            test = ImageSamples(
-                data.test, torch.arange(len(data.test.labels)), data.scale, limit=max_eval
-            )
-        return Splits(
-            ImageSamples(data.train, data.training, data.scale, augmentation, max_train),
-            ImageSamples(data.train, data.validation, data.scale, limit=max_eval),
-            test,
-        )
+            rows = torch.arange(len(data.test.labels))
+            test = ImageSamples(data.test, rows, data.scale, limit=max_eval)
+        training = ImageSamples(data.train, data.training, data.scale, augmentation, max_train)
+        validation = ImageSamples(data.train, data.validation, data.scale, limit=max_eval)
+        return Splits(training, validation, test)
 
     def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.tasks.vision.images import Images
@@ -151,9 +149,8 @@ class VisionTask(Task):
     def save_base_files(self, config: Config, data: Data, folder: Path) -> None:
         if config.model.path is not None and not (folder / KEPT).exists():
             (folder / KEPT).mkdir()
-            (folder / KEPT / "config.json").write_text(
-                json.dumps(configuration_of(config.model.path))
-            )
+            settings = configuration_of(config.model.path)
+            (folder / KEPT / "config.json").write_text(json.dumps(settings))
 
     def build_loss(self, model: Model) -> tw.TokenLoss:
         import thinwire as tw

@@ -88,12 +88,10 @@ class Architecture:
             "attention.layer_norm_rms_epsilon": float(text.rms_norm_eps),
             "rope.dimension_count": self._head_dim,
         }
-        values |= (
-            self._rope_metadata()
-            | self._window_metadata()
-            | self._expert_metadata()
-            | self._softcap_metadata(config.model_type)
-        )
+        values |= self._rope_metadata()
+        values |= self._window_metadata()
+        values |= self._expert_metadata()
+        values |= self._softcap_metadata(config.model_type)
         self.metadata = {f"{self.name}.{key}": value for key, value in values.items()}
 
     def convert_tensor(self, name: str, tensor: Tensor) -> Iterator[tuple[str, Tensor]]:
@@ -214,10 +212,10 @@ class Architecture:
             default = 2 if self.name == "gemma2" else 6
             for period in (default, *range(1, blocks + 2)):
                 if slides == [(block + 1) % period != 0 for block in range(blocks)]:
-                    pattern = {"attention.sliding_window_pattern": period}
-                    return {"attention.sliding_window": window} | (
-                        {} if period == default else pattern
-                    )
+                    values = {"attention.sliding_window": window}
+                    if period != default:
+                        values["attention.sliding_window_pattern"] = period
+                    return values
             raise self._unsupported_error("irregular layer_types")
         is_used = self.name == "llama" or getattr(config, "use_sliding_window", False)
         if is_used and any(slides) and window and window < config.max_position_embeddings:

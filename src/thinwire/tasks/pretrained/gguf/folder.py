@@ -52,9 +52,8 @@ def write_folder(
     if alpha is None:
         path = out / f"model-{dtype}.gguf"
         metadata = {"general.type": "model", **model.metadata, **vocabulary.metadata, **templates}
-        layout = model.constants | {
-            name: x for group in groups.values() for name, x in group.items()
-        }
+        converted = {name: x for group in groups.values() for name, x in group.items()}
+        layout = model.constants | converted
         tensors = _iter_merged_tensors(trained, model, [name for name in groups if groups[name]])
     else:
         path = out / f"adapter-{dtype}.gguf"

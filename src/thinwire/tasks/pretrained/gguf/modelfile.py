@@ -93,14 +93,14 @@ def _to_go_template(template: ChatTemplate, bos: str, notes: list[str]) -> str:
             f"llama.cpp and Ollama begin a chat with {bos}, and the chat template does not"
         )
     return (
-        f"{{{{ if .System }}}}{_escape_go_text(before.removeprefix(bos))}"
-        f"{{{{ .System }}}}{_escape_go_text(after)}"
-        f"{{{{ else }}}}{_escape_go_text(start.removeprefix(bos))}{{{{ end }}}}\n"
+        f"{{{{ if .System }}}}{_escape(before.removeprefix(bos))}"
+        f"{{{{ .System }}}}{_escape(after)}"
+        f"{{{{ else }}}}{_escape(start.removeprefix(bos))}{{{{ end }}}}\n"
         "{{- range $i, $_ := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}\n"
         '{{- if eq .Role "user" }}{{ .Content }}'
-        f"{{{{ if $last }}}}{_escape_go_text(prompt)}{{{{ else }}}}{_escape_go_text(to_answer)}{{{{ end }}}}\n"
+        f"{{{{ if $last }}}}{_escape(prompt)}{{{{ else }}}}{_escape(to_answer)}{{{{ end }}}}\n"
         '{{- else if eq .Role "assistant" }}{{ .Content }}'
-        f"{{{{ if not $last }}}}{_escape_go_text(to_question)}{{{{ end }}}}\n"
+        f"{{{{ if not $last }}}}{_escape(to_question)}{{{{ end }}}}\n"
         "{{- end }}{{ end }}"
     )
 
@@ -114,7 +114,7 @@ def _delimiters(template: ChatTemplate, *roles: str) -> list[str]:
     return texts
 
 
-def _escape_go_text(text: str) -> str:
+def _escape(text: str) -> str:
     """Return a text as it is written in a Go template, in quotes if it could be misread."""
     if not re.search(r'[{}"\r]', text):
         return text

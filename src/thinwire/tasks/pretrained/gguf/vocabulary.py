@@ -39,6 +39,7 @@ _PRE_TOKENIZERS = {
 }
 #: llama.cpp has no list of stop tokens, but it ends an answer at the token in each of these roles.
 _STOP_ROLES = ("eos", "eot", "eom", "fim_pad", "fim_rep", "fim_sep")
+_UNKNOWN_SPLITTER = "has a pre-tokenizer that is not known here"
 
 
 class Vocabulary:
@@ -120,9 +121,7 @@ class Vocabulary:
     def _byte_level_metadata(self) -> dict[str, Any]:
         patterns = tuple(filter(None, map(_split_pattern, self._splitters)))
         if (name := _PRE_TOKENIZERS.get(patterns)) is None:
-            raise _unsupported_error(
-                f"has a pre-tokenizer that is not known here, {json.dumps(patterns)}"
-            )
+            raise _unsupported_error(f"{_UNKNOWN_SPLITTER}, {json.dumps(patterns)}")
         if name == "llama-bpe" and not self._rules["model"].get("ignore_merges"):
             name = "smaug-bpe"  # It splits in the same way, but always follows the merges.
         if any(step.get("add_prefix_space") for step in self._splitters):
@@ -137,9 +136,7 @@ class Vocabulary:
             raise _unsupported_error("is neither byte-level nor SentencePiece's")
         for step in self._splitters:  # Gemma splits at spaces after it has replaced them all.
             if step["type"] != "Metaspace" and step.get("pattern") != {"String": " "}:
-                raise _unsupported_error(
-                    f"has a pre-tokenizer that is not known here, {step['type']}"
-                )
+                raise _unsupported_error(f"{_UNKNOWN_SPLITTER}, {step['type']}")
         if "<0xFF>" not in tokens:
             self.notes.append("the tokenizer has no byte tokens, so llama.cpp fails on new letters")
         # llama.cpp first joins the pair whose token has the highest score.
@@ -234,14 +231,10 @@ def _count_added_spaces(tokenizer: Any, text: str) -> list[int]:
     ids = tokenizer(text, add_special_tokens=False)["input_ids"]
     spelled = "".join(tokenizer.convert_ids_to_tokens(ids))
     pairs = zip(re.split(pattern, text), re.split(pattern, spelled), strict=False)
-    return [
-        _count_leading_spaces(after) - _count_leading_spaces(before)
-        for before, after in pairs
-        if before
-    ]
+    return [_leading_spaces(after) - _leading_spaces(before) for before, after in pairs if before]
 
 
-def _count_leading_spaces(text: str) -> int:
+def _leading_spaces(text: str) -> int:
     return len(text) - len(text.lstrip(f" {_SPACE}"))
 
 
@@ -249,11 +242,9 @@ def _flatten_steps(rule: Any, key: str) -> list[Any]:
     """Return the steps of a normalizer or a pre-tokenizer, which may be a nested sequence."""
     if rule is None:
         return []
-    return (
-        [step for child in rule[key] for step in _flatten_steps(child, key)]
-        if key in rule
-        else [rule]
-    )
+    if key not in rule:
+        return [rule]
+    return [step for child in rule[key] for step in _flatten_steps(child, key)]
 
 
 def _split_pattern(step: Any) -> str | None:

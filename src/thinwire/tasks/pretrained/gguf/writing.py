@@ -78,9 +78,8 @@ def _write_file(
     """Write a file in a type that the gguf package can encode."""
     requested = Type[dtype.upper()]
     writer = gguf.GGUFWriter(path, architecture)
-    writer.add_file_type(
-        gguf.LlamaFileType["ALL_F32" if dtype == "f32" else f"MOSTLY_{requested.name}"]
-    )
+    file_type = "ALL_F32" if dtype == "f32" else f"MOSTLY_{requested.name}"
+    writer.add_file_type(gguf.LlamaFileType[file_type])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
     for key, value in metadata.items():
         if type(value) is int:
@@ -126,9 +125,8 @@ def _head_name(layout: Mapping[str, Tensor]) -> str:
 
 def _choose_types(layout: Mapping[str, Tensor], dtype: str) -> dict[str, Type]:
     """Return the type of each tensor in a file of ``dtype``."""
-    types = {
-        name: _choose_type(name, tensor, Type[dtype.upper()]) for name, tensor in layout.items()
-    }
+    requested = Type[dtype.upper()]
+    types = {name: _choose_type(name, tensor, requested) for name, tensor in layout.items()}
     head = _head_name(layout)
     if dtype in NARROW_TYPES and head in layout:
         # Its errors go straight into the logits. llama.cpp keeps it in q6_k, or else in q8_0.
@@ -143,9 +141,8 @@ def _tensor_bytes(tensor: Tensor, kind: Type) -> int:
 def estimate_file_size(layout: Mapping[str, Tensor], dtype: str) -> int:
     """Return the bytes of a file's tensors; for ``llama-quantize``, that is a generous estimate."""
     if dtype not in MIXED_TYPES:
-        return sum(
-            _tensor_bytes(layout[name], x) for name, x in _choose_types(layout, dtype).items()
-        )
+        types = _choose_types(layout, dtype)
+        return sum(_tensor_bytes(layout[name], kind) for name, kind in types.items())
     total = 0
     # The head, and rows that do not fill blocks of 256 values, get other types up to q8_0.
     for name, widest in _choose_types(layout, "q8_0").items():
