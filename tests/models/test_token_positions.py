@@ -3,7 +3,7 @@
 import torch
 
 import thinwire as tw
-from thinwire.models.packing import position_ids, text_by_text
+from thinwire.models.packing import position_ids, run_unpadded
 
 LENGTHS = torch.tensor([[3, 1, 2], [2, 3, 0]])
 
@@ -15,7 +15,7 @@ def test_positions_restart_with_each_text_of_a_row():
 
 def test_a_recurrent_layer_carries_nothing_from_one_text_into_the_next():
     x = torch.tensor([[1, 2, 3, 4, 5, 6, 7], [7, 6, 5, 4, 3, 2, 1]])
-    sums = text_by_text(lambda inputs: inputs[0].cumsum(1), [x], LENGTHS)
+    sums = run_unpadded(lambda inputs, _: inputs[0].cumsum(1), [x], LENGTHS, tokens=0)
     assert sums.tolist() == [[1, 3, 6, 4, 5, 11, 0], [7, 13, 5, 9, 12, 0, 0]]
 
 

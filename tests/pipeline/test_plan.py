@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import thinwire as tw
-from thinwire.pipeline.agreement import split_rows
+from thinwire.pipeline.agreement import _even_shapes, _split_batch
 from thinwire.pipeline.link.boundary import Boundary
 from thinwire.pipeline.plan import Schemes
 
@@ -57,7 +57,8 @@ def test_a_wrong_spec_in_an_exception_is_refused() -> None:
 @given(rows=st.integers(1, 200), microbatches=st.integers(1, 20))
 def test_rows_are_split_as_torch_splits_a_batch(rows: int, microbatches: int) -> None:
     ids = list(range(rows))
-    found = split_rows(rows, ids, None, microbatches)
+    header = {"ids": ids, "lengths": None, "known": None, "positions_of": [], "seq_len": None}
+    found = _split_batch(header, _even_shapes(rows, microbatches), None)
     expected = torch.tensor_split(torch.tensor(ids), microbatches)
     assert [list(m.keys or ()) for m in found] == [part.tolist() for part in expected]
 

@@ -50,25 +50,19 @@ def costs(
     return [_held(stage) + cost.kept for stage, cost in zip(stages, costs, strict=True)]
 
 
-def balanced(
-    cost: Sequence[float], n: int, slowness: Sequence[float] | None = None
-) -> list[tuple[int, int]]:
+def balanced(cost: Sequence[float], n: int) -> list[tuple[int, int]]:
     """Cut pieces into ``n`` ranges ``(first, stop)`` that minimize the highest cost.
 
-    Ties are broken by the second highest cost, and so on. ``slowness`` has a factor for the cost of
-    each range; the default is 1.
+    Ties are broken by the second highest cost, and so on.
     """
     total = [0.0, *itertools.accumulate(cost)]
-    count, slowness = len(cost), slowness or [1.0] * n
+    count = len(cost)
     # least[stop] is the cheapest way to cut the pieces before stop into the stages so far: the
     # costs of these stages in descending order, and their ends.
     least: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}
-    for stage in range(n):
+    for _ in range(n):
         ways = [
-            (
-                sorted([*before, (total[stop] - total[first]) * slowness[stage]], reverse=True),
-                [*stops, stop],
-            )
+            (sorted([*before, total[stop] - total[first]], reverse=True), [*stops, stop])
             for first, (before, stops) in least.items()
             for stop in range(first + 1, count + 1)
         ]

@@ -41,16 +41,6 @@ def position_ids(x: Tensor, lengths: Tensor) -> Tensor:
     return devices.upload(rows, x.device)
 
 
-def text_by_text(
-    run: Callable[[tuple[Tensor, ...]], Any], inputs: Sequence[Tensor], lengths: Tensor
-) -> Any:
-    """Call ``run`` on each text alone, and pack its outputs as ``inputs`` are packed.
-
-    This works for any model. The outputs are zero at the padding.
-    """
-    return run_unpadded(lambda texts, _: run(texts), inputs, lengths, 0)
-
-
 def run_unpadded(
     run: Callable[[tuple[Tensor, ...], Tensor | None], Any],
     inputs: Sequence[Tensor],
@@ -81,9 +71,8 @@ def run_unpadded(
     parts = [x.flatten(0, 1).index_select(0, valid)[None].split(totals, dim=1) for x in inputs]
     outputs = []
     for sizes, *part in zip(passes, *parts, strict=True):
-        outputs.append(
-            as_tuple(run(tuple(part), torch.tensor([sizes]) if len(sizes) > 1 else None))
-        )
+        text_lengths = torch.tensor([sizes]) if len(sizes) > 1 else None
+        outputs.append(as_tuple(run(tuple(part), text_lengths)))
     padded = []
     for pieces in zip(*outputs, strict=True):
         joined = torch.cat(pieces, dim=1)[0]

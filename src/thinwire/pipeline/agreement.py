@@ -127,11 +127,8 @@ class Agreement:
 
     def _step_plan(self, header: dict[str, Any], context: Mapping[str, Tensor] | None) -> StepPlan:
         """Return the plan that follows from a header."""
-        ids, lengths, known = header["ids"], header["lengths"], header["known"]
         shapes = header.get("shapes") or _even_shapes(header["rows"], self._limits.microbatches)
-        batch_widths = header["positions_of"] or [header["seq_len"]]
-        texts = header.get("texts", ())
-        microbatches = _split(shapes, batch_widths, ids, lengths, known, context, texts)
+        microbatches = _split_batch(header, shapes, context)
         if "prefix_rows" in header:
             pairs = zip(microbatches, header["prefix_rows"], strict=True)
             microbatches = tuple(dataclasses.replace(one, prefix_rows=n) for one, n in pairs)
@@ -287,35 +284,19 @@ def _positions_of(inputs: Sequence[Tensor]) -> list[int | None]:
     return lengths if len(lengths) > 1 else []
 
 
-def split_rows(
-    rows: int,
-    ids: list[int] | None,
-    lengths: list[int] | None,
-    n_microbatches: int,
-    known: str | None = None,
-    context: Mapping[str, Tensor] | None = None,
-    texts: Sequence[Sequence[int]] = (),
-) -> tuple[MicroBatch, ...]:
-    """Return the micro-batches into which torch splits a batch (like ``torch.tensor_split``)."""
-    return _split(_even_shapes(rows, n_microbatches), (), ids, lengths, known, context, texts)
-
-
 def _even_shapes(rows: int, n_microbatches: int) -> list[list[int]]:
-    """Return the rows of each micro-batch, as shapes without widths of their own."""
+    """Return the rows of each micro-batch as in ``torch.tensor_split``, without widths."""
     least, extra = divmod(rows, n_microbatches)
     return [[least + 1 if k < extra else least] for k in range(n_microbatches)]
 
 
-def _split(
-    shapes: Sequence[Sequence[int]],
-    batch_widths: Sequence[int | None],
-    ids: list[int] | None,
-    lengths: list[int] | None,
-    known: str | None,
-    context: Mapping[str, Tensor] | None,
-    texts: Sequence[Sequence[int]],
+def _split_batch(
+    header: Mapping[str, Any], shapes: Sequence[Sequence[int]], context: Mapping[str, Tensor] | None
 ) -> tuple[MicroBatch, ...]:
     """Return the micro-batches of these ``shapes``, which take the batch's rows in order."""
+    ids, lengths, known = header["ids"], header["lengths"], header["known"]
+    batch_widths = header["positions_of"] or [header["seq_len"]]
+    texts = header.get("texts", ())
     microbatches = []
     start = 0
     for rows, *widths in shapes:

@@ -22,7 +22,6 @@ __all__ = [
     "Delta",
     "ErrorFeedback",
     "FastMessage",
-    "Foreseen",
     "MixedFeedback",
     "Predicted",
     "Receiver",
@@ -35,8 +34,6 @@ __all__ = [
     "register_scheme",
     "scheme",
 ]
-
-Foreseen = FastMessage  # its earlier name
 
 T = TypeVar("T", bound=Scheme)
 

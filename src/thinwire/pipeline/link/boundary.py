@@ -106,13 +106,14 @@ class StepPlan:
     measure: bool = False
     positions_of: tuple[int | None, ...] = ()
 
-    def shape(self, boundary: Boundary, rows: int) -> tuple[int, ...]:
-        """Return the largest shape of a tensor in a micro-batch of ``rows`` rows."""
-        return _shape(boundary, rows, self.positions_of or (self.seq_len,))
-
     def max_shape(self, boundary: Boundary, microbatch: int) -> tuple[int, ...]:
         """Return the largest shape of a tensor in one of the step's micro-batches."""
-        return _shape(boundary, self.microbatches[microbatch].rows, self.input_widths(microbatch))
+        widths = self.input_widths(microbatch)
+        shape = boundary.shape_for(self.microbatches[microbatch].rows, widths[0])
+        if len(widths) == 1 or boundary.layout is None or boundary.layout.input is None:
+            return shape
+        positions = widths[boundary.layout.input]
+        return shape if positions is None else (shape[0], positions, *shape[2:])
 
     def input_widths(self, microbatch: int) -> tuple[int | None, ...]:
         """Return the positions of each of the model's inputs in a micro-batch."""
@@ -133,12 +134,3 @@ class StepPlan:
     def keys(self) -> tuple[int, ...]:
         """The sample ids of all micro-batches, in order; empty if there are none."""
         return tuple(key for mb in self.microbatches for key in mb.keys or ())
-
-
-def _shape(boundary: Boundary, rows: int, widths: tuple[int | None, ...]) -> tuple[int, ...]:
-    """Return the shape of a tensor if the model's inputs have these ``widths``."""
-    shape = boundary.shape_for(rows, widths[0])
-    if len(widths) == 1 or boundary.layout is None or boundary.layout.input is None:
-        return shape
-    positions = widths[boundary.layout.input]
-    return shape if positions is None else (shape[0], positions, *shape[2:])

@@ -188,7 +188,7 @@ class LinkEnd(ABC):
                 self.prepare_message(k, fast_message, head)
 
     @abstractmethod
-    def prepare_message(self, microbatch: int, foreseen: FastMessage, head: bytes) -> None:
+    def prepare_message(self, microbatch: int, fast_message: FastMessage, head: bytes) -> None:
         """Prepare a micro-batch's message, which begins with ``head``."""
 
     def check_context(self, context: Mapping[str, Tensor], rows: int, seq_len: int | None) -> None:
@@ -330,11 +330,8 @@ class LinkEnd(ABC):
             total += self.payload_limit(boundary, self.plan.max_shape(boundary, microbatch))
         return max(total, _MIN_RECEIVE)
 
-    def max_payload(self, boundary: Boundary, rows: int) -> int:
-        """Return the maximum size of a tensor's payloads for a micro-batch of ``rows`` rows."""
-        return self.payload_limit(boundary, self.plan.shape(boundary, rows))
-
     def payload_limit(self, boundary: Boundary, shape: tuple[int, ...]) -> int:
+        """Return the maximum size of the payloads of a tensor of this shape."""
         scheme = self.active_scheme()
         if boundary.coded and scheme != Value(RAW) and not self.plan.dense:
             most = scheme.told_nbytes(shape)

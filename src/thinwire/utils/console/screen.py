@@ -38,11 +38,8 @@ def console(to_stderr: bool, quiet: bool = False) -> Console:
     return _Console(file=stream, width=width, quiet=quiet, highlight=False)
 
 
-def say(screen: Console, text: str, whole: bool = False) -> None:
-    """Print ``text``. A terminal wraps it between words, and gives each command a row of its own.
-
-    ``whole`` has no effect, since text that is to be copied is never broken.
-    """
+def say(screen: Console, text: str) -> None:
+    """Print ``text``. A terminal wraps it between words, and gives each command its own row."""
     if isinstance(text, Detail) and is_calm(screen):
         return
     if screen.is_terminal:
