@@ -141,9 +141,8 @@ def scheme_digest(spec: str, device: torch.device | str = "cpu") -> str:
                 total.update(repr(facts).encode())
                 total.update(_bytes(section.payload))
             total.update(_bytes(receiver.decode(sections, microbatch, visit)))
-            sender.observe_gradient(
-                microbatch, x * x
-            )  # Its magnitudes differ more than those of x.
+            # The magnitudes of this gradient differ more than those of x.
+            sender.observe_gradient(microbatch, x * x)
         sender.end_step()
         receiver.end_step()
         total.update(f"{sender.digest():x} {receiver.digest():x}".encode())

@@ -97,9 +97,8 @@ def resume_command(folder: Path) -> str:
 
 def is_unfinished(folder: Path) -> bool:
     """Return whether ``--resume`` has steps or an export to do in ``folder``."""
-    if (
-        not read_run_facts(folder) or (folder / ".joined").exists()
-    ):  # Only the starting machine resumes.
+    # Only the starting machine resumes.
+    if not read_run_facts(folder) or (folder / ".joined").exists():
         return False
     try:
         values = read_values(folder, "")
@@ -219,9 +218,8 @@ def count_machines(config: Config) -> int:
 def _joined_cuts(folder: Path, ranks: int) -> str | None:
     """Return cuts that give each rank one stage, with as many blocks as it had in several."""
     try:
-        blocks = [
-            int(rank["blocks"]) for rank in read_run_facts(folder)["machines"]["ranks"][: ranks - 1]
-        ]
+        recorded = read_run_facts(folder)["machines"]["ranks"]
+        blocks = [int(rank["blocks"]) for rank in recorded[: ranks - 1]]
     except (LookupError, TypeError, ValueError):  # Earlier releases did not record them.
         return None
     return ",".join(map(str, itertools.accumulate(blocks)))

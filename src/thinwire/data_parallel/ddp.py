@@ -25,14 +25,7 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire.data_parallel.averager import Averager
 from thinwire.data_parallel.averages import Averages
 from thinwire.data_parallel.exchanges import Exchange, exchange_of_gradients
-from thinwire.data_parallel.reducer import (
-    DEFAULT,
-    check_seed,
-    flat,
-    model_of,
-    peers_of,
-    put_into,
-)
+from thinwire.data_parallel.reducer import DEFAULT, check_seed, flat, model_of, peers_of, put_into
 from thinwire.data_parallel.synchronize import begin_alike
 from thinwire.network import Transport
 from thinwire.utils.compatibility import Internal, internal

@@ -273,11 +273,7 @@ def compress_fsdp(
     coder = None if params is None else codec(params)
     residual_dtype = (RESIDUALS[chosen.residual] or torch.float32) if chosen.residual else None
     state = CompressedFSDP(
-        peers_of(group, transport, deadline),
-        chosen.codec,
-        residual_dtype,
-        seed,
-        len(modules),
+        peers_of(group, transport, deadline), chosen.codec, residual_dtype, seed, len(modules)
     )
     for number, sharded in enumerate(modules):
         shards = Shards(sharded, state.peers.size)

@@ -124,11 +124,9 @@ class ReplicaGroup(Peers):
         self.members, self.addresses = list(members), list(addresses)
         self.rank, self.size = self.addresses.index(self.transport.address), len(addresses)
         if block:
-            self.channel, self.step, self.num_agreements, self.is_aborted = (
-                block * (1 + ROUNDS),
-                0,
-                0,
-                False,
-            )
+            self.channel = block * (1 + ROUNDS)
+            self.step = 0
+            self.num_agreements = 0
+            self.is_aborted = False
         self._ballot = Peers(self.transport, addresses, self.deadline, "votes", run=self.run)
         self._ballot.keep_going = True

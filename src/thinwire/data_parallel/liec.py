@@ -77,11 +77,8 @@ class LiecReducer(GradientReducer):
         squares = devices.squared_norms([g for g in gradients if g is not None])
         told = sum(squares) / scale**2, message
         # without a learning rate nothing moves, so the residual has to wait
-        resting = [
-            (p, p.grad)
-            for p, rate in zip(self.trained_parameters, self._rates(), strict=True)
-            if not rate
-        ]
+        with_rates = zip(self.trained_parameters, self._rates(), strict=True)
+        resting = [(p, p.grad) for p, rate in with_rates if not rate]
         for parameter, _ in resting:
             parameter.grad = None
         averaged = super().average_gradients(scale, told)

@@ -152,9 +152,7 @@ class LocalSteps(Averages):
             raise ValueError(f"seconds={seconds} is no time that a round can take")
         self._model = model_of(params)
         self._names = [name for name, _ in self._model.trained]
-        self.trained_parameters: Internal[list[Tensor]] = [
-            parameter for _, parameter in self._model.trained
-        ]
+        self.trained_parameters: Internal[list[Tensor]] = [p for _, p in self._model.trained]
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
         self._interval, self._overlap = every // fragments, overlap
         self.overlaps = overlap > 0 or fragments > 1
@@ -361,9 +359,8 @@ class LocalSteps(Averages):
         constant = {n: x for n, x in self._buffers().items() if _same(x, self._last_buffers.get(n))}
         names = broadcast(self.peers, tensors | {f"buffer {n}": x for n, x in constant.items()})
         say_broadcast(self.peers, names, len(tensors))
-        for name, parameter, anchor in zip(
-            self._names, self.trained_parameters, self.anchors, strict=True
-        ):
+        trained = zip(self._names, self.trained_parameters, self.anchors, strict=True)
+        for name, parameter, anchor in trained:
             if name in names:
                 parameter.copy_(anchor)
         self.steps_taken = int(steps)
@@ -513,10 +510,8 @@ class LocalSteps(Averages):
         self._starts = starts
         for key, x in self.common().items():
             x.copy_(state[key])
-        self.steps_taken, self._compared = (
-            steps,
-            self._gossips,
-        )  # whose replicas are meant to differ
+        self.steps_taken = steps
+        self._compared = self._gossips  # With gossip, the replicas are meant to differ.
         self._samples = float(state.get("samples", 0.0))
         self._begin_round()
         WAITING.discard(self)

@@ -82,7 +82,7 @@ class GradientReducer(Averages):
         self.exchange = self.parse_exchange(spec)
         check_seed(seed)
         model = model_of(params)
-        self.trained_parameters: Internal[list[nn.Parameter]] = [p for _, p in model.trained]
+        self.trained_parameters: Internal[list[Tensor]] = [p for _, p in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
         peers = peers_of(group, transport, deadline)
         super().__init__(Averager(local_parts, peers, self.exchange, seed, bucket))
@@ -212,10 +212,7 @@ def check_seed(seed: int) -> None:
 
 
 def peers_of(
-    group: Group,
-    transport: Transport | None,
-    deadline: float,
-    what: str = "gradients",
+    group: Group, transport: Transport | None, deadline: float, what: str = "gradients"
 ) -> Peers:
     """Return this rank among those of ``group``, over a new transport unless one is given."""
     if isinstance(group, Peers):

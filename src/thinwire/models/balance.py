@@ -21,10 +21,7 @@ _LEARNING = 16  # bytes of a parameter in fp32, its gradient and AdamW's two mom
 
 
 def costs(
-    model: nn.Module,
-    adapter: Adapter,
-    kind: str,
-    example: Tensor | tuple[Tensor, ...] | None,
+    model: nn.Module, adapter: Adapter, kind: str, example: Tensor | tuple[Tensor, ...] | None
 ) -> list[float]:
     """The cost of each piece: ``params``, ``time`` (operations of its forward) or ``memory``
     (bytes). Raises ValueError for another kind, or without an example where one is needed."""

@@ -334,12 +334,11 @@ class TextGenerator:
                 f"stage {before} announces {rows * positions} positions of {width} values"
             )
         self._dtype, self._rows, self._width = opening.dtype, rows, width
-        self.cached_positions = max(0, opening.position - positions)
-        if self.cached_positions > sum(x.shape[1] for x in self._history or ()):
-            raise FrameError(
-                f"stage {before} continues {self.cached_positions} positions that it never sent"
-            )
-        self._position = self.cached_positions + positions
+        cached = max(0, opening.position - positions)
+        self.cached_positions = cached
+        if cached > sum(x.shape[1] for x in self._history or ()):
+            raise FrameError(f"stage {before} continues {cached} positions that it never sent")
+        self._position = cached + positions
         text = None if self._processor_for is None else self._receive_text(before, self._position)
         handle = self._expect(before, positions)
         self._send_on(_Kind.OPENING, bytes(opening.payload))

@@ -228,11 +228,8 @@ class ModelStage(nn.Module):
         A ``Pipeline`` sums their gradients across the stages, so that the copies stay equal.
         """
         parameters = {self.first_names.get(name, name): p for name, p in self.named_parameters()}
-        return {
-            name: p
-            for name, p in parameters.items()
-            if name in self.shared_names and p.requires_grad
-        }
+        shared = self.shared_names
+        return {name: p for name, p in parameters.items() if name in shared and p.requires_grad}
 
     def arguments(self, *example: Tensor) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
         """Infer the shapes and dtypes of this stage's inputs and outputs.

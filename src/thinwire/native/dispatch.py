@@ -22,12 +22,7 @@ class Kernels(Protocol):
     """
 
     def encode(
-        self,
-        x: Tensor,
-        sizes: Sequence[int] | None,
-        fmt: IntegerFormat,
-        seeds: Tensor,
-        out: Tensor,
+        self, x: Tensor, sizes: Sequence[int] | None, fmt: IntegerFormat, seeds: Tensor, out: Tensor
     ) -> int: ...
 
     def decode(

@@ -133,13 +133,7 @@ def find_outliers(magnitudes: Tensor, ordinary: int) -> Tensor | None:
 
 
 def learn(
-    sums: Tensor,
-    counts: Tensor,
-    values: Tensor,
-    ids: Tensor,
-    x: Tensor,
-    unit: int,
-    rest: bool,
+    sums: Tensor, counts: Tensor, values: Tensor, ids: Tensor, x: Tensor, unit: int, rest: bool
 ) -> Tensor | None:
     """Add ``x``, in units of 2^``unit``, to the sums of its ids, and update the means.
 

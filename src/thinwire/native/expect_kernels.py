@@ -117,13 +117,7 @@ def find_outliers(magnitudes: Tensor, ordinary: int) -> Tensor | None:
 
 
 def learn(
-    sums: Tensor,
-    counts: Tensor,
-    values: Tensor,
-    ids: Tensor,
-    x: Tensor,
-    unit: int,
-    rest: bool,
+    sums: Tensor, counts: Tensor, values: Tensor, ids: Tensor, x: Tensor, unit: int, rest: bool
 ) -> Tensor | None:
     if ids.shape[0] != x.shape[0] or x.shape[1] != sums.shape[1] or not x.is_contiguous():
         raise ValueError(f"{ids.shape[0]} ids of vectors {tuple(x.shape)} do not fit the table")

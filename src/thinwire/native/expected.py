@@ -86,11 +86,7 @@ class PredictedStep:
         self._known.source_packed = _packed(storage)
 
     def add_map(
-        self,
-        centres: Sequence[Tensor],
-        linear: LinearMap | None,
-        every: int,
-        shown: Tensor | None,
+        self, centres: Sequence[Tensor], linear: LinearMap | None, every: int, shown: Tensor | None
     ) -> None:
         """Add the map ``linear`` of the activations, or else of the references, to the prediction.
 

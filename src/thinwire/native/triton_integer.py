@@ -20,8 +20,8 @@ _SIGNLESS = tl.constexpr(0x7FFFFFFF)
 _BF16_MAX_BITS = tl.constexpr(reference.BF16_MAX_BITS)
 _TINY = tl.constexpr(reference.TINY)
 _LIFT = tl.constexpr(reference.LIFT)
-_LEAST_SQUARES = tl.constexpr(reference.MIN_SQUARES)
-_MOST_SQUARES = tl.constexpr(reference.MAX_SQUARES)
+_MIN_SQUARES = tl.constexpr(reference.MIN_SQUARES)
+_MAX_SQUARES = tl.constexpr(reference.MAX_SQUARES)
 _LLOYD_1 = tl.constexpr(reference.LLOYD_1)
 _LLOYD_2_INNER = tl.constexpr(reference.LLOYD_2[0])
 _LLOYD_2_OUTER = tl.constexpr(reference.LLOYD_2[1])
@@ -124,7 +124,7 @@ def _moments(v, there, inverse, size, K: tl.constexpr, G: tl.constexpr, MODE: tl
 
 @triton.jit
 def _is_extreme(squares):
-    return ((squares >= _LEAST_SQUARES) & (squares <= _MOST_SQUARES)) == 0
+    return ((squares >= _MIN_SQUARES) & (squares <= _MAX_SQUARES)) == 0
 
 
 @triton.jit

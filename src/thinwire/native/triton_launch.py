@@ -181,12 +181,7 @@ def program(name: str) -> Any:
 
 
 def encode(
-    x: Tensor,
-    layout: Layout,
-    seeds: Tensor,
-    out: Tensor,
-    references: References,
-    status: Tensor,
+    x: Tensor, layout: Layout, seeds: Tensor, out: Tensor, references: References, status: Tensor
 ) -> tuple[Tensor, Tensor]:
     """Queue the encoding of x, or of x - m; references move in whole blocks if groups are small
     powers of two, and else not at all. Returns the scales and offsets [rows, groups]."""
@@ -281,11 +276,7 @@ def _measure_large(
 
 
 def decode(
-    payload: Tensor,
-    layout: Layout,
-    references: References,
-    y: Tensor | None,
-    status: Tensor,
+    payload: Tensor, layout: Layout, references: References, y: Tensor | None, status: Tensor
 ) -> None:
     """Queue the decoding of a payload, if it is valid, into ``y`` and the references."""
     scales = torch.empty((layout.rows, layout.groups), dtype=torch.float32, device=payload.device)
@@ -308,12 +299,7 @@ def decode(
 
 
 def delta_encode(
-    x: Tensor,
-    layout: Layout,
-    seeds: Tensor,
-    out: Tensor,
-    references: References,
-    status: Tensor,
+    x: Tensor, layout: Layout, seeds: Tensor, out: Tensor, references: References, status: Tensor
 ) -> None:
     """Queue the encoding of x - m, and the references' move."""
     parameters = encode(x, layout, seeds, out, references, status)

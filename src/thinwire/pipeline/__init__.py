@@ -1,11 +1,6 @@
 """Pipelines: torch's schedules over stages that are connected by compressed links."""
 
-from thinwire.pipeline.engine import (
-    SCHEDULES,
-    build_schedule,
-    check_microbatches,
-    stages_of_rank,
-)
+from thinwire.pipeline.engine import SCHEDULES, build_schedule, check_microbatches, stages_of_rank
 from thinwire.pipeline.loss import ClassLoss, TokenLoss
 from thinwire.pipeline.pipeline import Pipeline
 from thinwire.pipeline.plan import OFF, Plan, default_forward

@@ -24,14 +24,7 @@ from torch import Tensor
 from thinwire.counters import Timers
 from thinwire.pipeline.link import EdgeEnd, LinkReceiver, LinkSender
 from thinwire.pipeline.link.boundary import StepPlan
-from thinwire.store import (
-    Background,
-    FolderInUseError,
-    FolderLock,
-    ReferenceStore,
-    SlotFiles,
-    Tier,
-)
+from thinwire.store import Background, FolderInUseError, FolderLock, ReferenceStore, SlotFiles, Tier
 from thinwire.store.tier import STEPS_IN_RAM, DiskTraffic
 
 _LOG = logging.getLogger(__name__)

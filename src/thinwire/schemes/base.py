@@ -246,8 +246,8 @@ class End(ABC):  # noqa: B024  its two roles are abstract
             return None
         return values.contiguous().unbind(), torch.float32
 
-    @internal
-    def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:  # noqa: B027  as above
+    @internal  # noqa: B027  as above
+    def observe_gradient(self, microbatch: int, gradient: Tensor) -> None:
         """Learn from the gradient that has come back for a tensor that this end has sent."""
 
     def remembers(self, microbatch: int) -> bool:

@@ -6,14 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from thinwire.data_parallel.exchanges.adaptive import Adaptive
-from thinwire.data_parallel.exchanges.base import (
-    Averaging,
-    Call,
-    Exchange,
-    Member,
-    Outcome,
-    Steps,
-)
+from thinwire.data_parallel.exchanges.base import Averaging, Call, Exchange, Member, Outcome, Steps
 from thinwire.data_parallel.exchanges.coding import coded, decoded, summed, with_presence
 from thinwire.data_parallel.exchanges.dgc import DGC
 from thinwire.data_parallel.exchanges.gossip import Gossip

@@ -11,14 +11,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from thinwire.data_parallel.exchanges.base import (
-    Averaging,
-    Call,
-    Exchange,
-    Member,
-    Outcome,
-    Steps,
-)
+from thinwire.data_parallel.exchanges.base import Averaging, Call, Exchange, Member, Outcome, Steps
 from thinwire.data_parallel.exchanges.peers import Peers
 
 _CHOICE = "choice."

@@ -241,6 +241,4 @@ class RequantizedAveraging(Averaging):
             name = f"server.{self.members[span.tensor].name}"
             start = offsets.get(name, 0)
             offsets[name] = start + span.stop - span.start
-            self.server_residual.buffers[0][span.here] = state[name][start : offsets[name]].to(
-                old.device
-            )
+            old[span.here] = state[name][start : offsets[name]].to(old.device)

@@ -402,14 +402,13 @@ class SealedGroup(dist.ProcessGroup):
         return _Receive(run, x, srcRank, lambda: handle.slot)
 
     def recv_anysource(self, tensors: list[Tensor], tag: int) -> dist.Work:
-        end = time.monotonic() + self.default_timeout
+        seconds = self.default_timeout
+        end = time.monotonic() + seconds
         for source in itertools.cycle(self._all):
             if self.transport.has_message(source, tag):
                 break
             if time.monotonic() > end:
-                raise TransportError(
-                    f"nothing arrived from any rank within {self.default_timeout:g} s"
-                )
+                raise TransportError(f"nothing arrived from any rank within {seconds:g} s")
             time.sleep(0.001)
         return self.recv(tensors, source, tag)
 

@@ -156,12 +156,7 @@ class LoopEnd(End):
         return None if fast_format is None else make(fast_format, self, keys_of(visit))
 
     def _foresee_expected(
-        self,
-        kind: Kind,
-        microbatch: int,
-        visit: Visit,
-        shape: tuple[int, ...],
-        dtype: torch.dtype,
+        self, kind: Kind, microbatch: int, visit: Visit, shape: tuple[int, ...], dtype: torch.dtype
     ) -> FastMessage | None:
         assert self.learned is not None
         if kind not in ((Kind.VALUE,) if self.store is None else _FAST_MESSAGES):

@@ -174,9 +174,8 @@ class _WeightedEnd(LoopEnd):
         visit = message.visit
         prediction = message.prediction
         tokens = message.y.view(-1, z.shape[1])
-        if not weighting.restore(
-            z, read_step_size(coded), prediction, message.factors(codes, -1), tokens
-        ):
+        step_size = read_step_size(coded)
+        if not weighting.restore(z, step_size, prediction, message.factors(codes, -1), tokens):
             raise NonFiniteError("the payload holds values beyond float32")
         rows = [row for row, kind in enumerate(message.kinds) if kind != Kind.VALUE]
         if rows:
@@ -232,9 +231,8 @@ class WeightedSender(_WeightedEnd, LoopSender):
         z = self._reused("z", len(codes), width)
         values = x.detach().to("cpu", x.dtype if x.dtype in DTYPES else torch.float32).contiguous()
         references = message.y.view(-1, width)
-        weighting.weigh(
-            values.view(-1, width), references, prediction, message.factors(codes, 1), z
-        )
+        factors = message.factors(codes, 1)
+        weighting.weigh(values.view(-1, width), references, prediction, factors, z)
         space = Space(out)
         try:
             coded = self._coder(message).encode(z[None])

@@ -270,9 +270,8 @@ class Expectations:
     def digest(self) -> int:
         """Return a hash of the state that is the same at both ends."""
         hasher = xxhash.xxh3_64()
-        shared = self.name_tensors(
-            {name: expectation.shared_state() for name, expectation in self._all.items()}
-        )
+        states = {name: expectation.shared_state() for name, expectation in self._all.items()}
+        shared = self.name_tensors(states)
         for name, tensor in sorted(shared.items()):
             hasher.update(name.encode())
             hasher.update(tensor.cpu().contiguous().numpy().tobytes())
@@ -286,9 +285,8 @@ class Expectations:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the state between two steps."""
-        return self.name_tensors(
-            {name: expectation.state_dict() for name, expectation in self._all.items()}
-        )
+        states = {name: expectation.state_dict() for name, expectation in self._all.items()}
+        return self.name_tensors(states)
 
     @staticmethod
     def name_tensors(states: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:

@@ -53,10 +53,7 @@ def seeds(count: int) -> Tensor:
 
 
 def encoded(
-    codec: Codec,
-    x: Tensor,
-    lengths: Sequence[int] | None = None,
-    seed: int | Tensor = 0,
+    codec: Codec, x: Tensor, lengths: Sequence[int] | None = None, seed: int | Tensor = 0
 ) -> Tensor:
     """Return the payload of a copy of ``x``; another requirement checks that the input is
     unchanged."""

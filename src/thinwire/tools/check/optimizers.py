@@ -135,9 +135,8 @@ def state(subject: OptimizerSpec) -> None:
         resumed_optimizer = _over(subject, resumed_model, 0.01)
         weights.load_entries(saved, dict(resumed_model.named_parameters()), resumed_optimizer)
         if exchange_state:
-            OptimizerExchange(resumed_optimizer, list(resumed_model.parameters())).load_state_dict(
-                exchange_state
-            )
+            resumed = OptimizerExchange(resumed_optimizer, list(resumed_model.parameters()))
+            resumed.load_state_dict(exchange_state)
         _train(model, stepper, range(5, 10))
         _train(resumed_model, resumed_optimizer, range(5, 10))
         need(equal(_values(model), _values(resumed_model)), "other parameters than without a stop")

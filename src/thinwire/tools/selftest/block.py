@@ -158,9 +158,8 @@ def _measured(model: Pretrained, device: torch.device) -> Finding:
 def _estimate(model: Pretrained, tokens: int, device: torch.device) -> int:
     """Return the bytes that a run would plan for the block, apart from its optimizer."""
     is_mixed = memory.is_mixed_precision(device, model.config)
-    load = Load(
-        1, tokens, is_mixed, is_on_cpu=False, math_attention=model.math_attention_dtypes(device)
-    )
+    math_dtypes = model.math_attention_dtypes(device)
+    load = Load(1, tokens, is_mixed, is_on_cpu=False, math_attention=math_dtypes)
     held = [(model.estimate_activations(_STAGE, load), 1)]
     return memory.sum_memory(*model.estimate_weights([_STAGE]), 0, held, device.type, False).total
 

@@ -49,7 +49,7 @@ class _TolerantStream:
 
 
 class _ErasingStream:
-    """A terminal on which each line of output first erases the transient line of ``status_line``."""
+    """A terminal on which each line of output first erases the line of ``status_line``."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream

@@ -68,9 +68,9 @@ class PartTimes:
         overhead = statistics.median(coding["overhead"] for coding in codings.values())
         job = self._job("stock fp32", schedule)
         raw = [Message(self.workload.nbytes)]
-        widths = CodecChooser(job, LADDERS, messages, raw, overhead)
-        chosen = widths.choose({0: covering_pairs(LADDERS)[0]}, can_disable=True)
+        chooser = CodecChooser(job, LADDERS, messages, raw, overhead)
+        chosen = chooser.choose({0: covering_pairs(LADDERS)[0]}, can_disable=True)
         plan = " / ".join(chosen[0])
-        self.edges[plan] = widths.build_edge(0, chosen[0])
+        self.edges[plan] = chooser.build_edge(0, chosen[0])
         self.overhead[plan] = overhead if chosen[0] != OFF_PAIR else 0.0
         return plan
