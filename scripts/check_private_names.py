@@ -14,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 #: Tests are left out, since they may look inside and replace what they can't run.
 _FOLDERS = ("src", "benchmarks", "examples", "scripts")
-#: The manual tells subclasses of ``Codec`` and ``Transport`` to implement these, so they are public.
+#: The manual tells subclasses of ``Codec`` and ``Transport`` to implement these public hooks.
 _HOOKS = {"_encode_rows", "_decode_rows", "_encode_all", "_decode_all", "_send"}
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -31,9 +31,10 @@ def may_have_underscore(stem: str) -> bool:
 def list_imports(tree: ast.Module) -> Iterator[tuple[str, ast.alias]]:
     """Yield the module and the name of each import from this project."""
     for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and node.module:
-            if node.module.partition(".")[0] in ("thinwire", *_FOLDERS):
-                yield from ((node.module, alias) for alias in node.names)
+        if not isinstance(node, ast.ImportFrom) or node.module is None:
+            continue
+        if node.module.partition(".")[0] in ("thinwire", *_FOLDERS):
+            yield from ((node.module, alias) for alias in node.names)
 
 
 def list_members(cls: ast.ClassDef) -> set[str]:

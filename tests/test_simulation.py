@@ -36,7 +36,7 @@ def step_s(
     network = Network([Host(rate * MBIT, rate * MBIT)] * 2, latency)
     edge = Edge(Message(nbytes), Message(back), own)
     return simulate(
-        Job(schedule, 2, microbatches, [Compute(0.02, 0.04)] * 2, [edge], network, together=own)
+        Job(schedule, 2, microbatches, [Compute(0.02, 0.04)] * 2, [edge], network, syncs_result=own)
     ).seconds
 
 

@@ -45,7 +45,7 @@ def test_a_note_stays_a_detail_on_its_way_through_json_to_the_screen():
 @pytest.mark.parametrize("line", ["halted", "the link is gone"])
 def test_the_json_document_has_the_last_line_in_any_words(line, capsys):
     outcome.expect(True)
-    messages.say_ending(line)
+    messages.print_exit_reason(line)
     messages.notify("stopped waiting")
     outcome.print_failure(1)
     assert json.loads(capsys.readouterr().out)["error"] == line

@@ -60,7 +60,7 @@ def _pair(forward: float, backward: float, stages: int = 2, model: str = SMOL) -
 
 def default_plan(epochs: int) -> tuple[str, str]:
     """Return the forward and backward schemes that a LoRA run in two stages takes by default."""
-    return budgets.sufficient_pairs(2, caches=epochs > 1)[-1]
+    return budgets.schemes_with_enough_bits(2, caches=epochs > 1)[-1]
 
 
 #: The number of seeds of each case.

@@ -97,7 +97,7 @@ def papers() -> Iterator[dict[str, Any]]:
                                 [Compute(forward, backward)] * STAGES,
                                 [edge(plan, values, is_first)] * (STAGES - 1),
                                 Network([Host(rate, rate)] * STAGES, LATENCY),
-                                together=plan is not None,
+                                syncs_result=plan is not None,
                             )
                         ).seconds
                         for schedule in SCHEDULES

@@ -37,7 +37,7 @@ def test_only_the_new_gradients_are_divided_by_the_scale_and_summed_over_owners(
     def step(rank, transport):
         gradients, tied, own = rank_with_tie(rank, transport, 3)
         tied.grad, own.grad = earlier.clone(), earlier.clone()
-        before = gradients.set_apart(scaled=scale != 1)
+        before = gradients.stash_earlier(scaled=scale != 1)
         ((tied + own) * new[rank]).sum().backward()
         gradients.gather(before, scale, None, step=0)
         return tied.grad, own.grad
@@ -70,7 +70,7 @@ def test_a_resumed_tie_sends_the_residual_only_of_a_step_that_counted(counts):
         gradients, tied, _ = rank_with_tie(rank, transport, 2, "ef(topk:0.01)")
         tied.grad = values * (rank + 1)
         gradients.tied.sum(0)  # It sends the first value, and the second is left.
-        gradients.settle(counts)
+        gradients.commit_or_discard(counts)
         state = {name: x.clone() for name, x in gradients.tied.state().items()}
         gradients.tied.use(exchange("ef(topk:0.01)"))
         gradients.tied.load(state)

@@ -13,7 +13,7 @@ from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import estimate_work, example_inputs, split_per_block
+from thinwire.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
 from thinwire.tasks.base import Activations, Load
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
@@ -74,7 +74,7 @@ def test_the_planner_and_the_run_count_the_same_memory(tokens, kept, tmp_path) -
     words += ["--forward=raw", "--backward=raw"]
     config = settings(saved.save(tmp_path / "base", num_hidden_layers=2), *words)
     data = task_of(config).load_data(config)
-    work, _ = estimate_work(split_per_block(config), data)
+    work, _ = estimate_work(make_per_block_config(config), data)
     sites = Sites([Site("first"), Site("second")], [[0.0, 0.0]] * 2)
     model = task_of(config).build_model(config, data)
     of_run = [memory.estimate_need(config, model, rank, CPU, work.extent) for rank in range(2)]

@@ -56,13 +56,15 @@ def test_the_verdict_compares_with_one_machine_and_with_no_compression() -> None
 def test_replicas_of_adapters_are_compared_with_the_fastest_pipeline() -> None:
     blocks = [block._replace(weights=255_000_000) for block in WORK.blocks]  # 5 MB are trained.
     work = dataclasses.replace(WORK, blocks=blocks)
-    line = report.compare_for_lora(work, [REPLICAS, *RANKED], "float32")
+    line = report.compare_lora_layouts(work, [REPLICAS, *RANKED], "float32")
     assert "(2 GB) fit each machine: 2.0 times as fast as a pipeline" in line
 
 
 @pytest.mark.parametrize(("dtype", "is_advised"), [("int8", True), ("nf4", False)])
 def test_replicas_that_do_not_fit_are_advised_to_quantize(dtype: str, is_advised: bool) -> None:
-    assert ("try --model.dtype nf4" in report.compare_for_lora(WORK, RANKED, dtype)) is is_advised
+    assert (
+        "try --model.dtype nf4" in report.compare_lora_layouts(WORK, RANKED, dtype)
+    ) is is_advised
 
 
 def rank(stage: int, speed: float, forward: float) -> dict:

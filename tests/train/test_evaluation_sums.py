@@ -29,7 +29,7 @@ def scored(*inputs, target, **options):
 def replica(shares, shard=0, others=(), own=False, is_tolerant=False):
     """Return the run of one replica. ``others`` are the sums that the other replicas report."""
     microbatching = Microbatching(shares[shard], sum(shares), 2, None, 1, 1, has_own_widths=False)
-    run = Mock(slices=None, microbatching=microbatching)
+    run = Mock(tensor_shards=None, microbatching=microbatching)
     run.config.shares = shares
     run.config.data.own = own
     run.config.parallel.is_tolerant = is_tolerant

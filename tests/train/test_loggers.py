@@ -35,7 +35,7 @@ def client(monkeypatch):
 
 
 def opened(folder):
-    return Loggers(["trackio"], SimpleNamespace(folder=folder, run="abcdef"), Config(), done=0)
+    return Loggers(["trackio"], SimpleNamespace(folder=folder, run_id="abcdef"), Config(), done=0)
 
 
 def test_the_scalars_of_a_record_are_logged_in_groups(client, tmp_path):

@@ -165,7 +165,7 @@ def settings_by_name() -> dict[str, Setting]:
 class _SettingsParser(Parser):
     """A parser that recognizes the options of other trainers that can be left out."""
 
-    def is_needless(self, option: str) -> bool:
+    def is_ignorable_option(self, option: str) -> bool:
         name = option.lstrip("-").replace("-", "_")
         return name == "train" or ("." not in name and foreign.is_harmless(f"{name}: True"))
 

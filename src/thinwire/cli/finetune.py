@@ -172,10 +172,10 @@ def _apply_preset(
     overrides = {"device": "auto"} | overrides | {"out": overrides.get("out") or str(out)}
     screen = console(bool(overrides.get("json")))
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
-    with waiting(screen, "loading torch …"), processes.lean_imports():
+    with waiting(screen, "loading torch …"), processes.limit_import_overhead():
         config = by_name.build({"lora.rank": 16} | overrides)
         consistency.check_out_folder(config)
-        processes.preload_modules(preparing.slow_imports(config))
+        processes.preload_modules(preparing.modules_to_preload(config))
         from thinwire.planning.resolve.preset import FEWER_TARGETS, choose_preset
     with waiting(screen, "reading the data …"):
         choose = functools.partial(choose_preset, overrides, is_arranged, scratch)

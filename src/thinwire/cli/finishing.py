@@ -11,7 +11,7 @@ from pathlib import Path
 from thinwire.config import by_name, spelling
 from thinwire.config.config import Config, ConfigError
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, format_aborted, resume_hint, say_ending
+from thinwire.launch.messages import Phase, format_aborted, print_exit_reason, resume_hint
 from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.utils.console import outcome
 from thinwire.utils.console.screen import console, waiting
@@ -85,7 +85,7 @@ def hint_resume_on_abort(folder: Path, command: str) -> Iterator[None]:
         try:
             # Passing the signal on would print a second line, and lose the exit code of SIGHUP.
             run_cleanups()
-            say_ending(format_aborted(signum, phase, format_resume))
+            print_exit_reason(format_aborted(signum, phase, format_resume))
             outcome.print_failure(128 + signum)
         finally:
             # This may run inside a finalizer, where Python would print SystemExit and discard it.

@@ -128,7 +128,7 @@ def _search_and_print_plan(
     dtype = changes.get("model.dtype", config.model.dtype)
     say(screen, f"It needs about {needs} of memory beside the libraries, with {dtype} weights.")
     if config.lora.rank is not None and len(machines.sites) > 1:
-        say(screen, report.compare_for_lora(search.work, candidates, dtype))
+        say(screen, report.compare_lora_layouts(search.work, candidates, dtype))
     if busy_note is not None:
         say(screen, busy_note)
     return 0

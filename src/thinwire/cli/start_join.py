@@ -254,11 +254,11 @@ def coordinate_run(
         sent=sent,
         resume=resume,
         script=script,
-        examines=is_doctor,
+        is_doctor=is_doctor,
         listen=options.get("listen"),
         via=options.get("via"),
         token=token,
-        arranges=arrangement,
+        arrange_job=arrangement,
         scratch=scratch,
         command=command,
     )
@@ -292,7 +292,7 @@ def coordinate_generation(
         listen=options.get("listen"),
         via=options.get("via"),
         token=_get_relay_token(options, address, folder),
-        generates=job,
+        generate_job=job,
     )
     with show_activity(True, "starting", is_verbose=False):  # stdout has only the answers.
         check = functools.partial(preparing.check_setup, request=job)
@@ -382,7 +382,7 @@ def _validate_run(resume: Path | None, config: Config) -> None:
 
     check_destinations(config, resume)
     if resume is not None:
-        processes.run_in_fork(lambda: base_model.record_or_check(config, resume))
+        processes.run_in_fork(lambda: base_model.record_or_check_base(config, resume))
 
 
 def _load_resume_config(values: dict[str, Any], saved: dict[str, Any], resume: Path) -> Config:

@@ -726,7 +726,7 @@ class Config:
         return Config(**vars(self))
 
     @property
-    def narrows(self) -> bool:
+    def has_bf16_vocab(self) -> bool:
         """Whether the embedding and the head are stored in bfloat16, beside quantized blocks."""
         return self.model.dtype in QUANTIZED and switches(self.data.rules).narrows_beside_quantized
 
@@ -776,14 +776,14 @@ class Config:
         replicas = range(self.parallel.data)
         return tuple(least + 1 if replica < more else least for replica in replicas)
 
-    def microbatches_of(self, replica: int) -> int:
+    def num_microbatches(self, replica: int) -> int:
         """Return the micro-batches of a replica; an uncut one with a smaller share has fewer."""
         count = self.pipeline.microbatches
         if self.num_stages > 1:  # Not every number suits a schedule.
             return count
         return -(-count * self.shares[replica] // self.replica_batch)
 
-    def kept_tokens(self, rank: int) -> int | None:
+    def recompute_above(self, rank: int) -> int | None:
         """Return the tokens of a micro-batch whose activations a process keeps; None for all."""
         if self.train.recompute or self.train.offload:
             return 0

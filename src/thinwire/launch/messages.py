@@ -47,7 +47,7 @@ def notify(line: str) -> None:
         wrapping.to_stderr(f"thinwire: {line}")
 
 
-def say_ending(line: str) -> None:
+def print_exit_reason(line: str) -> None:
     """Show why the command ends, and keep that for the document of ``--json``."""
     outcome.note(line)
     notify(line)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from thinwire.train.jobs.arrange import Arrangement
 
 
-def slow_imports(config: Config) -> list[str]:
+def modules_to_preload(config: Config) -> list[str]:
     """Return the modules that workers take long to import."""
     modules = ["thinwire.launch.local.rank"]
     if KINDS[config.model.kind] in PRETRAINED:
@@ -44,7 +44,7 @@ def check_setup(config: Config, request: Request) -> None:
     """Raise ConfigError if this machine can't run its part of the job."""
     if request is None:
         consistency.check_out_folder(config)
-    with waiting(console(config.json), "loading torch …"), processes.lean_imports():
+    with waiting(console(config.json), "loading torch …"), processes.limit_import_overhead():
         if isinstance(request, GenerateRequest):
             device.select_device(config.device)
             spec_checks.check_codecs([] if request.codec is None else [request.codec], config)

@@ -23,7 +23,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest, Request
 from thinwire.launch.local import worker
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import notify, say_ending, torchrun_resume_command
+from thinwire.launch.messages import notify, print_exit_reason, torchrun_resume_command
 from thinwire.network import interfaces
 from thinwire.planning.resolve import consistency, device
 from thinwire.planning.resolve.choosing import choose_defaults
@@ -59,10 +59,10 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
         dist.init_process_group("gloo", timeout=timeout, rank=rank, world_size=size, **options)
 
     def report_failure(failure: Failure) -> None:
-        say_ending(f"error: {failure.why}")
+        print_exit_reason(f"error: {failure.reason}")
         outcome.print_failure(failure.code)  # This process exits without returning.
         if peers is not None:
-            peers.publish_failure(failure.why, failure.code)
+            peers.publish_failure(failure.reason, failure.code)
 
     def resume_command(folder: Path) -> str:
         return torchrun_resume_command(folder, size, local_size)
@@ -77,7 +77,7 @@ def run_rank(config: Config, folder: Path | None, request: Request) -> int:
         report_failure=report_failure,
         resume_command=resume_command,
         stop=stop,
-        to_lower=task_of(config).memory_options,
+        memory_options=task_of(config).memory_options,
         config=config if request is None else None,
     )
     stop.install_handlers()

@@ -44,15 +44,15 @@ class Setup:
     """The setup on which all ranks have agreed: the largest micro-batch, and this rank's tied
     parameters.
 
-    ``doubts`` has, for each stage, the reason why its output may differ at a sample's next visit,
-    or None. ``outputs`` has the number of output tensors of each stage. ``mean_loss`` is whether
-    the last stage averages the losses of the micro-batches. ``ranks`` has the result of
+    ``why_not_constant`` has, for each stage, the reason why its output may differ at a sample's
+    next visit, or None. ``outputs`` has the number of output tensors of each stage. ``mean_loss``
+    is whether the last stage averages the losses of the micro-batches. ``ranks`` has the result of
     ``placement.describe`` for each rank.
     """
 
     max_rows: int
     ties: list[Tie]
-    doubts: list[str | None]
+    why_not_constant: list[str | None]
     outputs: list[int]
     mean_loss: bool
     ranks: Sequence[Mapping[str, Any]] = ()

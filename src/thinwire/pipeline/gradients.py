@@ -42,7 +42,7 @@ class Replicas(Protocol):
         """Tell the other replicas that this one aborts, with the name and text of its error."""
 
 
-class Slices(Protocol):
+class TensorShards(Protocol):
     """The ranks that hold the other tensor-parallel shards of this rank's matrices, each in a
     pipeline of its own."""
 
@@ -65,9 +65,9 @@ class Gradients:
         tied: TiedGradients,
         rank: int,
         replicas: Replicas | None = None,
-        slices: Slices | None = None,
+        slices: TensorShards | None = None,
     ) -> None:
-        self.slices = slices
+        self.tensor_shards = slices
         self._stages, self.tied, self._rank, self._replicas = stages, tied, rank, replicas
 
     def parameters(self) -> Iterator[nn.Parameter]:
@@ -75,7 +75,7 @@ class Gradients:
         parameters = {id(p): p for stage in self._stages for p in stage.submod.parameters()}
         yield from parameters.values()
 
-    def set_apart(self, scaled: bool) -> Earlier:
+    def stash_earlier(self, scaled: bool) -> Earlier:
         """Before a step, remove and return gradients of earlier steps that it must not process
         again."""
         all_parameters = scaled or self._replicas is not None
@@ -92,7 +92,7 @@ class Gradients:
         ones.
 
         The ``earlier`` gradients are added afterwards. Returns the ``message`` of every replica.
-        Error feedback waits for ``settle``.
+        Error feedback waits for ``commit_or_discard``.
         """
         replicas = [message]
         if self._replicas is not None:
@@ -107,7 +107,7 @@ class Gradients:
                 parameter.grad = before if parameter.grad is None else before + parameter.grad
         return replicas
 
-    def settle(self, counts: bool) -> None:
+    def commit_or_discard(self, counts: bool) -> None:
         """Commit the error feedback if the step ``counts`` on all ranks, else discard it."""
         self.tied.settle(counts)
         if self._replicas is not None:
@@ -117,7 +117,7 @@ class Gradients:
         """Tell ranks that share gradients with this one that it aborts, with the name and text of
         its error."""
         self.tied.abort(kind, why)
-        for others in (self._replicas, self.slices):
+        for others in (self._replicas, self.tensor_shards):
             if others is not None:
                 others.abort(kind, why)
 
@@ -131,8 +131,8 @@ class Gradients:
         if shared is not None:
             return shared
         elsewhere = {id(t.parameter) for t in self.tied.ties if t.owners[0] != self._rank}
-        if self.slices is not None:
-            elsewhere |= set(map(id, filter(self.slices.holds, self.parameters())))
+        if self.tensor_shards is not None:
+            elsewhere |= set(map(id, filter(self.tensor_shards.holds, self.parameters())))
         own = [p.grad for p in self.parameters() if p.grad is not None and id(p) not in elsewhere]
         total = 0.0
         for square in devices.squared_norms(own):

@@ -37,7 +37,7 @@ from thinwire.pipeline.expectations import LearnedExpectations
 from thinwire.pipeline.expectations import lines as learned_lines
 from thinwire.pipeline.failures import Failures, reason_of
 from thinwire.pipeline.frozen import Frozen
-from thinwire.pipeline.gradients import Gradients, Replicas, Slices
+from thinwire.pipeline.gradients import Gradients, Replicas, TensorShards
 from thinwire.pipeline.link.boundary import StepPlan
 from thinwire.pipeline.loss import ClassLoss, TokenLoss
 from thinwire.pipeline.placement import DEVICE, HOST, Placement
@@ -145,7 +145,7 @@ class Pipeline:
         references: Storage | None = None,
         skip_frozen: bool = True,
         reducer: Replicas | None = None,
-        slices: Slices | None = None,
+        slices: TensorShards | None = None,
         coding: str = HOST,
     ) -> None:
         self.schedule, self.stages, self.plan = schedule, list(stages), plan or Plan()
@@ -214,7 +214,7 @@ class Pipeline:
         self._gradients.tied.warn(self._ends, self.n_microbatches)
         if self.rank == 0:
             self.link_schemes.warn()
-        if self.link_schemes.remembers:
+        if self.link_schemes.has_row_state:
             self._agree_on_capacity()
 
     def _make_agreement(self, stage_ranks: Mapping[int, int]) -> Agreement:
@@ -255,7 +255,7 @@ class Pipeline:
             if skip and pair is not None and pair[0].recalls and self._setup.outputs[edge] == 1
             if self.transport.in_process or stage_ranks[edge] != stage_ranks[edge + 1]
         ]
-        return Frozen(self.stages, self._setup.doubts, edges)
+        return Frozen(self.stages, self._setup.why_not_constant, edges)
 
     def _agree_on_capacity(self) -> None:
         """Agree with all ranks on the capacity for each link's references."""
@@ -619,10 +619,10 @@ class Pipeline:
         """Run a training step, after all ranks have agreed on its plan."""
         self._frozen.accept()
         with self._failures.shared():
-            if self.link_schemes.remembers:
+            if self.link_schemes.has_row_state:
                 self._references.acquire(plan, self._control.gather_result)
             divisor = len(plan.microbatches) if self._setup.mean_loss else 1
-            old_grads = self._gradients.set_apart(plan.loss_scale is not None or divisor > 1)
+            old_grads = self._gradients.stash_earlier(plan.loss_scale is not None or divisor > 1)
             scale = (plan.loss_scale or 1.0) * divisor
             if routers := self._router_loss:
                 routers.begin_step(plan, scale / len(plan.microbatches))
@@ -632,7 +632,7 @@ class Pipeline:
             totals = loss, self._count_target_tokens(target), self._stop_requested
             replicas = self._gradients.gather(old_grads, scale, totals, plan.step)
             result = self._reduce_and_clip(plan, *_reduce_replicas(replicas))
-            self._gradients.settle(not result.overflow)
+            self._gradients.commit_or_discard(not result.overflow)
             if result.overflow:
                 for parameter, grad in old_grads:
                     parameter.grad = grad
@@ -800,14 +800,14 @@ class Pipeline:
         for stage in sorted(self.stages, key=lambda s: s.stage_index, reverse=True):
             stage.begin_step(plan, local.get(stage.stage_index + 1))
             local[stage.stage_index] = stage
-        if plan.train and self.link_schemes.remembers:
+        if plan.train and self.link_schemes.has_row_state:
             self._references.fetch(plan)
 
     def _reduce_and_clip(self, plan: StepPlan, loss: float, tokens: int, stop: bool) -> StepResult:
         """Exchange losses and norms, clip, and check that the gradient is finite."""
         reports = self._gather_reports(plan, loss, tokens, stop)
         self._frozen.conclude(report.frozen for report in reports)
-        if self.link_schemes.remembers:
+        if self.link_schemes.has_row_state:
             references = [report.references for report in reports]
             self._references.conclude(plan, references, self._control.gather_result)
         self._flush_and_reset_timeout()
@@ -838,7 +838,7 @@ class Pipeline:
         self, plan: StepPlan, loss: float, tokens: int, stop: bool
     ) -> list[_RankReport]:
         flagged = [(end.outgoing.place.edge, end.outgoing.nonfinite_at) for end in self._ends]
-        slices = self._gradients.slices
+        slices = self._gradients.tensor_shards
         shard_square_norm, stop = (0.0, stop) if slices is None else slices.agree(stop)
         report = _RankReport(
             loss,
@@ -846,7 +846,7 @@ class Pipeline:
             self._gradients.square_norm() + shard_square_norm,
             max((f for f in flagged if f[1]), default=(-1, "")),
             stop,
-            self._references.report(plan) if self.link_schemes.remembers else None,
+            self._references.report(plan) if self.link_schemes.has_row_state else None,
             self._frozen.report(),
             self._expectations.report(),
         )

@@ -159,7 +159,7 @@ class Schemes:
         return frozenset().union(*[one.takes for one in self._all])
 
     @property
-    def remembers(self) -> bool:
+    def has_row_state(self) -> bool:
         """Whether any link stores state for rows."""
         return any(one.keyed is not None for one in self._all)
 

@@ -31,7 +31,7 @@ def prepare_stage(stage: BuiltInStage, config: Config, device: torch.device) -> 
         torch.backends.cuda.matmul.fp32_precision = "tf32"
     if precision in _DTYPES:
         autocast_forward = torch.autocast(device.type, _DTYPES[precision])(stage.forward)
-        narrows = config.narrows and precision == "bf16"
+        narrows = config.has_bf16_vocab and precision == "bf16"
 
         def autocast_stage(*inputs: Tensor, **kwargs: Any) -> Any:
             args = map(_hidden_to_bf16, inputs) if narrows else inputs

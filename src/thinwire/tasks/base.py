@@ -378,7 +378,7 @@ class Task(ABC):
         """Return a value that distinguishes two partitions with the same number of stages."""
         return self.parse_cuts(config)
 
-    def build_early_model(self, config: Config) -> Model | None:
+    def build_model_before_data(self, config: Config) -> Model | None:
         """Return the run's model if its weights are known without the data."""
         return None
 

@@ -193,7 +193,7 @@ class BatchSampler:
         return torch.tensor(self.shares or [self.batch // self.replicas] * self.replicas)
 
     @functools.cached_property
-    def _owners(self) -> Tensor:
+    def _sample_replicas(self) -> Tensor:
         """The replica of each place in an order of the samples. Replicas take turns, each as often
         as its share is large, so that they share a short last batch in the same proportion."""
         shares = self._shares.tolist()
@@ -207,7 +207,7 @@ class BatchSampler:
         """The number of samples that each replica has."""
         if self.local_counts:
             return torch.tensor(self.local_counts)
-        return self._owners.bincount(minlength=self.replicas)
+        return self._sample_replicas.bincount(minlength=self.replicas)
 
     @functools.cached_property
     def steps_per_epoch(self) -> int:
@@ -245,7 +245,7 @@ class BatchSampler:
             return [epoch_order(count, self.seed, epoch)[x % count] for count, x in pairs]
         is_sharded = self.replicas > 1 and self.shards
         order = epoch_order(self.count, self.seed, -1 if is_sharded else epoch)
-        shards = [order[self._owners == replica] for replica in range(self.replicas)]
+        shards = [order[self._sample_replicas == replica] for replica in range(self.replicas)]
         return [x[epoch_order(len(x), self.seed, epoch)] for x in shards] if is_sharded else shards
 
 

@@ -50,7 +50,7 @@ class Microbatching(NamedTuple):
 
     Attributes:
         share: The replica's samples in a step, and ``batch`` those of all replicas.
-        number: The number of micro-batches, unless they are made by ``tokens``.
+        num_microbatches: The number of micro-batches, unless they are made by ``tokens``.
         tokens: The positions up to which samples share a micro-batch, beside their prefix.
         ranks: The processes of the replica's pipeline, and ``stages`` its stages.
         packs: Whether the model computes no padding, however unlike the rows are.
@@ -61,7 +61,7 @@ class Microbatching(NamedTuple):
 
     share: int
     batch: int
-    number: int
+    num_microbatches: int
     tokens: int | None
     ranks: int
     stages: int
@@ -90,7 +90,7 @@ class Microbatching(NamedTuple):
         if training is not None and model is not None and model.shares_prefixes:
             # The largest replica decides, so that all share the same prefixes.
             extent = measure_run_extent(config, training, model)
-            saving = cls.from_config(config, model).estimate_saving(extent)
+            saving = cls.from_config(config, model).estimate_prefix_saving(extent)
             if saving:
                 sharing = PrefixSharing(frozenset(filter(None, extent.prefixes)), saving)
         padded_rows = None
@@ -99,7 +99,7 @@ class Microbatching(NamedTuple):
         return cls(
             share=config.shares[replica],
             batch=config.train.batch,
-            number=config.microbatches_of(replica),
+            num_microbatches=config.num_microbatches(replica),
             tokens=pipeline.microbatch_tokens,
             ranks=config.ranks,
             stages=config.num_stages,
@@ -113,7 +113,7 @@ class Microbatching(NamedTuple):
     @property
     def min_samples(self) -> int:
         """The fewest samples that a batch must have, since even micro-batches can't be empty."""
-        return 1 if self.has_own_widths else self.number
+        return 1 if self.has_own_widths else self.num_microbatches
 
     @property
     def max_samples(self) -> int:
@@ -125,12 +125,12 @@ class Microbatching(NamedTuple):
     @property
     def max_microbatches(self) -> int:
         """The most micro-batches of a step. By tokens, each sample may need its own."""
-        return self.number if self.tokens is None else self.max_samples
+        return self.num_microbatches if self.tokens is None else self.max_samples
 
     def count_slots(self, filled: int | None = None) -> int:
         """Return the micro-batches of a schedule with room for ``filled`` ones, or for any step."""
         if self.tokens is None:
-            return self.number
+            return self.num_microbatches
         return round_microbatches(filled or self.max_microbatches, self.ranks, self.stages)
 
     def split_batch(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
@@ -158,7 +158,7 @@ class Microbatching(NamedTuple):
         prompts = shared_prefixes.extract_prompts(batch)
         prefixes = shared_prefixes.match_prefixes(prompts, self.sharing.prefixes)
         groups = self.group_rows(sample_sizes(batch), prefixes)
-        shared = [_group_prefix(rows, prefixes) for rows in groups]
+        shared = [_shared_prefix(rows, prefixes) for rows in groups]
         batch, counts = shared_prefixes.split_off_prefixes(batch, groups, shared)
         assert batch.lengths is not None
         num_rows = [n + len(rows) for n, rows in zip(counts, groups, strict=True)]
@@ -183,7 +183,10 @@ class Microbatching(NamedTuple):
         else:
             # Rows of like lengths save padding. Where there is none, mixed ones even the work out.
             rows = torch.tensor(range(len(sizes)) if self.packs else ascending)
-            groups = [chunk.tolist() for chunk in rows.tensor_split(min(self.number, len(sizes)))]
+            groups = [
+                chunk.tolist()
+                for chunk in rows.tensor_split(min(self.num_microbatches, len(sizes)))
+            ]
         groups.sort(key=lambda rows: _num_positions(rows, sizes, prefixes))
         return groups[::2] + groups[1::2][::-1]
 
@@ -223,12 +226,16 @@ class Microbatching(NamedTuple):
         """Return the tokens of each micro-batch in a typical step."""
         known = extent.lengths or (extent.usual or 1,)
         spread = [(2 * k + 1) * len(known) // (2 * self.share) for k in range(self.share)]
-        mixed = [*itertools.chain(*(spread[k :: self.number] for k in range(self.number)))]
-        shares = self.estimate_saving(extent) > 0
+        mixed = [
+            *itertools.chain(
+                *(spread[k :: self.num_microbatches] for k in range(self.num_microbatches))
+            )
+        ]
+        shares = self.estimate_prefix_saving(extent) > 0
         prefixes = [extent.prefixes[k] if shares else () for k in mixed]
         return self._count_positions([known[k] for k in mixed], prefixes)
 
-    def estimate_saving(self, extent: Extent) -> float:
+    def estimate_prefix_saving(self, extent: Extent) -> float:
         """Return the share of the positions that shared prefixes save; 0 if it is too small."""
         if not extent.prefixes:
             return 0.0
@@ -244,13 +251,15 @@ class Microbatching(NamedTuple):
         sizes = [(length,) for length in lengths]
         return [_num_positions(rows, sizes, prefixes) for rows in self.group_rows(sizes, prefixes)]
 
-    def bound_rows(self, extent: Extent, held: int, available: int | None = None) -> list[float]:
+    def max_microbatch_rows(
+        self, extent: Extent, held: int, available: int | None = None
+    ) -> list[float]:
         """Return upper bounds for the ``held`` largest micro-batches of any step.
 
         They count rows of the longest sample. A step has at most the ``available`` samples.
         """
         samples = min(self.max_samples, available or self.batch)
-        rows = min(samples, -(-self.share // self.number))
+        rows = min(samples, -(-self.share // self.num_microbatches))
         if not extent.longest:
             return [rows] * held
         known = [min(length, extent.longest) / extent.longest for length in extent.largest] or [1.0]
@@ -266,7 +275,7 @@ class Microbatching(NamedTuple):
         return sizes
 
 
-def _group_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
+def _shared_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
     """Return the prefix of a micro-batch, which has one if all its samples have the same."""
     first = prefixes[rows[0]]
     return first if all(prefixes[row] == first for row in rows) else ()
@@ -274,7 +283,7 @@ def _group_prefix(rows: Sequence[int], prefixes: Sequence[Prefix]) -> Prefix:
 
 def _num_positions(rows: Sequence[int], sizes: Sequence[Size], prefixes: Sequence[Prefix]) -> int:
     """Return the number of positions that a micro-batch computes."""
-    saved = (len(rows) - 1) * len(_group_prefix(rows, prefixes))
+    saved = (len(rows) - 1) * len(_shared_prefix(rows, prefixes))
     return sum(sum(sizes[row]) for row in rows) - saved
 
 

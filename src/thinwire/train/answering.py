@@ -87,4 +87,4 @@ class Answerer:
 
 def end_token_ids(tokenizer: Tokenizer) -> set[int]:
     """Return the tokens with which training ends an answer."""
-    return {end for end in (tokenizer.end, tokenizer.end_of_turn) if end is not None}
+    return {end for end in (tokenizer.eos_id, tokenizer.end_of_turn) if end is not None}

@@ -121,7 +121,7 @@ class BadSteps:
         texts = [text for _, _, text in suspects if text]
         return min(stages, default=None), listed(texts) or "a batch without samples"
 
-    def check_trained(self) -> None:
+    def check_any_step_applied(self) -> None:
         """Raise NotFinite after the last step if no step has changed the weights."""
         if not self._journal.health.applied:
             cause = f"all steps were skipped, so nothing was learned; in the last, {self._reason}"

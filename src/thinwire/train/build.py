@@ -36,7 +36,7 @@ from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.place import RankPlace
 from thinwire.train.replicas import Groups, Replicas, create_groups
 from thinwire.train.report.machine_table import Machines
-from thinwire.train.slices import Slices
+from thinwire.train.slices import TensorShards
 from thinwire.train.trial_step import try_widest_batches
 from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils import devices
@@ -78,7 +78,7 @@ class Run:
     busy_s: Callable[[], float] | None  # how long the emulated link was busy sending
     cache_summary: str | None  # a description of this rank's cache of references
     scale: precision.LossScale
-    slices: Slices | None = None
+    tensor_shards: TensorShards | None = None
     #: The devices of the run, and the slowest link between its machines.
     machines: Machines = dataclasses.field(default_factory=Machines)
     need: memory.MemoryNeed | None = None  # of this rank, as estimated
@@ -90,12 +90,20 @@ class Run:
         """
         tensors = self.model.named_tensors(self.stages)
         entries = weights.collect_entries(tensors, self.optimizer)
-        return entries if self.slices is None else self.slices.gather_entries(entries, tensors)
+        return (
+            entries
+            if self.tensor_shards is None
+            else self.tensor_shards.gather_entries(entries, tensors)
+        )
 
     def load_state(self, entries: dict[str, weights.Entry]) -> None:
         """Load saved weights and optimizer state. Raises ValueError if they don't fit."""
         tensors = self.model.named_tensors(self.stages)
-        local = entries if self.slices is None else self.slices.shard_entries(entries, tensors)
+        local = (
+            entries
+            if self.tensor_shards is None
+            else self.tensor_shards.shard_entries(entries, tensors)
+        )
         weights.load_entries(local, tensors, self.optimizer)
 
     def annotate_oom(self) -> contextlib.AbstractContextManager[None]:
@@ -215,8 +223,8 @@ class Run:
         ranks.count_anew()
         self.pipeline.close()
         self.replicas.close()
-        if self.slices is not None:
-            self.slices.collective.close()
+        if self.tensor_shards is not None:
+            self.tensor_shards.collective.close()
 
 
 def _check_samples(config: Config, data: Data, samples: Splits) -> None:
@@ -231,7 +239,7 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
     replicas = config.parallel.data
     counts = build_sampler(config, task_of(config), samples.training).counts.tolist()
     for replica in reversed(range(replicas)):
-        microbatches = config.microbatches_of(replica)
+        microbatches = config.num_microbatches(replica)
         pipeline = dataclasses.replace(config.pipeline, microbatches=microbatches)
         try:
             draft = dataclasses.replace(config.draft(), pipeline=pipeline)
@@ -302,9 +310,11 @@ def build_run(
         if try_batches:
             try_widest_batches(config, model, stages, samples, place)
     slices = None
-    if place.slices > 1:
+    if place.tensor_size > 1:
         layers = model.sharded_layers(stages)
-        slices = Slices(config, layers, _open_side_transport(transport, config, place.tensor_ranks))
+        slices = TensorShards(
+            config, layers, _open_side_transport(transport, config, place.tensor_ranks)
+        )
     optimizer = build_optimizer(
         config.train,
         stages,
@@ -355,7 +365,7 @@ def build_run(
         busy_s=busy_s,
         cache_summary=cache_summary or None,
         scale=precision.LossScale(config.train.precision == "fp16"),
-        slices=slices,
+        tensor_shards=slices,
         need=estimate,
     )
 
@@ -408,7 +418,7 @@ def build_stages(config: Config, model: Model, place: RankPlace) -> list[BuiltIn
     with out_of_memory.annotate_oom(place.device):
         stages = model.build_stages_on(indices, place.device)
         model.reduce_memory(stages)
-    tokens = config.kept_tokens(place.rank)
+    tokens = config.recompute_above(place.rank)
     if tokens:
         for stage in stages:
             vars(stage)["checkpointing"] = Checkpointing(stage, tokens)
@@ -426,7 +436,7 @@ def build_pipeline(
     references: tw.Storage,
     replicas: Replicas,
     groups: Groups,
-    slices: Slices | None = None,
+    slices: TensorShards | None = None,
 ) -> tw.Pipeline:
     """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
     rows = microbatching.declared_rows

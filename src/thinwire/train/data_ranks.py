@@ -35,13 +35,13 @@ def needs_data(config: Config, rank: int, world_size: int) -> bool:
 def _needs_tokens(config: Config) -> bool:
     """Return whether all stages may need the tokens: for predictions, or to find prefixes."""
     plan = config.plan
-    if plan.forward == BY_EPOCHS and budgets.is_applicable(config):
+    if plan.forward == BY_EPOCHS and budgets.can_use_budgets(config):
         return True
     specs = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
     return config.may_share_prefixes or any(tw.scheme(spec).takes for spec in specs)
 
 
-def share_outline(
+def broadcast_data_outline(
     config: ResolvedConfig, data: Data | None, rank: int, world_size: int
 ) -> tuple[ResolvedConfig, Data]:
     """Return the settings and data on every rank (collective).
@@ -84,7 +84,7 @@ def check_ranks_agree(config: Config, data: Data | None) -> None:
     dist.all_gather(all_digests, digest_rows)
     # The first row is the release of torch, which may differ. All other rows must be equal.
     if any(not torch.equal(rows[0], digest_rows[0]) for rows in all_digests):
-        _check_golden_bytes()
+        _check_codecs_agree()
     for rank, rank_digests in enumerate(all_digests):
         for row, subject in [*enumerate(digests)][1:]:
             # all ranks compare the same digests, so all raise the same error
@@ -98,7 +98,7 @@ def check_ranks_agree(config: Config, data: Data | None) -> None:
                 raise ConfigError(f"{name} has other {subject} than {first}; give all the same")
 
 
-def _check_golden_bytes() -> None:
+def _check_codecs_agree() -> None:
     """Raise ConfigError on all ranks if the codecs of any give other bytes (collective)."""
     report = [reference_hashes.first_difference(), socket.gethostname(), torch.__version__]
     for difference, host, release in ranks.gather_json(report):

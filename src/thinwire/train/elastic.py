@@ -54,7 +54,7 @@ def _reform_group(run: Run, roster: Roster, done: int, is_new: bool) -> int:
     replicas = run.replicas
     group = replicas.group
     averages = replicas.averages
-    saved_members, saved = replicas.saved
+    saved_members, saved = replicas.resumed_state
     assert group is not None
     assert averages is not None
     averages.wait()
@@ -72,7 +72,7 @@ def _reform_group(run: Run, roster: Roster, done: int, is_new: bool) -> int:
     group.deadline = _TRANSFER_TIMEOUT_S
     first, is_unchanged = group.attempt(lambda: _sync_new_replicas(run, group, status))
     group.deadline = timeout
-    replicas.saved = ([], {})
+    replicas.resumed_state = ([], {})
     if is_unchanged and group.members == roster.members:
         averages.load_state_dict(saved)
     else:

@@ -30,8 +30,8 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
     replicas = run.replicas
     takes_all = config.parallel.is_tolerant or config.data.own
     is_divided = replicas.reducer is not None and not takes_all
-    if run.slices is not None:
-        run.slices.begin_pass(None, codec)
+    if run.tensor_shards is not None:
+        run.tensor_shards.begin_pass(None, codec)
     if replicas.are_in_step:
         replicas.average_models()
     if replicas.reducer is not None:
@@ -54,7 +54,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
 
     # Taking the timers resets them, since an evaluation is no part of a step.
     run.pipeline.take_timers()
-    replicas.take_timers()
+    replicas.pop_timers()
     if is_divided or config.data.own:
         sums = _sum_columns(replicas.gather(sums))
     loss_sum, count, *correct = sums
@@ -75,7 +75,7 @@ def evaluate_splits(run: Run) -> dict[str, float]:
     """
     scores: dict[str, float] = {}
     plan = run.config.plan
-    exact = plan.forward in ("raw", "off") and not plan.edges and run.slices is None
+    exact = plan.forward in ("raw", "off") and not plan.edges and run.tensor_shards is None
     for name, samples in run.samples.eval_splits.items():
         if not len(samples):
             continue

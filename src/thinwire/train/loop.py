@@ -165,7 +165,7 @@ def fit(
     """
     depth_tuner = DepthTuner(run, journal)
     # Tensor-parallel shards may drift apart in the tensors that all of them hold.
-    drifting_shards = None if has_equal_shards(run.config) else run.slices
+    drifting_shards = None if has_equal_shards(run.config) else run.tensor_shards
     batches = run.iter_batches(steps_done)
     batch = next(batches)
     step = steps_done + 1
@@ -277,7 +277,7 @@ def _merge_replicas(run: Run, bad_steps: BadSteps) -> None:
 
     Raises NonFiniteError if no step has changed the weights.
     """
-    bad_steps.check_trained()
+    bad_steps.check_any_step_applied()
     run.replicas.average_models()
     run.replicas.sync_buffers()
 

@@ -189,7 +189,7 @@ def next_memory_saving(config: Config) -> dict[str, Any]:
     return {}
 
 
-def format_relief(cause: str, changes: Mapping[str, Any]) -> str:
+def format_oom_retry(cause: str, changes: Mapping[str, Any]) -> str:
     """Return the message that a run resumes with ``changes`` after ``cause``."""
     return f"{cause}; the run goes back to its last checkpoint, with {_format_options(changes)}"
 

@@ -57,7 +57,7 @@ class RankPlace:
     Attributes:
         local_world_size: The number of processes on this machine.
         replicas: The number of replicas in the process group.
-        slices: The number of tensor-parallel shards of each stage.
+        tensor_size: The number of tensor-parallel shards of each stage.
         coordinator: The coordinator in elastic training, and None otherwise.
     """
 
@@ -66,7 +66,7 @@ class RankPlace:
     device: torch.device
     local_world_size: int = 1
     replicas: int = 1
-    slices: int = 1
+    tensor_size: int = 1
     coordinator: Coordinator | None = None
 
     @property
@@ -93,8 +93,8 @@ class RankPlace:
     def pipeline_ranks(self) -> list[int]:
         """The ranks of its pipeline."""
         size = self.world_size // self.replicas
-        first = self.replica * size + self.rank % self.slices
-        return list(range(first, (self.replica + 1) * size, self.slices))
+        first = self.replica * size + self.rank % self.tensor_size
+        return list(range(first, (self.replica + 1) * size, self.tensor_size))
 
     @property
     def data_ranks(self) -> list[int]:
@@ -105,5 +105,5 @@ class RankPlace:
     @property
     def tensor_ranks(self) -> list[int]:
         """The ranks that hold the tensor-parallel shards of its stages."""
-        first = self.rank - self.rank % self.slices
-        return list(range(first, first + self.slices))
+        first = self.rank - self.rank % self.tensor_size
+        return list(range(first, first + self.tensor_size))

@@ -116,7 +116,7 @@ class Replicas:
         #: Whether all replicas have taken the last step, which they may skip within a round.
         self.are_in_step = True
         #: The slots and the state of the exchange in the checkpoint of an elastic replica.
-        self.saved: tuple[list[int], dict[str, Tensor]] = [], {}
+        self.resumed_state: tuple[list[int], dict[str, Tensor]] = [], {}
         self._local_tensors: dict[str, Tensor] = {}
         self._skipped_steps = 0
         self._rounds: TimedRounds | None = None
@@ -305,7 +305,7 @@ class Replicas:
         if not finite:
             raise tw.NonFiniteError("what replicas average of their models is not finite")
 
-    def take_timers(self) -> dict[str, float]:
+    def pop_timers(self) -> dict[str, float]:
         """Return the wall-clock and CPU seconds of exchanges since the last call."""
         zeros = {"wall_s": 0.0, "cpu_s": 0.0}
         return zeros if self.averages is None else self.averages.take_timers()
@@ -343,7 +343,7 @@ class Replicas:
             self._load_tensors({n: state.pop(_OWN + n) for n in self.tensors if _OWN + n in state})
             members = state.pop(_MEMBERS, torch.empty(0)).tolist()
             if self._parallel.elastic:  # the rest fits only if the same replicas meet again
-                self.saved = members, state
+                self.resumed_state = members, state
                 for name, x in self.averages.common().items():
                     x.copy_(state[name])
             else:

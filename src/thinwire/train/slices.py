@@ -28,7 +28,7 @@ from thinwire.train.checkpoint.weights import Entry
 Entries = Mapping[str, Entry]
 
 
-class Slices:
+class TensorShards:
     """Splits ``layers`` into shards among the ranks of ``transport`` (collective)."""
 
     def __init__(

@@ -50,7 +50,7 @@ def train_step(
     if run.needs_closure:
         optimizer.steps = step - 1  # A checkpoint has only the state of parameters.
         result: StepResult = optimizer.step(
-            compute_gradients, lambda: _accumulate_epoch(run, step, batch.epoch)
+            compute_gradients, lambda: _accumulate_epoch_gradient(run, step, batch.epoch)
         )
         return result
     optimizer.zero_grad(set_to_none=True)
@@ -69,7 +69,7 @@ def train_step(
     return result
 
 
-def _accumulate_epoch(run: Run, step: int, epoch: int) -> None:
+def _accumulate_epoch_gradient(run: Run, step: int, epoch: int) -> None:
     """Accumulate the gradient of the mean loss of an epoch, in which a short batch counts less."""
     first_step = epoch * run.steps_per_epoch
     batches = list(itertools.islice(run.iter_batches(first_step), run.steps_per_epoch))
@@ -88,8 +88,8 @@ def load_batch(run: Run, batch: ReplicaBatch) -> Batch:
 def compute_step_loss(run: Run, step: int) -> float:
     """Return the loss of the current weights on a step's samples (collective in a replica)."""
     batch = load_batch(run, next(run.iter_batches(step - 1)))
-    if run.slices is not None:
-        run.slices.begin_pass(None, codec=False)
+    if run.tensor_shards is not None:
+        run.tensor_shards.begin_pass(None, codec=False)
     return run.evaluate_batch(batch, run.samples.training, codec=False).loss
 
 
@@ -104,8 +104,8 @@ def _forward_backward(
     """Run the forward and backward pass of a batch, whose loss is divided by ``num_targets``."""
     training = run.samples.training
     samples, shapes = run.microbatching.split_batch(load_batch(run, batch), training)
-    if run.slices is not None:
-        run.slices.begin_pass(step, codec=step > run.dense_steps)
+    if run.tensor_shards is not None:
+        run.tensor_shards.begin_pass(step, codec=step > run.dense_steps)
     next_sample_ids = None
     if next_batch is not None:
         next_sample_ids = training.sample_ids(next_batch.indices, next_batch.epoch)

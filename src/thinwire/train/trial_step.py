@@ -28,7 +28,9 @@ def try_widest_batches(
     """
     # A CPU's memory does not fail in an allocation. Shards of a stage can't compute alone, and a
     # compiler would take long over shapes that may never come.
-    is_useful = place.device.type != "cpu" and place.slices == 1 and config.train.compile is None
+    is_useful = (
+        place.device.type != "cpu" and place.tensor_size == 1 and config.train.compile is None
+    )
     if not (is_useful and config.has_own_widths):
         return
     with doing("trying the widest micro-batch"), out_of_memory.annotate_oom(place.device, stages):
@@ -46,7 +48,7 @@ def _run_widest_batch(
 ) -> None:
     extent = measure_run_extent(config, samples, model)
     microbatching = Microbatching.from_config(config, model, place.data_shard)
-    (size,) = microbatching.bound_rows(extent, held=1, available=len(samples))
+    (size,) = microbatching.max_microbatch_rows(extent, held=1, available=len(samples))
     # The size counts rows of the longest sample, and is spread over whole rows.
     rows = math.ceil(size)
     width = max(1, round(size * extent.longest) // rows)

@@ -129,7 +129,7 @@ def test_a_given_number_of_micro_batches_divides_the_samples_evenly(packs, count
 def test_no_step_holds_more_tokens_than_the_estimate_counts(count, tokens):
     data = drawn(0, 40)
     extent = Extent(max(data), largest=tuple(sorted(data, reverse=True)))
-    bound = sum(microbatching(count, tokens).bound_rows(extent, 3)) * max(data)
+    bound = sum(microbatching(count, tokens).max_microbatch_rows(extent, 3)) * max(data)
     for seed in range(50):
         lengths = random.Random(seed).sample(data, 16)
         groups = microbatching(count, tokens).group_rows([(length,) for length in lengths])

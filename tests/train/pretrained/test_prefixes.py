@@ -179,7 +179,7 @@ def by_tokens(tokens, batch, prefixes=()):
 def test_a_prompt_of_400_tokens_halves_chats_of_uneven_lengths_at_any_batch(batch):
     lengths = tuple(400 + 20 + 160 * k // 255 for k in range(256))
     extent = Extent(600, lengths=lengths, prefixes=((1,) * 400,) * 256)
-    assert by_tokens(512, batch).estimate_saving(extent) > 0.5
+    assert by_tokens(512, batch).estimate_prefix_saving(extent) > 0.5
 
 
 def test_prefixes_that_begin_alike_give_their_rows_different_ids():
@@ -215,7 +215,7 @@ def test_the_rows_of_a_step_give_back_its_samples_within_the_estimated_memory(se
     assert len(set(rows.sample_ids.tolist())) == len(rows.inputs)
     assert (rows.target != IGNORED).sum() == (inputs >= 10).sum()
     extent = Extent(inputs.shape[1], prefixes=tuple(prefixes))
-    (most,) = by_tokens(256, 16).bound_rows(extent, held=1)
+    (most,) = by_tokens(256, 16).max_microbatch_rows(extent, held=1)
     found = {}
     parts = torch.arange(len(rows.inputs)).split([shape[0] for shape in shapes])
     for shape, part in zip(shapes, parts, strict=True):

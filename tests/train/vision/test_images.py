@@ -19,7 +19,7 @@ def loaded(folder: Path, **more: object) -> Images:
 
 
 def trained_on(data: Images, augmentation: Augmentation | None = None) -> ImageSamples:
-    return ImageSamples(data.train, data.training, data.scale, augmentation)
+    return ImageSamples(data.train, data.training, data.normalization, augmentation)
 
 
 def test_validation_is_split_off_by_the_seed_and_the_test_part_stays_whole(tmp_path: Path) -> None:
@@ -38,8 +38,8 @@ def test_validation_is_split_off_by_the_seed_and_the_test_part_stays_whole(tmp_p
 def test_images_are_scaled_by_those_that_are_trained_on(tmp_path: Path) -> None:
     data = loaded(tmp_path, validation=0.2)
     raw = data.train.pixels[data.training].double() / 255
-    assert data.scale.mean == pytest.approx([float(raw.mean())])
-    assert data.scale.std == pytest.approx([float(raw.std(correction=0))])
+    assert data.normalization.mean == pytest.approx([float(raw.mean())])
+    assert data.normalization.std == pytest.approx([float(raw.std(correction=0))])
     samples = trained_on(data)
     batch = samples.get_batch(torch.arange(len(samples)))
     assert batch.inputs.dtype == torch.float32

@@ -84,7 +84,7 @@ class Agent(Conversation, ABC):
         """Print a message if the coordinator does not answer, and leave the run if it is gone."""
 
     @abstractmethod
-    def resume_line(self, folder: Path) -> str:
+    def format_resume_command(self, folder: Path) -> str:
         """Return the command that resumes the run in ``folder``."""
 
     async def serve(self) -> int:
@@ -167,10 +167,12 @@ class Agent(Conversation, ABC):
                 self.workers.kill()  # before a half-written export is deleted
             if phase is not None and phase.name == "training":
                 # The coordinator tells the others itself how to resume.
-                hint = resume_hint(phase, self.resume_line)
+                hint = resume_hint(phase, self.format_resume_command)
                 self.leave_run(128 + signum, stop_reason(signum), hint=hint)
             else:
-                self.leave_run(128 + signum, format_aborted(signum, phase, self.resume_line))
+                self.leave_run(
+                    128 + signum, format_aborted(signum, phase, self.format_resume_command)
+                )
 
     def request_stop(self, signum: int) -> bool:
         """Ask the run to save and stop after a signal, and return whether it does so."""

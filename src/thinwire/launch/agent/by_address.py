@@ -149,7 +149,7 @@ class _Peer(Agent):
             os._exit(code)
         return code
 
-    def resume_line(self, folder: Path) -> str:
+    def format_resume_command(self, folder: Path) -> str:
         return resume_command(folder, self.config.address)
 
     def format_mismatch(self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]) -> str:
@@ -220,7 +220,11 @@ class _Peer(Agent):
                 run_folder.clear_if_unstarted(created)
 
     def on_end(self, code: int, line: str) -> None:
-        hint = resume_hint(self._job.workers.phase, self.resume_line) if 0 < code < 128 else ""
+        hint = (
+            resume_hint(self._job.workers.phase, self.format_resume_command)
+            if 0 < code < 128
+            else ""
+        )
         super().on_end(code, line and f"{line}{hint}")
 
     def check_coordinator(self) -> None:
@@ -271,7 +275,7 @@ class _ErrorReporter(Agent):
         if self.caller.error is not None:
             self.on_end(2, "")
 
-    def resume_line(self, folder: Path) -> str:
+    def format_resume_command(self, folder: Path) -> str:
         return ""
 
     def on_say(self, line: str, is_detail: bool = False) -> None:

@@ -88,7 +88,7 @@ class Joiner(Agent):
             if self._idle_workers is not None:
                 self._idle_workers.close()
 
-    def resume_line(self, folder: Path) -> str:
+    def format_resume_command(self, folder: Path) -> str:
         if self._is_starter:
             return self._offer.again
         return f"{self._offer.again}  # type it on {self.starter_name}; then join again here"
@@ -342,7 +342,7 @@ class Joiner(Agent):
         slot = int(orders["slot"])
         if self.config.parallel.elastic and self._offer.run:
             run_folder.update_run_info(self.folder, slot=slot)  # for the same data shard next time
-        command = self.resume_line(self.folder)
+        command = self.format_resume_command(self.folder)
         job = Job(
             by_name.values_of(self.config) | orders["relief"],
             request=self._offer.request,
@@ -356,7 +356,7 @@ class Joiner(Agent):
         if self._offer.script:
             workers: Workers = ScriptWorkers(self.config, slot)
         else:
-            modules = preparing.slow_imports(self.config)
+            modules = preparing.modules_to_preload(self.config)
             workers = self._idle_workers or Workers(self.config, modules, machine=slot)
         with contextlib.ExitStack() as closing:
             closing.enter_context(workers)
@@ -396,7 +396,7 @@ def preload_and_check(config: Config, trains: bool, keep_device: bool = True) ->
     """
     processes.preload_modules(["numpy", "thinwire.launch.local.rank"])
     if processes.can_fork():  # Otherwise the workers have to import the rest by themselves.
-        processes.preload_modules(preparing.slow_imports(config))
+        processes.preload_modules(preparing.modules_to_preload(config))
     import torch
 
     from thinwire import reference_hashes

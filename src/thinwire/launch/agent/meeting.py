@@ -58,13 +58,13 @@ class StartRequest:
         sent: Which of ``data``, ``model`` and ``code`` other machines may fetch. Any other
             word is a path that ``code`` would leave out, and is asked for.
         script: A program and its arguments, to run instead of training.
-        examines: Whether to measure, as ``doctor`` does, instead of training.
+        is_doctor: Whether to measure, as ``doctor`` does, instead of training.
         listen: The port to listen at, if it differs from that of ``address``.
         via: The relay at which the others find this machine, and ``token`` its token.
-        arranges: The job that chooses the run's settings, once the machines have joined.
+        arrange_job: The job that chooses the run's settings, once the machines have joined.
         scratch: The command's temporary folder, if it has read the data already.
         command: The name that was typed, which the line that resumes the run repeats.
-        generates: The job of ``generate`` or ``chat`` with the run in ``resume``.
+        generate_job: The job of ``generate`` or ``chat`` with the run in ``resume``.
     """
 
     nodes: int
@@ -72,14 +72,14 @@ class StartRequest:
     sent: Collection[str] = ()
     resume: Path | None = None
     script: Sequence[str] = ()
-    examines: bool = False
+    is_doctor: bool = False
     listen: str | None = None
     via: str | None = None
     token: str = ""
-    arranges: ArrangeRequest | None = None
+    arrange_job: ArrangeRequest | None = None
     scratch: Path | None = None
     command: str = "start"
-    generates: GenerateRequest | None = None
+    generate_job: GenerateRequest | None = None
 
 
 class Result(NamedTuple):
@@ -96,7 +96,9 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
     The caller shows the summary of a complete run, since its traffic is known only at the end.
     ``check`` is called with the resolved settings. Raises ConfigError.
     """
-    has_no_key = request.generates and request.resume and not (request.resume / _KEY_FILE).exists()
+    has_no_key = (
+        request.generate_job and request.resume and not (request.resume / _KEY_FILE).exists()
+    )
     key = _load_or_create_key(None if has_no_key else request.resume)
     listener, point = _open_listener(config, request)
     consistency.check_out_folder(config)
@@ -130,17 +132,19 @@ def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
     from thinwire.train.checkpoint import metrics, run_folder
 
     offer, stages = _build_offer(config, request)
-    if request.generates and request.resume:  # By these, the others find their run folders.
+    if request.generate_job and request.resume:  # By these, the others find their run folders.
         run = run_folder.read_run_info(request.resume)["run"]
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
-    if request.script or request.examines or request.generates:
+    if request.script or request.is_doctor or request.generate_job:
         return Setup(offer, request.nodes, None, Totals({}), lambda nodes: offer.again, stages)
     folder = request.resume or run_folder.create_new(by_name.build(offer.settings))
     _save_key(key, folder / _KEY_FILE)
     _save_connection_options(folder, request)
-    if request.arranges:  # The folder's settings are only those with which machines are measured.
+    if (
+        request.arrange_job
+    ):  # The folder's settings are only those with which machines are measured.
         metrics.write_config(folder, config)  # Its paths are absolute, for a resume from elsewhere.
-        run_folder.update_run_info(folder, arrange=as_json(request.arranges))
+        run_folder.update_run_info(folder, arrange=as_json(request.arrange_job))
 
     def resume_command(nodes: int) -> str:
         return _format_resume_command(folder, dataclasses.replace(request, nodes=nodes))
@@ -170,7 +174,7 @@ def _run_coordinator(
     policy = Recovery
     if request.script:
         policy = ScriptPolicy
-    elif request.generates:
+    elif request.generate_job:
         policy = GenerationPolicy
     host, port, *_ = listener.getsockname()
     address = "127.0.0.1" if host in ("::", "0.0.0.0") else host, port
@@ -438,11 +442,13 @@ def _build_offer(config: Config, request: StartRequest) -> tuple[Offer, dict[str
     """Return what a joining machine is told, and the plan of the stages that are sent."""
     fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
     stages = fields.pop("stages")
-    job = DoctorRequest() if request.examines else request.arranges or request.generates
-    if request.arranges and stages:
-        job = dataclasses.replace(request.arranges, sent=(stages["folder"], fields["has_own_head"]))
+    job = DoctorRequest() if request.is_doctor else request.arrange_job or request.generate_job
+    if request.arrange_job and stages:
+        job = dataclasses.replace(
+            request.arrange_job, sent=(stages["folder"], fields["has_own_head"])
+        )
         stages["slots"] = [{}] * request.nodes  # No weights are needed before the cuts are chosen.
-    is_resumed = request.resume is not None and request.arranges is None
+    is_resumed = request.resume is not None and request.arrange_job is None
     return Offer(**fields, script=request.script, request=as_json(job), resumed=is_resumed), stages
 
 
@@ -450,18 +456,18 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
     """Read the data and list the files; returns fields of ``Offer``, and the ``stages``."""
     scratch = request.scratch
     assert scratch is not None
-    if not (request.script or request.generates):
-        is_final = request.arranges is None
+    if not (request.script or request.generate_job):
+        is_final = request.arrange_job is None
         resumed = request.resume if is_final else None
         resolved = ResolvedConfig.of(config)
         config = preparing.resolve_plan(resolved, scratch, resumed, is_final, is_final)
-    if request.generates and request.resume:  # before another machine fetches weights in vain
+    if request.generate_job and request.resume:  # before another machine fetches weights in vain
         from thinwire.train.jobs.generate import prepare_generation
 
-        prepare_generation(config, request.resume, request.generates)
+        prepare_generation(config, request.resume, request.generate_job)
     script = next(iter(request.script), None)
     sources = inputs.list_sources(
-        config, script, request.sent, console(True), scratch, has_data=not request.generates
+        config, script, request.sent, console(True), scratch, has_data=not request.generate_job
     )
     commits = [Path(*s.roots).name for s in sources if s.is_id and s.setting == "model.path"]
     has_own_head = None
@@ -474,7 +480,7 @@ def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
         if sources[index].is_sent:
             sources[index] = sources[index]._replace(by_stage=True)
             root = next(iter(sources[index].roots))
-            trained = request.resume if request.generates else None
+            trained = request.resume if request.generate_job else None
             stages = packing.plan_stage_files(config, root, has_own_head, scratch, trained)
     settings = by_name.values_of(config)
     if config.data.own:  # Each machine finds its own data, but a resumed run has absolute paths.

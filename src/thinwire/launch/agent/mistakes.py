@@ -10,7 +10,7 @@ from pathlib import Path
 
 from thinwire.config.config import ConfigError
 from thinwire.config.spelling import CONFIG_FILE, read_toml
-from thinwire.launch.messages import say_ending
+from thinwire.launch.messages import print_exit_reason
 
 
 @contextlib.contextmanager
@@ -32,7 +32,7 @@ def share_config_errors(argv: Sequence[str]) -> Iterator[None]:
         by_torchrun = 0 < local_size < size
         if address is None and not by_torchrun:
             raise
-        say_ending(f"error: {error}")
+        print_exit_reason(f"error: {error}")
         if by_torchrun:
             from thinwire.launch.torchrun import Rendezvous
 

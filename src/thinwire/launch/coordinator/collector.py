@@ -50,7 +50,7 @@ class Collector:
         """Return the step of the run's result."""
         return self.saved_step("best") or self.saved_step()
 
-    def pending_slots(self) -> range:
+    def unfetched_slots(self) -> range:
         """Return the slots of other machines whose shards of the result are still to be fetched."""
         if not self._makes_copies or self._run.agent.phase_name != "complete":
             return range(0)
@@ -117,7 +117,7 @@ class Collector:
         step = self.result_step()
         while True:
             machines = self._available_senders()
-            if len(machines) > len(self.pending_slots()):
+            if len(machines) > len(self.unfetched_slots()):
                 await self._try_fetch(step, machines, poll)
             if self.copies.step == step:  # A copy from the time of training will do too.
                 break
@@ -131,7 +131,7 @@ class Collector:
         A silent machine with a shard of the result is included, since its link may come back.
         """
         slots = self._run.slots
-        holders = self.pending_slots()
+        holders = self.unfetched_slots()
 
         def can_send(slot: int) -> bool:
             machine = slots.get(slot)

@@ -28,7 +28,7 @@ class GenerationPolicy(Recovery):
         return super().silence_hint(slot, is_machine=False)
 
     def handle_failure(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
-        self.drop_or_fail(slot, failure.code, f"{machine.host}: {failure.why}")
+        self.drop_or_fail(slot, failure.code, f"{machine.host}: {failure.reason}")
 
     def halt_group(self, slot: int) -> None:
         if not self.is_dispensable(slot):

@@ -94,7 +94,9 @@ class NoRecovery(Policy):
             cause = record.exit_cause
             if cause and (cause.code < 128 or self.run.is_local(record)):
                 if has_waited or cause.code > 128:
-                    reason = cause.why if record.is_mismatch else f"{record.host}: {cause.why}"
+                    reason = (
+                        cause.reason if record.is_mismatch else f"{record.host}: {cause.reason}"
+                    )
                     self.run.fail(cause.code if cause.code < 128 else 1, reason)
                 return True
         return False
@@ -142,7 +144,7 @@ class NoRecovery(Policy):
         run = self.run
         machine = run.slots[slot]
         gone = [other for other in running.values() if other.link.silent > GONE_S]
-        reason = f"{machine.host}: {failure.why}"
+        reason = f"{machine.host}: {failure.reason}"
         if gone and failure.consequence:
             reason = f"{gone[0].host}: {GONE}"
         self._lost[slot] = Failure(failure.code if failure.code < 128 else 1, reason)
@@ -151,7 +153,7 @@ class NoRecovery(Policy):
         local_left = run.is_local(machine) and machine.exit_cause
         if not may_continue or local_left or len(self._lost) + len(gone) >= run.group_size:
             first = next(iter(self._lost.values()))
-            run.fail(first.code, first.why)
+            run.fail(first.code, first.reason)
 
     def silence_hint(self, slot: int, is_machine: bool) -> str:
         if self.run.config.parallel.keep_going:

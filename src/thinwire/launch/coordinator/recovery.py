@@ -148,7 +148,7 @@ class Recovery(Policy):
 
     def is_dispensable(self, slot: int) -> bool:
         """Return whether the run can continue without a machine."""
-        if slot in self._collector.pending_slots():
+        if slot in self._collector.unfetched_slots():
             return False
         if slot > 0 and (not self.run.attempt or self._is_complete()):
             return True
@@ -175,11 +175,11 @@ class Recovery(Policy):
         run = self.run
         for record in run.records.values():
             if record.exit_cause and run.is_local(record):
-                run.fail(1, f"{record.host}: {record.exit_cause.why}")
+                run.fail(1, f"{record.host}: {record.exit_cause.reason}")
             is_outside = record.link.ended and record not in run.slots.values()
             if record.exit_cause and is_outside and record.state is State.BUSY:
-                run.announce(f"{record.host} is not in the run: {record.exit_cause.why}")
-        holders = self._collector.pending_slots()
+                run.announce(f"{record.host} is not in the run: {record.exit_cause.reason}")
+        holders = self._collector.unfetched_slots()
         for slot, machine in [*run.slots.items()]:
             if machine.state is not State.ENDED or slot in holders:
                 self.check_machine(slot, machine)
@@ -192,7 +192,7 @@ class Recovery(Policy):
         if machine.link.ended:
             cause = machine.exit_cause
             # A code from 128 on stands for a signal, which needs no explanation.
-            reason = f" ({cause.why})" if cause and cause.code < 128 else ""
+            reason = f" ({cause.reason})" if cause and cause.code < 128 else ""
             line = f"{self.run.slot_name(slot)} has left{reason}"
             self._vacate_slot(slot, line, is_detail=not reason)
         elif silent := next(self.run.check_silence(slot), None):
@@ -203,7 +203,7 @@ class Recovery(Policy):
 
     def handle_failure(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
         """Restart the ranks of a machine if their failure may be transient, or else give it up."""
-        reason = f"{machine.host}: {failure.why}"
+        reason = f"{machine.host}: {failure.reason}"
         LOG.info("%s", reason)
         key = self.run.slot_name(slot), self._collector.saved_step()
         is_transient = failure.killed or (failure.consequence and self.is_dispensable(slot))
@@ -230,7 +230,7 @@ class Recovery(Policy):
         if changes:
             self._apply_overrides(self._overrides | changes)
             cause = out_of_memory.format_interruption(self.run.slots[slot].host, self._overrides)
-            self._announce_loss(out_of_memory.format_relief(shortage, changes), cause)
+            self._announce_loss(out_of_memory.format_oom_retry(shortage, changes), cause)
             self.halt_group(slot)
         elif step == self._collector.saved_step():  # It has not trained up to a checkpoint.
             self._apply_overrides(overrides)
@@ -314,7 +314,7 @@ class Recovery(Policy):
 
     def _rejoin_hint(self, slot: int) -> str:
         """Return a hint on when a slot's replica restarts, and where progress shows until then."""
-        if not self._count_missing(slot):
+        if not self._count_missing_machines(slot):
             return "it is started again"
         line = "it rejoins when its lost machine is back, or another runs thinwire join"
         leader = self._leading_machine()
@@ -352,13 +352,13 @@ class Recovery(Policy):
         """Give a machine a free slot or a lost one: the one that it had, if possible."""
         run = self.run
         count = self.config.machines or 1
-        present = self._present_slots()
+        present = self._connected_slots()
         free = [slot for slot in range(1, count) if slot not in present]
-        earlier = self._earlier_slots(machine)
+        earlier = self._checkpointed_slots(machine)
         preferred = [slot for slot in earlier[:1] if 0 < slot < count and run.attempt]
         may_wait = time.monotonic() < machine.since + 2 * SILENT_S  # A loss may not show yet.
         if self._is_complete():  # Only a machine with a part of the result is of use.
-            holders = self._collector.pending_slots()
+            holders = self._collector.unfetched_slots()
             held = [slot for slot in holders if self._has_result_shards(machine, slot)]
             if holders and not held:
                 reason = "the lost machine alone has the result; join from its folder"
@@ -375,7 +375,7 @@ class Recovery(Policy):
 
         def slot_sort_key(slot: int) -> tuple[Any, ...]:
             is_earlier = slot in earlier[:1]
-            missing = self._count_missing(slot)
+            missing = self._count_missing_machines(slot)
             return not is_earlier, slot != machine.last_slot, missing, slot in run.slots
 
         slot = min(free, key=slot_sort_key)
@@ -386,7 +386,7 @@ class Recovery(Policy):
         else:
             self._fill_slot(slot, machine)
 
-    def _earlier_slots(self, machine: MachineRecord) -> list[int]:
+    def _checkpointed_slots(self, machine: MachineRecord) -> list[int]:
         """Return the slots of which a machine has checkpoints, that of the newest first."""
         if self.is_elastic:  # Each replica numbers its ranks from 0.
             return [machine.last_slot]
@@ -409,7 +409,11 @@ class Recovery(Policy):
         self._newcomers.pop(slot, None)
         if run.attempt or (self._offer.resumed and not machine.shards):
             self._newcomers[slot] = self._collector.saved_step(), self._overrides
-        missing = self._count_missing(slot) if run.attempt else self._setup.nodes - len(run.slots)
+        missing = (
+            self._count_missing_machines(slot)
+            if run.attempt
+            else self._setup.nodes - len(run.slots)
+        )
         suffix = f"; waiting for {counted(missing, 'more machine')}" if missing > 0 else ""
         line = f"{run.slot_name(slot)} has joined{suffix}"
         run.announce(Detail(line) if self.alerts or self._offer.is_generation else line)
@@ -424,13 +428,13 @@ class Recovery(Policy):
             machine.sender = StageSender(stages, slot, self._offer.settings)
             machine.send("stages", slot=slot, sizes=machine.sender.sizes, partial=stages["partial"])
 
-    def _present_slots(self) -> set[int]:
+    def _connected_slots(self) -> set[int]:
         """Return the slots whose machines are connected, or have been a moment ago."""
         return {k for k, m in self.run.slots.items() if m.link.down <= coordinator.GONE_S}
 
-    def _count_missing(self, slot: int) -> int:
+    def _count_missing_machines(self, slot: int) -> int:
         """Return how many machines the process group of a slot lacks."""
-        return len({*self.run.group_slots(slot)} - self._present_slots())
+        return len({*self.run.group_slots(slot)} - self._connected_slots())
 
     # Starting ranks.
 

@@ -93,10 +93,10 @@ class ScriptPolicy(Recovery):
             if is_awaiting_cause(machine):
                 return
         if failure and not (failure.killed or failure.consequence or (slot and self.is_elastic)):
-            self._error = failure.why
+            self._error = failure.reason
         # A mistake in the script's options would only repeat itself on the other machines.
         if failure and (not self.is_elastic or (failure.code == 2 and not slot)):
-            run.fail(failure.code, f"{machine.host}: {failure.why}")
+            run.fail(failure.code, f"{machine.host}: {failure.reason}")
         super().check_machine(slot, machine)
 
     def check_replicas(self) -> None:

@@ -22,7 +22,13 @@ from thinwire.launch import messages, preparing
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Failure, Workers
-from thinwire.launch.messages import format_aborted, notify, resume_command, resume_hint, say_ending
+from thinwire.launch.messages import (
+    format_aborted,
+    notify,
+    print_exit_reason,
+    resume_command,
+    resume_hint,
+)
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.utils.console import status_line
 from thinwire.utils.console.screen import console, waiting
@@ -82,7 +88,7 @@ def _launch_workers(
     processes.preload_modules(["numpy"])  # without its threads, so that this process can fork
     config = _resolve_and_check(config, request)
     preparing.warn_idle_device(config, request, any(arg.startswith("--device") for arg in argv))
-    modules = preparing.slow_imports(config)
+    modules = preparing.modules_to_preload(config)
     if processes.can_fork():
         with waiting(console(config.json), "loading libraries …"):
             processes.preload_modules(modules)
@@ -106,7 +112,7 @@ def _launch_workers(
 
 
 def _resolve_and_check(config: Config, request: Request) -> ResolvedConfig:
-    with waiting(console(config.json), "loading torch …"), processes.lean_imports():
+    with waiting(console(config.json), "loading torch …"), processes.limit_import_overhead():
         resolved = resolve(config, log=notify)
     preparing.check_setup(resolved, request)
     return resolved
@@ -141,7 +147,7 @@ def _run_job(
     overrides: dict[str, Any] = {}
     while changes := _oom_overrides(workers, job, result):
         assert isinstance(result, Failure)
-        notify(Detail(out_of_memory.format_relief(result.cause, changes)))
+        notify(Detail(out_of_memory.format_oom_retry(result.cause, changes)))
         overrides |= changes
         job = dataclasses.replace(
             job,
@@ -191,7 +197,7 @@ def _supervise_job(workers: Workers, job: Job) -> int | Failure:
                 workers.stop()
         except _Aborted as aborted:
             workers.stop()
-            say_ending(format_aborted(aborted.args[0], workers.phase, resume_command))
+            print_exit_reason(format_aborted(aborted.args[0], workers.phase, resume_command))
             return int(128 + aborted.args[0])
     return result
 
@@ -199,6 +205,6 @@ def _supervise_job(workers: Workers, job: Job) -> int | Failure:
 def _report_result(workers: Workers, result: int | Failure) -> int:
     """Return the exit code of a job, and show its failure."""
     if isinstance(result, Failure):
-        say_ending(f"error: {result.why}{resume_hint(workers.phase, resume_command)}")
+        print_exit_reason(f"error: {result.reason}{resume_hint(workers.phase, resume_command)}")
         return result.code
     return 128 + workers.signal if workers.signal and result else result

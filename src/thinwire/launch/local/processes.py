@@ -34,7 +34,7 @@ _THREADS = Path("/proc/self/task")
 
 
 @contextlib.contextmanager
-def lean_imports() -> Iterator[None]:
+def limit_import_overhead() -> Iterator[None]:
     """Keep imports within the block from starting BLAS threads and from collecting garbage.
 
     With the threads of numpy's and scipy's BLAS, this process could not fork. Garbage collection
@@ -52,7 +52,7 @@ def lean_imports() -> Iterator[None]:
 
 def preload_modules(modules: Iterable[str]) -> None:
     """Import ``modules``. An ImportError is ignored here, and raised where the module is used."""
-    with lean_imports(), contextlib.suppress(ImportError):
+    with limit_import_overhead(), contextlib.suppress(ImportError):
         for module in modules:
             importlib.import_module(module)
 

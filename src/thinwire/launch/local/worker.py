@@ -22,7 +22,13 @@ from thinwire import ranks
 from thinwire.config.config import Config, ConfigError, ResolvedConfig
 from thinwire.config.requests import ArrangeRequest, GenerateRequest, Request
 from thinwire.launch.local.workers import Failure
-from thinwire.launch.messages import Command, Phase, format_aborted, format_stopped, say_ending
+from thinwire.launch.messages import (
+    Command,
+    Phase,
+    format_aborted,
+    format_stopped,
+    print_exit_reason,
+)
 from thinwire.network import TransportError
 from thinwire.planning import threads
 from thinwire.planning.resolve.device import select_device
@@ -51,7 +57,7 @@ class WorkerContext(ProcessInfo):
     Attributes:
         init_group: Creates torch's default process group.
         report_failure: Reports why this process fails.
-        to_lower: The settings to lower when memory runs out.
+        memory_options: The settings to lower when memory runs out.
         config: The settings of a run that trains, on which the advice for memory depends.
         coordinator: The coordinator in elastic training, where ``rank`` counts within the replica.
         on_result: Is called before this process prints the document of ``--json``.
@@ -60,7 +66,7 @@ class WorkerContext(ProcessInfo):
     init_group: Callable[[], None]
     report_failure: Callable[[Failure], None]
     resume_command: Command
-    to_lower: str
+    memory_options: str
     config: Config | None = None
     coordinator: Coordinator | None = None
     on_result: Callable[[], None] = lambda: None
@@ -75,18 +81,20 @@ def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
     except Stopped as stopped:
         signum = stop.signum or signal.SIGINT  # another rank was asked
         if stop.reports_stop and stop.folder is not None:
-            say_ending(format_stopped(signum, stopped, context.resume_command(stop.folder)))
+            print_exit_reason(format_stopped(signum, stopped, context.resume_command(stop.folder)))
         return 128 + signum
     except KeyboardInterrupt:
         phase = Phase(stop.phase, stop.folder) if stop.phase and stop.folder else None
         shown_phase = phase if stop.reports_stop else None
-        say_ending(format_aborted(signal.SIGINT, shown_phase, context.resume_command))
+        print_exit_reason(format_aborted(signal.SIGINT, shown_phase, context.resume_command))
         os._exit(130)
     except (Exception, SystemExit) as error:  # noqa: BLE001  every failure ends it, with a reason
-        failure = make_failure(error, context.rank, context.to_lower, stop.folder, context.config)
+        failure = make_failure(
+            error, context.rank, context.memory_options, stop.folder, context.config
+        )
         if isinstance(error, NotFinite):
             remedy = error.format_remedy(context.resume_command)
-            failure = failure._replace(why=failure.why + remedy)
+            failure = failure._replace(reason=failure.reason + remedy)
         if not failure.expected:
             traceback.print_exc()
         context.report_failure(failure)
@@ -98,7 +106,7 @@ def run_guarded(context: WorkerContext, function: Callable[[], None]) -> int:
 def make_failure(
     error: Exception | SystemExit,
     rank: int,
-    to_lower: str,
+    memory_options: str,
     folder: Path | None = None,
     config: Config | None = None,
 ) -> Failure:
@@ -107,7 +115,7 @@ def make_failure(
     is_known = isinstance(error, ValueError | tw.EngineError | OSError | torch.OutOfMemoryError)
     expected = is_lost_link or is_known
     text = full_disk_line(error, folder) or one_line(error)
-    memory_line = out_of_memory.explain_oom(error, to_lower, config, _has_checkpoint(folder))
+    memory_line = out_of_memory.explain_oom(error, memory_options, config, _has_checkpoint(folder))
     memory = "" if config is None else out_of_memory.classify_oom(error)
     if memory_line is not None:
         expected = True
@@ -196,6 +204,8 @@ def _set_up_rank(
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
     context.init_group()
     if needs_data:
-        config, data = data_ranks.share_outline(config, data, context.rank, context.world_size)
+        config, data = data_ranks.broadcast_data_outline(
+            config, data, context.rank, context.world_size
+        )
     data_ranks.check_ranks_agree(config, data)
     return config, data, place

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from thinwire.config.config import Config
 from thinwire.launch.job import Job
 from thinwire.launch.local import processes
-from thinwire.launch.messages import Phase, notify, say_ending
+from thinwire.launch.messages import Phase, notify, print_exit_reason
 from thinwire.train.checkpoint.metrics import write_json
 from thinwire.train.checkpoint.stop import Stop, block_signals
 from thinwire.utils.console import outcome, status_line
@@ -53,18 +53,18 @@ class Failure(NamedTuple):
 
     Attributes:
         code: The exit code of the command.
-        why: The line to show.
+        reason: The line to show.
         killed: Whether it was ended from outside, so that it may succeed another time.
         consequence: Whether it has only lost another worker.
-        expected: Whether ``why`` says it all, so that no traceback is shown.
+        expected: Whether ``reason`` says it all, so that no traceback is shown.
         time: When it happened, in seconds since the epoch.
         memory: If memory has run out, whether for the "weights" or in a "pass".
-        cause: If memory has run out, ``why`` without its advice.
+        cause: If memory has run out, ``reason`` without its advice.
         is_resumable: False if the command that resumes the run would only fail again.
     """
 
     code: int
-    why: str
+    reason: str
     killed: bool = False
     consequence: bool = False
     expected: bool = True
@@ -328,7 +328,7 @@ def make_phase_writer(scratch: Path) -> Callable[[str, Path], None]:
     return lambda name, folder: write_json(scratch / _PHASE, {"phase": name, "folder": str(folder)})
 
 
-def mark_printed(scratch: Path) -> None:
+def mark_json_printed(scratch: Path) -> None:
     """Tell the starting process that a worker prints the one document of ``--json``."""
     with contextlib.suppress(OSError):
         (scratch / _PRINTED).touch()
@@ -348,6 +348,6 @@ def make_failure_writer(scratch: Path, rank: int) -> Callable[[Failure], None]:
             with path.open("r+", encoding="utf-8") as file:
                 file.write(json.dumps(failure))
         except OSError:
-            say_ending(f"error: {failure.why}")
+            print_exit_reason(f"error: {failure.reason}")
 
     return write_failure

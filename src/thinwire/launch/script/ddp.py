@@ -80,7 +80,7 @@ def _compress_gradients(ddp: DistributedDataParallel, config: Config) -> Weighti
     weighting = Weighting(config.parallel.weight_by_samples)
     model: Any = weakref.proxy(ddp)
     state.samples = 0
-    state.weigh_samples = lambda _: weighting.gather_weight(
+    state.weigh_samples = lambda _: weighting.compute_gradient_weight(
         state.averager.peers, counts_joined_ranks(model)
     )
     # The backward pass may be a part of a compiled function.

@@ -99,18 +99,18 @@ class Guard:
             self._check_unsharded(optimizer)
         if not self._has_stepped:
             self._has_stepped = True
-            self._declare_state(_ALONE)
+            self._publish_rank_state(_ALONE)
             self._warn_if_unused()
         for ddp, replica in [*self._replicas.items()]:
             self._compare_replicas(ddp, replica, optimizer)
 
     # Whether all ranks have a process group.
 
-    def record_group(self) -> None:
+    def record_group_init(self) -> None:
         """Record that the script creates a process group."""
-        self._declare_state(_GROUPED)
+        self._publish_rank_state(_GROUPED)
 
-    def _declare_state(self, state: str) -> None:
+    def _publish_rank_state(self, state: str) -> None:
         """Publish this rank's first state, and abort a run in which only some ranks train alone."""
         if self._state:
             return
@@ -225,9 +225,9 @@ class Guard:
 
     # The end.
 
-    def record_end(self) -> None:
+    def record_clean_exit(self) -> None:
         """Record that the script has ended without an error."""
-        self._declare_state(_ENDED)
+        self._publish_rank_state(_ENDED)
         self._store.set(f"thinwire/ended/{self._world.rank}", self._label)
         if not self._has_stepped and self._world.rank == 0:
             self._warn_if_unused()

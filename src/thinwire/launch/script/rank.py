@@ -99,14 +99,14 @@ def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
         try:
             with (
                 _translate_errors(program, world),
-                stop.script_signals(client.cut_links, lambda: world.has_failed),
+                stop.use_default_signals(client.cut_links, lambda: world.has_failed),
             ):
                 entry_point.run_as_main(program, arguments)
             if steps is not None:
                 steps.finish()
         except (LinkError, TransportError) as error:
             raise LinkError(guard.explain_broken_link() or str(error)) from None
-    guard.record_end()
+    guard.record_clean_exit()
 
 
 def _join_world(config: Config, rank: int, client: RankClient) -> tuple[World, Roster | None]:
@@ -176,7 +176,7 @@ def _redirect_groups(world: World, store: SharedStore, guard: Guard) -> None:
         yield store, world.rank, len(world.names)
 
     def new_group(create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        guard.record_group()
+        guard.record_group_init()
         bound = inspect.signature(create).bind(*args, **kwargs)
         bound.arguments.update(backend=BACKEND, backend_options=None, device_id=None)
         return create(*bound.args, **bound.kwargs)

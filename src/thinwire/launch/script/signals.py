@@ -38,7 +38,7 @@ class ScriptStop(Stop):
         self._depth = 0  # of the calls of ``call_shielded``
 
     @contextlib.contextmanager
-    def script_signals(
+    def use_default_signals(
         self, cut_links: Callable[[], None], has_failed: Callable[[], bool]
     ) -> Iterator[None]:
         """Give the script inside this context the signals of a new Python process.

@@ -41,7 +41,7 @@ class Weighting:
         self.samples += next(map(len, tensors), 1)
         self._passes += 1
 
-    def gather_weight(self, peers: Peers, counts_idle: bool) -> float:
+    def compute_gradient_weight(self, peers: Peers, counts_idle: bool) -> float:
         """Return this rank's factor in the mean of a step's gradients (collective).
 
         With ``counts_idle``, a rank without a forward pass adds zeros, as in DDP's ``join``.

@@ -127,7 +127,7 @@ def list_sources(
                 is_id=not _expand_paths(entry.place),
                 is_sent=is_sent and bool(listed),
                 relative=_relativize_paths(text),
-                patterns=_used_patterns(text, listed),
+                patterns=_matching_patterns(text, listed),
                 entry=number,
                 split=entry.suffix,
                 sent_split=sent_split,
@@ -246,7 +246,7 @@ def _split_patterns(text: str) -> list[str]:
     return [Path(part.strip()).expanduser().as_posix() for part in text.split(",") if part.strip()]
 
 
-def _used_patterns(text: str, roots: Collection[str]) -> list[str]:
+def _matching_patterns(text: str, roots: Collection[str]) -> list[str]:
     """Return the parts of a list or a pattern that match one of ``roots``; a path has none."""
     if os.path.exists(Path(text).expanduser()):  # noqa: PTH110  a long list is no name of a file
         return []
@@ -302,11 +302,11 @@ def fingerprint(path: Path, bar: Bar | None = None) -> list[Any] | None:
     """
     if not path.is_file():
         return None
-    *_, digest = _hash_in_steps(path, bar or Bar("", 0))
+    *_, digest = _hash_incrementally(path, bar or Bar("", 0))
     return [path.stat().st_size, digest]
 
 
-def _hash_in_steps(path: Path, bar: Bar) -> Iterator[str | None]:
+def _hash_incrementally(path: Path, bar: Bar) -> Iterator[str | None]:
     """Yield None after each block of a file that has been read, and in the end its digest."""
     cached = CachedDigest("file", [path])
     stored = cached.get()
@@ -502,7 +502,7 @@ async def _compare_files(root: Path, files: Mapping[str, list[Any]], screen: Con
 
 async def _hash_file(path: Path, bar: Bar) -> str | None:
     """Hash a file while the event loop goes on. A thread would keep this process from forking."""
-    for digest in _hash_in_steps(path, bar):
+    for digest in _hash_incrementally(path, bar):
         if digest is not None:
             return digest
         await asyncio.sleep(0)
@@ -511,7 +511,7 @@ async def _hash_file(path: Path, bar: Bar) -> str | None:
 
 async def _find_extra_files(source: Source, text: str, screen: Console) -> list[Path]:
     """Return the files that ``text`` stands for here beyond those that the starter reads."""
-    is_received = Path(text).is_relative_to(_download_folder(source))
+    is_received = Path(text).is_relative_to(_download_dir(source))
     if not (source.setting.startswith("data.") and source.roots) or is_received:
         return []
     pairs = await _match_roots(source, text, screen)
@@ -534,7 +534,7 @@ def _try_list_data_files(values: Mapping[str, Any]) -> tuple[set[str], str | Non
         return set(), str(error)
 
 
-def _download_folder(source: Source) -> Path:
+def _download_dir(source: Source) -> Path:
     """Return the folder for a fetched copy of a source, which is named after its content."""
     # The name does not depend on whole paths, which a resumed run spells otherwise.
     content = [(Path(root).name, files) for root, files in source.roots.items()]
@@ -548,18 +548,18 @@ def _download_folder(source: Source) -> Path:
 
 def stage_folder(sources: list[Source], model: str | None) -> Path | None:
     """Return the folder of the localized ``model`` if this machine's stages are to be fetched."""
-    folders = (_download_folder(source) for source in sources if source.by_stage)
+    folders = (_download_dir(source) for source in sources if source.by_stage)
     return Path(model) if model and Path(model).parent in folders else None
 
 
 async def _fetch_source(source: Source, starter: Conversation, screen: Console) -> str:
     """Fetch the files of a source that are not here yet, and return the text that names them."""
-    folder = _download_folder(source)
+    folder = _download_dir(source)
     places = []
     expected = {}
     is_plain = len(source.roots) == 1 and not source.patterns
     for root, files in source.roots.items():
-        parts = _safe_parts(root)
+        parts = _safe_path_parts(root)
         place = safe_join(folder, "/".join(parts[-1:] if is_plain else parts))
         places.append(place)
         for name in filter(source.can_send, files):
@@ -567,10 +567,12 @@ async def _fetch_source(source: Source, starter: Conversation, screen: Console) 
     await receive_files(Path(source.text).name, expected, folder, starter, screen)
     say_detail(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}")
     if source.patterns:  # A list of the matching names would break at a comma in one of them.
-        places = [safe_join(folder, "/".join(_safe_parts(pattern))) for pattern in source.patterns]
+        places = [
+            safe_join(folder, "/".join(_safe_path_parts(pattern))) for pattern in source.patterns
+        ]
     return ",".join(map(str, places))
 
 
-def _safe_parts(path: str) -> list[str]:
+def _safe_path_parts(path: str) -> list[str]:
     """Return the parts of a path without those that could lead out of a folder."""
     return [part for part in Path(path).parts if part not in (Path(path).anchor, "..")]

@@ -74,7 +74,7 @@ class LinkEnd(ABC):
         self._informed = False
         self._visits: dict[tuple[int, int, tuple[int, ...]], Visit] = {}
         self._most: dict[tuple[Any, ...], int] = {}
-        self.what = "activation" if place.direction == Direction.FORWARD else "gradient"
+        self.tensor_kind = "activation" if place.direction == Direction.FORWARD else "gradient"
 
     @functools.cached_property
     def stores(self) -> dict[int, ReferenceStore]:
@@ -346,7 +346,7 @@ class LinkEnd(ABC):
 
     def error(self, microbatch: int, direction: str, why: object) -> LinkError:
         return LinkError(
-            f"{self.names.here}: no {self.what} of micro-batch {microbatch} in step "
+            f"{self.names.here}: no {self.tensor_kind} of micro-batch {microbatch} in step "
             f"{self.plan.step} {direction} {self.names.there}: {why}"
         )
 

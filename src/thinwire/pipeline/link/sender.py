@@ -247,8 +247,8 @@ class LinkSender(LinkEnd):
                 sections = self._compress_tensor(boundary, x.detach(), microbatch, out)
             except NonFiniteError as error:
                 where = (
-                    f"{self.names.here}: {self.what} of micro-batch {microbatch}, boundary tensor "
-                    f"{boundary.index}, step {self.plan.step}: {error}"
+                    f"{self.names.here}: {self.tensor_kind} of micro-batch {microbatch}, "
+                    f"boundary tensor {boundary.index}, step {self.plan.step}: {error}"
                 )
                 self.nonfinite.add(microbatch)
                 if self.place.direction == Direction.BACKWARD:
@@ -296,8 +296,8 @@ class LinkSender(LinkEnd):
         fault = fault_of_sections(sections, x.shape, max_bytes)
         if fault is not None:
             raise ValueError(
-                f"{self.names.here}: scheme {scheme}, {self.what} of micro-batch {microbatch}, "
-                f"step {self.plan.step}: {fault}"
+                f"{self.names.here}: scheme {scheme}, {self.tensor_kind} of micro-batch "
+                f"{microbatch}, step {self.plan.step}: {fault}"
             )
         if self.fidelity is not None and state.sent is not None:
             start = time.thread_time()

@@ -57,8 +57,10 @@ class Balancer:
             lambda load: [b.activations(load) for b in work.blocks]
         )
         self._need = functools.cache(self._estimate_need)
-        self._step_sizes = functools.cache(self._typical_sizes)
-        self._saving = functools.cache(lambda batching: batching.estimate_saving(work.extent))
+        self._step_sizes = functools.cache(self._microbatch_tokens)
+        self._saving = functools.cache(
+            lambda batching: batching.estimate_prefix_saving(work.extent)
+        )
         self._sums = [_cumulative_times(site, len(work.blocks)) for site in self.sites]
 
     def time_passes(self, site: int, rows: float, blocks: range, recompute: float) -> Compute:
@@ -79,11 +81,11 @@ class Balancer:
     def count_trainable(self, spans: Sequence[range]) -> int:
         """Return the trainable parameters of a process that has these blocks."""
         count = sum(self._trained[blocks.stop] - self._trained[blocks.start] for blocks in spans)
-        if self._has_both_ends(spans):  # Both blocks have counted the tied parameters.
+        if self._has_first_and_last_block(spans):  # Both blocks have counted the tied parameters.
             count -= sum(map(math.prod, self.work.ties))
         return count
 
-    def _has_both_ends(self, spans: Sequence[range]) -> bool:
+    def _has_first_and_last_block(self, spans: Sequence[range]) -> bool:
         return spans[0].start == 0 and spans[-1].stop == len(self.work.blocks)
 
     def _stage_activations(self, blocks: range, load: Load) -> Activations:
@@ -128,7 +130,7 @@ class Balancer:
     ) -> memory.MemoryNeed:
         work = self.work
         weights = sum(self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans)
-        if self._has_both_ends(spans):
+        if self._has_first_and_last_block(spans):
             weights -= work.shared
         activations = {
             stage: functools.partial(self._activations, blocks)
@@ -210,7 +212,7 @@ class Balancer:
                     if recompute:
                         candidate = self.fit_recompute(candidate)
                     else:
-                        candidate = self._record_missing(candidate)
+                        candidate = self._set_missing_bytes(candidate)
                     yield candidate
                     has_fit |= not candidate.missing
                     if not is_limited:
@@ -222,17 +224,17 @@ class Balancer:
             return [self.fixed.ahead]
         return [USUAL_DEPTH, 1] if microbatches > 2 else [USUAL_DEPTH]
 
-    def _record_missing(self, candidate: Candidate) -> Candidate:
+    def _set_missing_bytes(self, candidate: Candidate) -> Candidate:
         return replace(candidate, missing=self.missing_bytes(candidate))
 
     def fit_recompute(self, candidate: Candidate) -> Candidate:
         """Return a candidate with no more activation checkpointing than its memory forces."""
         if self.fixed.recompute is not None or not self.work.recomputes_by_size:
-            return self._record_missing(candidate)
-        plain = self._record_missing(replace(candidate, recompute=False, thresholds=()))
+            return self._set_missing_bytes(candidate)
+        plain = self._set_missing_bytes(replace(candidate, recompute=False, thresholds=()))
         if not plain.missing:
             return plain
-        candidate = self._record_missing(replace(candidate, recompute=True, thresholds=()))
+        candidate = self._set_missing_bytes(replace(candidate, recompute=True, thresholds=()))
         if candidate.missing:
             return candidate
         # All ranks bisect at once, since the memory of each depends on its own number alone.
@@ -258,7 +260,7 @@ class Balancer:
         ranks = layout.ranks
         return Microbatching(share, self.work.batch, count, tokens, ranks, ranks, self.work.packs)
 
-    def _typical_sizes(self, microbatching: Microbatching) -> tuple[int, ...]:
+    def _microbatch_tokens(self, microbatching: Microbatching) -> tuple[int, ...]:
         extent = self.work.extent
         return tuple(microbatching.estimate_step_tokens(extent)) if extent.lengths else ()
 

@@ -153,7 +153,7 @@ class Candidate:
         return name if self.layout.ranks == 1 else f"{name} × pipeline"
 
     def num_microbatches(self, replica: int) -> int:
-        """Return the micro-batches of a replica, as ``Config.microbatches_of`` does."""
+        """Return the micro-batches of a replica, as ``Config.num_microbatches`` does."""
         if self.cuts:
             return self.microbatches
         return -(-self.microbatches * self.shares[replica] // max(self.shares))

@@ -18,7 +18,7 @@ from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.memory import optimizer_bytes
-from thinwire.planning.estimate.work import Work, estimate_work, split_per_block
+from thinwire.planning.estimate.work import Work, estimate_work, make_per_block_config
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import choose_defaults, should_cache
 from thinwire.tasks.base import Data, Model
@@ -35,7 +35,7 @@ _MIN_CONTEXT = 32  # tokens, below which no context is suggested
 
 
 class Fit(NamedTuple):
-    """The settings of ``split_per_block`` with which a run fits, its workload and its model."""
+    """The settings with which a run fits, with a stage for each block, its workload and model."""
 
     config: Config
     work: Work
@@ -44,7 +44,7 @@ class Fit(NamedTuple):
 
 def estimate_at_dtype(config: Config, data: Data, dtype: str) -> Fit:
     """Return the workload of a run whose weights have ``dtype``."""
-    config = split_per_block(config)
+    config = make_per_block_config(config)
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, dtype=dtype))
     return Fit(config, *estimate_work(config, data))
 
@@ -53,7 +53,7 @@ def set_autocast(sites: Sites, config: Config) -> Sites:
     """Return the sites with autocast where a run with these settings uses it."""
     precision = config.train.precision
     always = precision in ("bf16", "fp16")
-    if_bf16 = precision == "auto" and config.narrows
+    if_bf16 = precision == "auto" and config.has_bf16_vocab
     updated = [
         dataclasses.replace(site, is_mixed=always or (if_bf16 and site.has_bf16))
         for site in sites.sites

@@ -275,7 +275,7 @@ def format_duration(seconds: float) -> str:
     return f"{seconds / 86400:,.1f} days"
 
 
-def compare_for_lora(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
+def compare_lora_layouts(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
     """Compare data parallelism with pipeline parallelism for a run that trains only adapters."""
     size = (sum(b.weights for b in work.blocks) - work.shared - 4 * work.parameters) / 1e9
     seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}

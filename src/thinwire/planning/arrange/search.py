@@ -295,11 +295,13 @@ class Search:
                     ],
                     self.sites.to_network(layout.replica_sites(replica), unlimited, no_latency),
                     overhead=self.costs.step_overhead(candidate.plan, sites),
-                    together=candidate.plan != OFF,
+                    syncs_result=candidate.plan != OFF,
                     tied=self._tied_bytes(candidate),
                     ahead=candidate.ahead,
                 )
-                step = simulate(job.size_by_tokens(candidate.sizes) if candidate.sizes else job)
+                step = simulate(
+                    job.resize_microbatches(candidate.sizes) if candidate.sizes else job
+                )
                 seconds = step.seconds
                 sent += sum(step.sent)
             times.append(seconds + max(itertools.starmap(balancer.optimizer_time, stages)))

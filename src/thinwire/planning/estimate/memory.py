@@ -110,7 +110,10 @@ class Process(NamedTuple):
         in_stages = []
         for stage, activations in stages.items():
             count = max_in_flight(self.schedule, self.ahead, stage, *shape)
-            loads = [load._replace(rows=rows) for rows in microbatching.bound_rows(extent, count)]
+            loads = [
+                load._replace(rows=rows)
+                for rows in microbatching.max_microbatch_rows(extent, count)
+            ]
             estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
             held, boundary, transient = zip(*estimates, strict=True)
             mean = Activations(sum(held) / len(loads), sum(boundary) / len(loads), max(transient))
@@ -154,7 +157,7 @@ def estimate_need(
         Microbatching.from_config(config, model, replica),
         config.pipeline.schedule,
         config.pipeline.ahead,
-        config.kept_tokens(replica * config.ranks + position),
+        config.recompute_above(replica * config.ranks + position),
         config.train.offload,
         device.type,
         is_mixed_precision(device, config),
@@ -336,7 +339,7 @@ def precheck_memory(config: Config) -> str | None:
     Returns:
         The estimate for this machine, if the model is known without the data.
     """
-    model = task_of(config).build_early_model(config)
+    model = task_of(config).build_model_before_data(config)
     if model is None:
         return None
     tokens = model.meta_input(1).shape[1] if config.data.pack else 0  # Packed samples are full.

@@ -118,7 +118,7 @@ def build_job(
     job = Job(
         config.pipeline.schedule,
         config.ranks,
-        microbatching.count_slots(len(tokens) or microbatching.number),
+        microbatching.count_slots(len(tokens) or microbatching.num_microbatches),
         compute,
         edges,
         network,
@@ -126,7 +126,7 @@ def build_job(
         in_memory=config.link.transport == "memory",
         ahead=config.pipeline.ahead,
     )
-    return job.size_by_tokens(tokens) if tokens else job
+    return job.resize_microbatches(tokens) if tokens else job
 
 
 def _build_network(config: Config, rate: float, latency: float) -> Network:

@@ -115,7 +115,7 @@ def _rows_per_step(config: Config) -> int:
     return microbatching.count_slots() * microbatching.declared_rows
 
 
-def estimate_for_ends(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
+def estimate_default_storage(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
     """Return the storage for references in the default format at so many ends of links."""
     row = REFERENCE_FORMATS[Delta.ref].nbytes(model.boundary_numel(0))
     step_bytes = _rows_per_step(config) * ends * row
@@ -130,7 +130,7 @@ def subtract_padding(
         return need
     extent = measure_run_extent(config, samples, model)
     tokens: float = extent.usual
-    if Microbatching.from_config(config, model).estimate_saving(extent):
+    if Microbatching.from_config(config, model).estimate_prefix_saving(extent):
         # A prefix is stored for each micro-batch that has it, and may be cut in several ways.
         copies = min(1.0, 2 * config.replica_batch / need.samples)
         tokens -= (1 - copies) * statistics.fmean(map(len, extent.prefixes))

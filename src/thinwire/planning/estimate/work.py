@@ -114,7 +114,7 @@ class Work:
         return sum(block.parameters for block in self.blocks) - sum(map(math.prod, self.ties))
 
 
-def split_per_block(config: Config) -> Config:
+def make_per_block_config(config: Config) -> Config:
     """Return the settings of one replica with a stage for each block, without checkpointing."""
     pipeline = dataclasses.replace(
         config.pipeline, stages=task_of(config).count_blocks(config), cuts=None, microbatches=1
@@ -126,7 +126,7 @@ def split_per_block(config: Config) -> Config:
 
 
 def estimate_work(config: Config, data: Data) -> tuple[Work, Model]:
-    """Return the workload of the settings of ``split_per_block``, and their model."""
+    """Return the workload of the settings of ``make_per_block_config``, and their model."""
     task = task_of(config)
     train = config.train
     samples = task.build_splits(config, data).training

@@ -36,7 +36,7 @@ PAIRS = tuple(_MAX_STAGES)[: len(_BUDGETS)]
 CACHING_PAIRS = tuple(_MAX_STAGES)[len(_BUDGETS) :]
 
 
-def is_applicable(config: Config) -> bool:
+def can_use_budgets(config: Config) -> bool:
     """Return whether a run is of the kind for which the budgets were measured."""
     return KINDS[config.model.kind] == CAUSAL and config.lora.rank is not None
 
@@ -46,7 +46,7 @@ def has_enough_bits(pair: Pair, stages: int) -> bool:
     return stages <= _MAX_STAGES.get(pair, math.inf)
 
 
-def sufficient_pairs(stages: int, caches: bool = False) -> list[Pair]:
+def schemes_with_enough_bits(stages: int, caches: bool = False) -> list[Pair]:
     """Return the pairs of schemes that suffice for a pipeline. The last has the fewest bits."""
     return [pair for pair in (CACHING_PAIRS if caches else PAIRS) if has_enough_bits(pair, stages)]
 

@@ -24,7 +24,7 @@ from thinwire.planning.estimate import step_time, storage
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.placement import TILE_ON_A_V, V_SCHEDULE, place_tied_stages
 from thinwire.planning.resolve.replication import unused_sync_settings
-from thinwire.planning.resolve.traffic import leave_small_raw
+from thinwire.planning.resolve.traffic import skip_small_link_codecs
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import BatchSampler, Samples
 from thinwire.tasks.registry import task_of
@@ -57,7 +57,7 @@ def choose_defaults(
         config = dataclasses.replace(config, data=dataclasses.replace(config.data, date=data.date))
     config = place_tied_stages(config, data, log)
     if min_bytes(config):
-        config = leave_small_raw(config, task_of(config).build_model(config, data), log)
+        config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
     return ResolvedConfig.of(_choose_backward(_choose_forward(config, data, log)))
 
 
@@ -89,10 +89,10 @@ def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> C
         forward = TILE_ON_A_V
         reason += f" and {V_SCHEDULE} crosses each link twice"
     caches = forward == if_skipped and forward != one_epoch
-    if budgets.is_applicable(config) and not (caches and can_skip_frozen(config, model)):
+    if budgets.can_use_budgets(config) and not (caches and can_skip_frozen(config, model)):
         ends = [rank for link in step_time.list_links(config) for rank in (link.upper, link.lower)]
         caches = should_cache(config, model, training, max(map(ends.count, ends), default=0))
-        forward = budgets.sufficient_pairs(config.num_stages, caches)[-1][0]
+        forward = budgets.schemes_with_enough_bits(config.num_stages, caches)[-1][0]
         bits = budgets.describe_budget(forward)
         reason = f"{bits} suffice for LoRA in {config.num_stages} stages"
         if visits >= _MIN_VISITS and not (caches or model.is_stochastic):
@@ -127,7 +127,7 @@ def should_cache(
     # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
     if not ends or model.is_stochastic or _count_visits(config, training)[1] < _MIN_VISITS:
         return False
-    need = storage.estimate_for_ends(config, model, ends, len(training))
+    need = storage.estimate_default_storage(config, model, ends, len(training))
     return storage.has_space(config, storage.subtract_padding(need, config, model, training), free)
 
 
@@ -149,7 +149,7 @@ def _choose_backward(config: Config) -> Config:
         return config
     backward = PlanConfig.backward
     if budgets.parse_budget(plan.forward) is not None:
-        backward = budgets.sufficient_pairs(config.num_stages)[-1][1]
+        backward = budgets.schemes_with_enough_bits(config.num_stages)[-1][1]
     return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 
 
@@ -164,7 +164,7 @@ def build_sampler(config: Config, task: Task, training: Samples) -> BatchSampler
     """Return the sampler for the batches of all replicas of a run."""
     train = config.train
     parallel = config.parallel
-    min_rows = [task.min_rows * config.microbatches_of(k) for k in range(parallel.data)]
+    min_rows = [task.min_rows * config.num_microbatches(k) for k in range(parallel.data)]
     keeps_all = switches(config.data.rules).keeps_last_samples and KINDS[config.model.kind] in TEXTS
     return BatchSampler(
         len(training),

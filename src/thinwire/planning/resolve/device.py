@@ -98,4 +98,4 @@ def resolve_precision(device: torch.device, config: Config) -> str:
 
     if config.train.precision != "auto":
         return config.train.precision
-    return "bf16" if config.narrows and devices.has_bf16(device) else "fp32"
+    return "bf16" if config.has_bf16_vocab and devices.has_bf16(device) else "fp32"

@@ -108,16 +108,16 @@ def _resolve_for_start(config: Config, nodes: int, log: Callable[[str], None]) -
     is_default = parallel.elastic is None and bool(parallel.sync_every or parallel.keep_going)
     if parallel.data > 1 and (parallel.elastic or is_default):
         try:
-            return _spread_config(config, _count_machine_slots(config, nodes), elastic=True)
+            return _make_multinode_config(config, _count_machine_slots(config, nodes), elastic=True)
         except ConfigError as error:
             if not is_default:
                 raise
-            rigid = _spread_config(config, nodes, elastic=False)
+            rigid = _make_multinode_config(config, nodes, elastic=False)
             pair = getattr(error, "features", ["several replicas on a machine"])
             obstacle = next(name for name in pair if name != "--parallel.elastic")
             log(f"training is not elastic, because of {obstacle}: it waits for a lost machine")
             return rigid
-    return _spread_config(config, nodes, elastic=False if parallel.data > 1 else None)
+    return _make_multinode_config(config, nodes, elastic=False if parallel.data > 1 else None)
 
 
 def parse_nprocs(config: Config, nodes: int) -> tuple[int, ...]:
@@ -145,7 +145,7 @@ def _count_machine_slots(config: Config, nodes: int) -> int:
     return max(nodes, parallel.data, config.machines or 0)
 
 
-def _spread_config(config: Config, machines: int, elastic: bool | None) -> Config:
+def _make_multinode_config(config: Config, machines: int, elastic: bool | None) -> Config:
     spread = dataclasses.replace(
         config,
         machines=machines,

@@ -48,7 +48,7 @@ def has_equal_shards(config: Config) -> bool:
     return is_plain and not config.parallel.is_tolerant
 
 
-def leave_small_raw(config: Config, model: Model, log: Callable[[str], None]) -> Config:
+def skip_small_link_codecs(config: Config, model: Model, log: Callable[[str], None]) -> Config:
     """Return the settings with ``raw`` for the links whose messages are below ``min_bytes``."""
     values = min_bytes(config) / 4
     plan = config.plan

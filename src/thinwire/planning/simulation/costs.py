@@ -145,7 +145,7 @@ class Job:
         slowness: The factor on the compute times of each process.
         overhead: The additional seconds of each rank's step.
         window: The number of receives that are posted ahead.
-        together: Whether ranks exchange the result of each step.
+        syncs_result: Whether ranks exchange the result of each step.
         tied: The bytes of tied parameters' gradients that a replica's two ends exchange.
         ahead: The depth of ``Ahead1F1B``.
         sizes: The factor on the compute and messages of each micro-batch, if they differ.
@@ -162,7 +162,7 @@ class Job:
     exchange: ReplicaExchange | None = None
     overhead: float = 0.0
     window: int = 8
-    together: bool = True
+    syncs_result: bool = True
     tied: float = 0.0
     in_memory: bool = False
     ahead: int | None = None
@@ -171,7 +171,7 @@ class Job:
     def relative_size(self, microbatch: int) -> float:
         return self.sizes[microbatch] if self.sizes else 1.0
 
-    def size_by_tokens(self, tokens: Sequence[int]) -> Job:
+    def resize_microbatches(self, tokens: Sequence[int]) -> Job:
         """Return the same work in micro-batches of so many tokens; further ones stay empty."""
         mean = sum(tokens) / self.microbatches
         sizes = [count / mean for count in tokens]

@@ -178,7 +178,7 @@ class _Simulator:
         for replica in range(self.job.replicas):
             root = replica * self.job.ranks
             for rank in range(root, root + self.job.ranks):
-                if self.job.together:
+                if self.job.syncs_result:
                     begins = self.now[root] + self.job.network.get_latency(root, rank)
                     self.now[rank] = max(self.now[rank], begins)
                 self.now[rank] += self.job.overhead
@@ -205,7 +205,7 @@ class _Simulator:
             self._average_replicas()
         if self.job.tied:
             self._sum_tied_gradients()
-        if self.job.together:
+        if self.job.syncs_result:
             self._share_loss_and_norm()
         return max(self.now)
 

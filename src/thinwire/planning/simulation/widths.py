@@ -133,11 +133,13 @@ class CodecChooser:
         self._counts_first = is_first and all(map(budgets.parse_budget, self.ladders[0]))
         edges = [edge for edge, pair in pairs.items() if can_disable or pair != OFF_PAIR]
         if self.job.ahead is None:  # until a run has chosen it
-            coarsest = self.build_job({**pairs, **self._finest_within(edges, 0.0)})
+            coarsest = self.build_job({**pairs, **self._finest_schemes_within(edges, 0.0)})
             self.job = dataclasses.replace(self.job, ahead=choose_depth(coarsest).ahead)
         deadline = time.monotonic() + _TIMEOUT_S
         limits = self._list_send_times(edges)
-        candidates = ({**pairs, **self._finest_within(edges, seconds)} for seconds in limits)
+        candidates = (
+            {**pairs, **self._finest_schemes_within(edges, seconds)} for seconds in limits
+        )
         best = min(candidates, key=self._penalized_time, default=dict(pairs))
         for _ in range(_SWEEPS):
             before = dict(best)
@@ -156,7 +158,7 @@ class CodecChooser:
                     best[edge] = OFF_PAIR
         best = self._minimize_bytes(best)
         if is_first:
-            return self._add_first_codecs(best)
+            return self._add_first_visit_codecs(best)
         for edge, pair in best.items():
             first_codec = _split_first_codec(pairs[edge][0])[1]
             if first_codec is not None and pair != OFF_PAIR:
@@ -190,7 +192,7 @@ class CodecChooser:
         )
         return 8 * nbytes / rate
 
-    def _finest_within(self, edges: Sequence[int], seconds: float) -> Pairs:
+    def _finest_schemes_within(self, edges: Sequence[int], seconds: float) -> Pairs:
         """Return, for each edge, the finest schemes whose messages take at most ``seconds``, or the
         coarsest."""
         pairs = {}
@@ -250,7 +252,7 @@ class CodecChooser:
         is_as_fast = self.step_seconds(fewer) <= _TOLERANCE * self.step_seconds(chosen)
         return fewer if is_as_fast else chosen
 
-    def _add_first_codecs(self, chosen: Pairs) -> Pairs:
+    def _add_first_visit_codecs(self, chosen: Pairs) -> Pairs:
         """Add codecs for first visits: the finest that are hidden behind compute or the slowest
         link."""
         if len(self.ladders[0]) == 1:  # the user chose the scheme
@@ -299,7 +301,7 @@ class CodecChooser:
         return _filter_by_error(self.ladders[direction], used, error)
 
 
-def covering_pairs(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
+def pairs_to_measure(ladders: tuple[Sequence[str], Sequence[str]]) -> list[Pair]:
     """Return pairs that together include each scheme of the ladders, to measure their cost."""
     forward, backward = ladders
     return [

@@ -318,7 +318,7 @@ def _split_documents(
     documents: dict[str, bytes], fraction: float, seed: int
 ) -> tuple[bytes, bytes]:
     """Return the training and validation text; many distinct documents are held out whole."""
-    sizes = {name: _unix_length(text) for name, text in documents.items()}
+    sizes = {name: _length_without_cr(text) for name, text in documents.items()}
     quota = fraction * sum(sizes.values())
     if len(documents) >= _MIN_DOCUMENTS:
         chosen: set[str] = set()
@@ -335,13 +335,15 @@ def _split_documents(
             held_out = [text for name, text in documents.items() if name in chosen]
             return _SEPARATOR.join(train), _SEPARATOR.join(held_out)
     joined = _SEPARATOR.join(documents.values())
-    cut = _unix_length(joined) - round(quota)
+    cut = _length_without_cr(joined) - round(quota)
     if _CRLF in joined:
-        cut = bisect.bisect_left(range(len(joined)), cut, key=lambda end: _unix_length(joined, end))
+        cut = bisect.bisect_left(
+            range(len(joined)), cut, key=lambda end: _length_without_cr(joined, end)
+        )
     return joined[:cut], joined[cut:]
 
 
-def _unix_length(text: bytes, end: int | None = None) -> int:
+def _length_without_cr(text: bytes, end: int | None = None) -> int:
     """Return the length of a text up to ``end``, counting each CRLF as one byte."""
     return (len(text) if end is None else end) - text.count(_CRLF, 0, end)
 

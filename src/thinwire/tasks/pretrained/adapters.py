@@ -45,7 +45,7 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     if lora.rank is None:
         return model
     if lora.layout is not None:
-        return _add_from_layout(model, config, adapter_config.layout(lora.layout))
+        return _add_stored_lora_layout(model, config, adapter_config.layout(lora.layout))
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
     new = find_new_layers(model, config) if trains_new else ()
     layers = [name for name, _ in model.named_modules()]
@@ -72,7 +72,7 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     return peft_model
 
 
-def _add_from_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
+def _add_stored_lora_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
     """Adapt the layers that PEFT's own arguments name, so that a stored adapter fits."""
     frozen = [*_frozen_modules(model)]
     default_targets = _resolve_targets(model, config.lora.targets, config.data.rules)

@@ -93,7 +93,7 @@ class ChatTemplate:
         self._day = day
         self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
         self._prompt = functools.cache(self._probe_prompt)
-        self._ending = functools.cache(self._probe_ending)
+        self._ending = functools.cache(self._probe_answer_suffix)
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
         """Render a chat as text. With ``prompt``, append the generation prompt."""
@@ -148,7 +148,10 @@ class ChatTemplate:
     # Calls of the transformers library.
 
     def _apply_template(self, messages: Sequence[Message], **options: Any) -> Any:
-        chat, tools = [*map(self._converter, messages)], messages[0].get("tools", self._tools)
+        chat, tools = (
+            [*map(self._message_converter, messages)],
+            messages[0].get("tools", self._tools),
+        )
         for message in chat if self._alias_reasoning else ():
             if thought := next(filter(None, map(message.get, REASONING)), None):
                 message |= dict.fromkeys(REASONING, thought)
@@ -183,7 +186,7 @@ class ChatTemplate:
     # Probes.
 
     @functools.cached_property
-    def _converter(self) -> Callable[[Message], Message]:
+    def _message_converter(self) -> Callable[[Message], Message]:
         """The conversion of messages without which the template fails or loses their text."""
 
         def is_rendered(word: str, *chat: Message) -> bool:
@@ -230,7 +233,7 @@ class ChatTemplate:
         header, thought = (prompt[: tag.start()], prompt[tag.start() :]) if tag else (prompt, "")
         return _Prompt(_common_prefix(header, _text_after(written, _QUESTION, _NAME, _ID)), thought)
 
-    def _probe_ending(self, role: str) -> _Ending:
+    def _probe_answer_suffix(self, role: str) -> _Ending:
         """Return what follows an answer before a message of ``role``."""
         chat = [_ASKED, _CALLED if role == TOOL else _ANSWERED]
         final = _text_after(self.render(chat), _ANSWER)
@@ -264,7 +267,7 @@ class ChatTemplate:
         return _NEXT not in self.render([_ASKED, thinking])
 
     @functools.cached_property
-    def _ends_calls_as_chats(self) -> bool:
+    def _tool_call_ends_chat(self) -> bool:
         """Whether a last call of a tool ends as if no result were to follow, as with OLMo 3."""
         try:
             closing, _, final = self._ending(TOOL)
@@ -378,7 +381,7 @@ class ChatTemplate:
     def _append_stop_tag(self, body: str, message: Message) -> str:
         """Return the last answer of a chat with a tag that ends it."""
         closing, _, final = self._ending(USER)
-        if self._ends_calls_as_chats:
+        if self._tool_call_ends_chat:
             return body.removesuffix(final) + closing
         if _TAG.search(final) or body.rstrip().endswith(self._eos):
             return body

@@ -46,7 +46,7 @@ def bytes_per_weight(model: nn.Module, config: Config) -> dict[str, float]:
         experts = quantizable_experts(model) if with_experts else set()
         for name in quantizable(model) | experts:
             sizes[name] = sum(x.nbytes for x in empty_parts(tensors[name].shape, form).values())
-    narrowed = vocabulary_matrices(model) if config.narrows else set()
+    narrowed = vocabulary_matrices(model) if config.has_bf16_vocab else set()
     return sizes | {name: sizes[name] / 2 for name in narrowed}
 
 
@@ -115,7 +115,7 @@ class Footprint:
         if config.model.dtype in QUANTIZED:
             self._widening = widening_bytes(twin, config.model.dtype, 2 if is_mixed else 4)
         self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
-        is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.narrows)
+        is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.has_bf16_vocab)
         self._inputs = len(saving) * self._boundary / (2 if is_narrow else 1)
         self._blocks = max(len(saving), 1)
         self._logits = positions[1] * getattr(text, "vocab_size", 0)
@@ -199,7 +199,7 @@ def _trace_saved_bytes(
     activations, and of autocast's copies of weights. Returns None if that can't be traced."""
     if any(_is_experts(name, weight) for name, weight in twin.named_parameters()):
         return None  # Without values, each token would get a copy of its experts.
-    if is_mixed and config.narrows:
+    if is_mixed and config.has_bf16_vocab:
         inputs = [x.bfloat16() if x.is_floating_point() and x.dim() == 3 else x for x in inputs]
     mode = _EmulateDevice(is_mixed, config.model.dtype in QUANTIZED)
     with contextlib.ExitStack() as stack:

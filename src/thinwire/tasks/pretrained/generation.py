@@ -41,7 +41,7 @@ class PretrainedGeneration(Generation):
         self._tokenizer = Tokenizer(source, config.data.chat_template)
         self._hf_tokenizer = self._tokenizer.hf
         model = rebuild_model(config, folder, config.num_stages)
-        self.model, self.eos_token, self.max_length = model, self._tokenizer.end, limit
+        self.model, self.eos_token, self.max_length = model, self._tokenizer.eos_id, limit
         self._hf_model: Any = base_of(model.module)
         settings = _load_generation_config(source, self._hf_model.config)
         self._hf_model.generation_config = settings

@@ -48,7 +48,7 @@ def preprocess_images(images: Images, source: str) -> Images:
         images,
         train=_to_rgb(images.train),
         test=None if images.test is None else _to_rgb(images.test),
-        scale=Normalization(mean, std),
+        normalization=Normalization(mean, std),
         sha256=digest,
     )
 

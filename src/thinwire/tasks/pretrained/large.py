@@ -88,7 +88,9 @@ class StoredSplit:
         """Return the samples of the split, at most ``limit`` of them."""
         if self.windows:
             apart = switches(self.builder.config.data.rules).keeps_texts_apart
-            return WindowSamples(self.stream, limit, self.builder.tokenizer.end if apart else None)
+            return WindowSamples(
+                self.stream, limit, self.builder.tokenizer.eos_id if apart else None
+            )
         if self.builder.packed:
             return PackedSamples(self.packs, pad, limit)
         return RecordSamples(self.records, self.builder, pad, limit)

@@ -190,7 +190,7 @@ def check_weights(config: Config) -> None:
 def quantization_args(config: Config) -> tuple[str | None, bool, bool]:
     """Return a run's ``form``, ``with_experts`` and ``narrows`` for ``materialise``."""
     form = config.model.dtype if config.model.dtype in QUANTIZED else None
-    return form, switches(config.data.rules).quantizes_experts, config.narrows
+    return form, switches(config.data.rules).quantizes_experts, config.has_bf16_vocab
 
 
 @contextlib.contextmanager

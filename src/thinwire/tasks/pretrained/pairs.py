@@ -140,7 +140,7 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
         test,
         (round_to_bucket(longest[0]), round_to_bucket(longest[1])),
         tokenizer.choose_pad_token(getattr(model.config, "vocab_size", None)),
-        builder.cut,
+        builder.num_truncated,
         digest.hexdigest(),
         data.path,
         dataset.skipped,
@@ -151,13 +151,13 @@ def load_pairs(config: Config, model: Any, limit: int) -> Pairs:
 
 @dataclasses.dataclass
 class PairBuilder:
-    """Turns records into tokens; ``cut`` counts the texts that end at ``limit``."""
+    """Turns records into tokens; ``num_truncated`` counts the texts that end at ``limit``."""
 
     config: Config
     tokenizer: Tokenizer
     model: Any
     limit: int
-    cut: int = 0
+    num_truncated: int = 0
 
     def tokenize_pairs(self, records: Sequence[Record]) -> tuple[list[list[int]], list[list[int]]]:
         """Return the token ids of the source texts and of the target texts."""
@@ -176,7 +176,7 @@ class PairBuilder:
         """Tokenize source or target texts, and truncate long ones before their end token."""
         ids: list[list[int]] = self.tokenizer.hf(**texts, verbose=False)["input_ids"]
         if cut := count_truncated(self.config, records, [*map(len, ids)], self.limit):
-            self.cut += cut
+            self.num_truncated += cut
             max_body = self.limit - 1  # and the mark at its end
             ids = [t if len(t) <= self.limit else [*t[:max_body], t[-1]] for t in ids]
         return ids

@@ -55,13 +55,13 @@ class SplitBuilder:
     """Turns records into tokens and labels.
 
     Attributes:
-        cut: The number of texts that were truncated at ``context``.
-        split: The number of texts that became several samples.
+        num_truncated: The number of texts that were truncated at ``context``.
+        num_chunked: The number of texts that became several samples.
         dropped: The number of texts that were left out for their length.
         masked: The number of texts that were left out because the loss counts none of their tokens.
         unlearned: The number of packed texts of which the loss counts no token.
         keeps_all: Whether every record stays a sample.
-        skipped: The padding token of a decoder that classifies by the last other token. Texts end
+        pad_id: The padding token of a decoder that classifies by the last other token. Texts end
             there, so that every stage knows that position.
     """
 
@@ -70,13 +70,13 @@ class SplitBuilder:
     classes: Sequence[str]
     context: int
     packed: bool
-    cut: int = 0
-    split: int = 0
+    num_truncated: int = 0
+    num_chunked: int = 0
     dropped: int = 0
     masked: int = 0
     unlearned: int = 0
     keeps_all: bool = False
-    skipped: int | None = None
+    pad_id: int | None = None
 
     def build_split(self, records: Sequence[Record]) -> TextSplit:
         """Tokenize records as one split.
@@ -86,15 +86,15 @@ class SplitBuilder:
         """
         if KINDS[self.config.model.kind] == TOKEN_CLASSIFIER:
             tokens, sizes = tokenize_tagged(self.tokenizer, records, self.classes, self.context)
-            self.cut += count_truncated(self.config, records, sizes, self.context)
+            self.num_truncated += count_truncated(self.config, records, sizes, self.context)
             return TextSplit(tokens, places=pack_places(records))
         if not self.classes:
             tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss)
             return self._fit_to_context(records, tokens)
         tokens, sizes = self.tokenizer.encode_for_classifier(records, self.context)
-        self.cut += count_truncated(self.config, records, sizes, self.context)
-        if self.skipped is not None:
-            tokens = _strip_padding(tokens, self.skipped)
+        self.num_truncated += count_truncated(self.config, records, sizes, self.context)
+        if self.pad_id is not None:
+            tokens = _strip_padding(tokens, self.pad_id)
         labels = torch.tensor(list(map(self.class_index, records)))
         return TextSplit(tokens, labels, pack_places(records))
 
@@ -112,16 +112,16 @@ class SplitBuilder:
             totals = functional.pad(tokens.loss_mask.long().cumsum(0), (1, 0))
             self.unlearned += int((totals[tokens.starts].diff() == 0).sum())
         if policy is None and self.packed:
-            self.split += int((sizes > context + 1).sum())
+            self.num_chunked += int((sizes > context + 1).sum())
             return TextSplit(tokens, places=pack_places(records))
         if policy is None:
-            self.cut += count_truncated(self.config, records, sizes.tolist(), context)
+            self.num_truncated += count_truncated(self.config, records, sizes.tolist(), context)
             if not switches(self.config.data.rules).cuts_to_context:
                 # The samples of these runs keep one more token, as a target.
                 return TextSplit(tokens, places=pack_places(records))
         spans = [*itertools.pairwise(tokens.starts.tolist())]
         if policy == "split":
-            self.split += int((sizes > context + 1).sum())
+            self.num_chunked += int((sizes > context + 1).sum())
             if self.packed:
                 return TextSplit(tokens, places=pack_places(records))
             # The last target of a piece is the first input of the next, so that no token is lost.
@@ -134,7 +134,7 @@ class SplitBuilder:
             self.dropped += int((sizes > context).sum())
             spans = [(first, end) for first, end in spans if end - first <= context]
         else:
-            self.cut += int((sizes > context).sum()) if policy else 0
+            self.num_truncated += int((sizes > context).sum()) if policy else 0
             spans = [(first, min(end, first + context)) for first, end in spans]
         if tokens.loss_mask is not None and not self.keeps_all:  # as TRL leaves them out
             mask, before = tokens.loss_mask, len(spans)

@@ -110,11 +110,11 @@ class CausalTask(Task):
         text_config = model.config.get_text_config()
         classes = self.model_classes(config, model.config)
         vocab_size = getattr(text_config, "vocab_size", None)
-        skipped = None
+        pad_id = None
         if pools_last_token(model) and switches(config.data.rules).pools_by_pad_token:
-            skipped = text_config.pad_token_id
+            pad_id = text_config.pad_token_id
         limit = self.max_positions(model.config)
-        data = texts.load_texts(config, limit, classes, vocab_size, cache_dir, skipped, tokenizer)
+        data = texts.load_texts(config, limit, classes, vocab_size, cache_dir, pad_id, tokenizer)
         if cache is not None and not isinstance(data.train, StoredSplit):
             # The rename is atomic, so no other process reads half a file.
             temporary = cache.with_name(f"{cache.name}-{os.getpid()}")
@@ -205,7 +205,7 @@ class CausalTask(Task):
             add_token_type_hooks(base_of(model.module), data.separator)
         return model
 
-    def build_early_model(self, config: Config) -> Model | None:
+    def build_model_before_data(self, config: Config) -> Model | None:
         from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
         from thinwire.tasks.pretrained.texts import resolve_context
 

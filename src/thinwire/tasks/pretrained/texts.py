@@ -102,7 +102,7 @@ def load_texts(
     model_classes: Sequence[str] | None,
     vocab_size: int | None = None,
     cache_dir: Path | None = None,
-    skipped: int | None = None,
+    pad_id: int | None = None,
     tokenizer: Tokenizer | None = None,
 ) -> Texts:
     """Read, split and tokenize the texts of a run. Raises ConfigError.
@@ -113,13 +113,13 @@ def load_texts(
         model_classes: The classes of a model that has been trained on them, in order.
         vocab_size: The size of the model's vocabulary.
         cache_dir: The argument of ``Task.load_data``.
-        skipped: The attribute of ``SplitBuilder``.
+        pad_id: The attribute of ``SplitBuilder``.
         tokenizer: The run's tokenizer, if it has been loaded.
     """
     data, dataset = config.data, read_records(config, model_classes, cache_dir)
     tokenizer = tokenizer or Tokenizer.from_config(config)
     builder = make_builder(config, tokenizer, dataset, limit, model_classes)
-    builder.skipped = skipped
+    builder.pad_id = pad_id
     packed, classes, context = builder.packed, builder.classes, builder.context
     whole = packed and switches(data.rules).packs_whole_chats and not dataset.train.are_texts
     train, validation = _split_records(builder, dataset, is_by_text=not packed or whole)
@@ -141,8 +141,8 @@ def load_texts(
     _check_vocab(config, splits.values(), vocab_size, tokenizer)
     needed = splits | ({"validate": None} if validation is not None and not validation else {})
     if empty := [purpose for purpose, split in needed.items() if split and not split.has_targets]:
-        advice = "--model.context" if builder.cut or builder.dropped else "--data.loss"
-        within = f" in the first {context:,} tokens of its texts" if builder.cut else ""
+        advice = "--model.context" if builder.num_truncated or builder.dropped else "--data.loss"
+        within = f" in the first {context:,} tokens of its texts" if builder.num_truncated else ""
         raise ConfigError(
             f"--data.path: {data.path} has nothing to {empty[0]} on: no token that is to be "
             f"predicted{_describe_roles(config, train)}{within}; give more, or another {advice} or "
@@ -155,7 +155,7 @@ def load_texts(
         context,
         tokenizer.choose_pad_token(vocab_size),
         (*classes,),
-        builder.cut,
+        builder.num_truncated,
         _hash_splits([*splits.values()], context, classes),
         ",".join(data.weights),
         dataset.skipped,
@@ -239,7 +239,7 @@ def _length_notes(builder: SplitBuilder) -> list[str]:
     """Return a note on the texts that were split or left out, if there are any."""
     longer = f"of more than {builder.context:,} tokens"
     counts = [
-        (builder.split, "text", f"{longer} split into several samples"),
+        (builder.num_chunked, "text", f"{longer} split into several samples"),
         (builder.dropped, "text", f"{longer} dropped"),
         (builder.unlearned, "text", "in which no token counts for the loss"),
         (builder.masked, "sample", "left out in which no token counts for the loss"),

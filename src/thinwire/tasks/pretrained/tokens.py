@@ -113,7 +113,7 @@ class Tokenizer:
             raise ConfigError(f"--model.path: {error}") from None
         if fault:
             raise ConfigError(f"--model.path: {source} has no tokenizer: {fault}")
-        self.end: int | None = self.hf.eos_token_id
+        self.eos_id: int | None = self.hf.eos_token_id
         self._cache: dict[tuple[str, bool, str], tuple[list[int], list[bool]]] | None = None
         self._is_legacy = not switches(rules).fits_chat_template
         adds_begin = self.hf("")["input_ids"][:1] == [self.hf.bos_token_id]
@@ -168,14 +168,14 @@ class Tokenizer:
     @property
     def pad(self) -> int:
         """The padding token, which the model never attends to."""
-        return self.hf.pad_token_id if self.hf.pad_token_id is not None else self.end or 0
+        return self.hf.pad_token_id if self.hf.pad_token_id is not None else self.eos_id or 0
 
     def choose_pad_token(self, vocab_size: int | None) -> int:
         """Return a padding token that a model with so many tokens has.
 
         People often add one to the tokenizer, and leave the embedding as it is.
         """
-        choices = (self.pad, self.end or 0, 0)
+        choices = (self.pad, self.eos_id or 0, 0)
         return next(token for token in choices if vocab_size is None or token < vocab_size)
 
     def encode_for_lm(self, records: Sequence[Record], loss: str) -> Tokens:
@@ -295,7 +295,7 @@ class Tokenizer:
 
     def _append_eos(self, ids: list[int]) -> list[int]:
         """Return ``ids`` with the EOS token at the end."""
-        return ids if self.end is None or ids[-1:] == [self.end] else [*ids, self.end]
+        return ids if self.eos_id is None or ids[-1:] == [self.eos_id] else [*ids, self.eos_id]
 
     def _is_plain_exchange(self, record: Record) -> bool:
         """Return whether a question and its answer are joined as text, for lack of a template."""

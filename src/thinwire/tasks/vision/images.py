@@ -116,7 +116,7 @@ class Images(Data):
     validation: Tensor
     test: ImageSplit | None
     classes: int
-    scale: Normalization
+    normalization: Normalization
     sha256: str
     source: str
     skipped: Mapping[str, int]
@@ -144,8 +144,8 @@ class Images(Data):
             "test_images": 0 if self.test is None else len(self.test.labels),
             "shape": list(self.shape),
             "classes": self.classes,
-            "mean": list(self.scale.mean),
-            "std": list(self.scale.std),
+            "mean": list(self.normalization.mean),
+            "std": list(self.normalization.std),
         }
 
 
@@ -217,10 +217,15 @@ def _compute_mean_std(pixels: Tensor, indices: Tensor) -> Normalization:
     return Normalization(tuple(mean), tuple(std))
 
 
-def _hash_images(raw: RawImages, training: Tensor, scale: Normalization) -> str:
+def _hash_images(raw: RawImages, training: Tensor, normalization: Normalization) -> str:
     """Return a digest of all images and labels, with their split and their normalisation."""
     splits = [raw.train] if raw.test is None else [raw.train, raw.test]
-    head = [raw.classes, scale.mean, scale.std, *(list(split.pixels.shape) for split in splits)]
+    head = [
+        raw.classes,
+        normalization.mean,
+        normalization.std,
+        *(list(split.pixels.shape) for split in splits),
+    ]
     digest = hashlib.sha256(json.dumps(head).encode())
     for tensor in (training, *(t for split in splits for t in (split.pixels, split.labels))):
         digest.update(tensor.contiguous().numpy().data)

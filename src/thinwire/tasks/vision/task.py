@@ -74,7 +74,7 @@ class VisionTask(Task):
                 "block; lower --nproc or --pipeline.stages, or choose a deeper --model.kind"
             )
         fewest = config.shares.index(batch := min(config.shares))
-        count = config.microbatches_of(fewest)
+        count = config.num_microbatches(fewest)
         if count <= batch < self.min_rows * count:
             raise ConfigError(
                 f"train.batch {config.train.batch} in {counted(count, 'micro-batch')} leaves one "
@@ -134,9 +134,11 @@ class VisionTask(Task):
         test = None
         if data.test is not None:
             rows = torch.arange(len(data.test.labels))
-            test = ImageSamples(data.test, rows, data.scale, limit=max_eval)
-        training = ImageSamples(data.train, data.training, data.scale, augmentation, max_train)
-        validation = ImageSamples(data.train, data.validation, data.scale, limit=max_eval)
+            test = ImageSamples(data.test, rows, data.normalization, limit=max_eval)
+        training = ImageSamples(
+            data.train, data.training, data.normalization, augmentation, max_train
+        )
+        validation = ImageSamples(data.train, data.validation, data.normalization, limit=max_eval)
         return Splits(training, validation, test)
 
     def build_model(self, config: Config, data: Data) -> Model:

@@ -49,7 +49,7 @@ class Options:
 def run(arguments: Sequence[str]) -> int:
     """Run and report a study; returns the exit code. Raises ConfigError."""
     options = read_options(arguments)
-    from thinwire.launch.messages import say_ending, stop_reason
+    from thinwire.launch.messages import print_exit_reason, stop_reason
     from thinwire.tools.study.runner import Runner, StudyStopped  # torch takes seconds
     from thinwire.utils.lock import FolderInUseError, FolderLock
 
@@ -70,7 +70,7 @@ def run(arguments: Sequence[str]) -> int:
     except OSError as error:
         raise ConfigError(f"can't keep the study in {folder}: {error.strerror}") from None
     except StudyStopped as stopped:
-        say_ending(stop_reason(stopped.number))
+        print_exit_reason(stop_reason(stopped.number))
         return 128 + stopped.number
     print(json.dumps(document, indent=2) if options.json else tables.markdown(document))
     return 0

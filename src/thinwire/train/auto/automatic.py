@@ -85,7 +85,7 @@ class AutoPlanner:
     """
 
     config: Config
-    widths: CodecChooser
+    chooser: CodecChooser
     routes: Routes
     pairs: Pairs
     restarts: int = 0
@@ -114,13 +114,13 @@ class AutoPlanner:
 
     def update_compute_times(self, seconds: Mapping[int, float]) -> None:
         """Update the compute time of each stage, in seconds per step."""
-        job = self.widths.job
-        compute = list(self.widths.job.compute)
+        job = self.chooser.job
+        compute = list(self.chooser.job.compute)
         for stage, measured in seconds.items():
             expected = compute[stage].forward + compute[stage].backward
             if measured and expected:
                 compute[stage] = compute[stage].scale(measured / job.microbatches / expected)
-        self.widths.job = dataclasses.replace(job, compute=compute)
+        self.chooser.job = dataclasses.replace(job, compute=compute)
 
     def should_probe(self, since_s: float, step_s: float) -> bool:
         """Return whether to probe the links: occasionally, and sooner after steps have become
@@ -143,7 +143,7 @@ class AutoPlanner:
             if max(*ratios, *(1 / ratio for ratio in ratios)) > _LINK_CHANGE:
                 self.routes[pair] = route
         network = measurements.build_network(self.config, self.routes)
-        self.widths.job = dataclasses.replace(self.widths.job, network=network)
+        self.chooser.job = dataclasses.replace(self.chooser.job, network=network)
 
     def propose_schemes(self, steps_left: int, is_first: bool = False) -> tuple[Pairs | None, bool]:
         """Return new pairs of schemes, and whether they need another pipeline.
@@ -153,24 +153,26 @@ class AutoPlanner:
         """
         inputs = self._choice_cache_key(is_first)
         if self._last_choice is None or self._last_choice[0] != inputs:
-            chosen = self.widths.choose(self.pairs, is_first=is_first)
+            chosen = self.chooser.choose(self.pairs, is_first=is_first)
             with_torch = chosen
             # If all edges are compressed, leaving one to torch gains next to nothing.
             if OFF_PAIR in self.pairs.values():
-                with_torch = self.widths.choose(self.pairs, can_disable=True, is_first=is_first)
+                with_torch = self.chooser.choose(self.pairs, can_disable=True, is_first=is_first)
             self._last_choice = inputs, chosen, with_torch
         _, chosen, with_torch = self._last_choice
         needs_restart = with_torch != chosen and self._is_restart_worthwhile(
-            self.widths.step_seconds(chosen), self.widths.step_seconds(with_torch), steps_left
+            self.chooser.step_seconds(chosen), self.chooser.step_seconds(with_torch), steps_left
         )
         before = self._proposed
         self._proposed = with_torch if needs_restart else chosen
         if needs_restart:
             return (with_torch if before == with_torch else None), True
-        agreed = {edge: self._keep_confirmed(edge, pair, before) for edge, pair in chosen.items()}
+        agreed = {
+            edge: self._keep_repeated_choices(edge, pair, before) for edge, pair in chosen.items()
+        }
         return (agreed if agreed != self.pairs else None), False
 
-    def _keep_confirmed(self, edge: int, pair: Pair, last_choice: Pairs) -> Pair:
+    def _keep_repeated_choices(self, edge: int, pair: Pair, last_choice: Pairs) -> Pair:
         """Return ``pair`` with only those schemes changed that were also chosen last time, since
         noise may change a single choice."""
         previous = last_choice.get(edge, OFF_PAIR)
@@ -184,15 +186,15 @@ class AutoPlanner:
     def _choice_cache_key(self, is_first: bool) -> tuple[Any, ...]:
         """Return the rounded inputs of a choice, which is only repeated when they change: it takes
         long compared to a step of a small model."""
-        widths = self.widths
-        job = self.widths.job
+        widths = self.chooser
+        job = self.chooser.job
         errors = [*widths.errors.items(), *widths.first_errors.items()]
         return (
             is_first,
             tuple(self.pairs.items()),
-            tuple(_log_bucket(times.forward + times.backward) for times in job.compute),
-            tuple(_log_bucket(rate) for route in self.routes.values() for rate in route[1:3]),
-            tuple((key, used, _log_bucket(error)) for key, (used, error) in errors),
+            tuple(_round_log_scale(times.forward + times.backward) for times in job.compute),
+            tuple(_round_log_scale(rate) for route in self.routes.values() for rate in route[1:3]),
+            tuple((key, used, _round_log_scale(error)) for key, (used, error) in errors),
         )
 
     def _is_restart_worthwhile(self, current_s: float, expected_s: float, steps_left: int) -> bool:
@@ -220,7 +222,7 @@ class AutoPlanner:
         return confirmed
 
 
-def _log_bucket(value: float) -> int:
+def _round_log_scale(value: float) -> int:
     """Round on a logarithmic scale, in steps of about 20 %."""
     return round(5 * math.log(value)) if value > 0 else 0
 
@@ -240,7 +242,9 @@ def candidate_schemes(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     forward: Sequence[str] = CHANGES if caches else VALUES
     backward: Sequence[str] = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
     if budgets.parse_budget(plan.forward) is not None:
-        forward, backward = zip(*budgets.sufficient_pairs(config.num_stages, caches), strict=True)
+        forward, backward = zip(
+            *budgets.schemes_with_enough_bits(config.num_stages, caches), strict=True
+        )
     return (
         forward if "forward" in automatic else [str(tw.scheme(plan.forward))],
         backward if "backward" in automatic else [str(tw.scheme(plan.backward))],
@@ -405,8 +409,8 @@ def _record_coding_errors(planner: AutoPlanner, run: Run, visit: int) -> None:
             continue
         scheme = tw.scheme(pair[direction])
         if not scheme.has_first:
-            planner.widths.errors[edge, direction] = pair[direction], error
+            planner.chooser.errors[edge, direction] = pair[direction], error
         elif visit == 0:
-            planner.widths.first_errors[edge] = str(scheme.codec_at(visit)), error
+            planner.chooser.first_errors[edge] = str(scheme.codec_at(visit)), error
         else:
-            planner.widths.errors[edge, direction] = str(scheme.codec_at(visit)), error
+            planner.chooser.errors[edge, direction] = str(scheme.codec_at(visit)), error

@@ -42,7 +42,7 @@ class DepthTuner:
         is_slow = link_rate(config.link) is not None or place.local_world_size < place.world_size
         is_open = config.pipeline.schedule == AHEAD and config.pipeline.ahead is None
         # The pipelines of tensor-parallel shards wait for each other within a pass.
-        is_open = is_open and run.slices is None
+        is_open = is_open and run.tensor_shards is None
         # A stage also has to run ahead of a long micro-batch, on any link.
         may_wait = is_slow or run.microbatching.has_own_widths
         self._is_enabled = may_wait and is_open and 1 < config.ranks == config.num_stages

@@ -16,7 +16,7 @@ from thinwire.pipeline.single_process import own_group
 from thinwire.planning.estimate.step_time import LinkRanks, build_job
 from thinwire.planning.measure.link import PROBES, measure_link, probe_link
 from thinwire.planning.simulation import Compute, Message, Network, Route
-from thinwire.planning.simulation.widths import CodecChooser, covering_pairs
+from thinwire.planning.simulation.widths import CodecChooser, pairs_to_measure
 from thinwire.tasks.base import Model, ties_across_ranks
 from thinwire.train.build import Run, build_transports
 from thinwire.train.place import RankPlace
@@ -114,7 +114,7 @@ def _measure_coding_costs(
     """Measure the cost of each scheme on every edge, as JSON values."""
     messages: dict[str, list[Any]] = {spec: [] for specs in ladders for spec in specs}
     overheads = [0.0]
-    for forward, backward in covering_pairs(ladders):
+    for forward, backward in pairs_to_measure(ladders):
         costs = measure_edge_costs(config, model, (forward, backward), group)
         messages[forward] = [_message_to_json(cost.edge.forward) for cost in costs]
         messages[backward] = [_message_to_json(cost.edge.backward) for cost in costs]
@@ -130,7 +130,7 @@ def _message_to_json(message: Message | None) -> list[float]:
 def estimate_probe_time(routes: Routes) -> float:
     """Return the most seconds that ``probe_links`` may take."""
     return sum(
-        PROBES * (8 * _probe_bytes(route) / rate + 4 * route.latency)
+        PROBES * (8 * _probe_size(route) / rate + 4 * route.latency)
         for route in routes.values()
         for rate in (route.out, route.back)
     )
@@ -148,7 +148,7 @@ def probe_links(run: Run, last_routes: Routes) -> list[tuple[int, int, Route]]:
             route = last_routes[first, second]
             peer = first + second - rank
             latency, rate_out, rate_in = probe_link(
-                transport, peer, _probe_bytes(route), latency=route.latency
+                transport, peer, _probe_size(route), latency=route.latency
             )
             if rank == first:
                 # A probe does not saturate both directions, so those rates are scaled.
@@ -159,7 +159,7 @@ def probe_links(run: Run, last_routes: Routes) -> list[tuple[int, int, Route]]:
     return routes
 
 
-def _probe_bytes(route: Route) -> int:
+def _probe_size(route: Route) -> int:
     """Return the size in bytes of a probe message."""
     low, high = _PROBED_BYTES
     return int(min(max(_PROBE_S * min(route.out, route.back) / 8, low), high))

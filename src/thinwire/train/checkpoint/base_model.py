@@ -9,7 +9,7 @@ from thinwire.config.resumed_settings import is_kept
 from thinwire.train.checkpoint import run_folder
 
 
-def record_or_check(config: Config, folder: Path) -> None:
+def record_or_check_base(config: Config, folder: Path) -> None:
     """Record the base of a run that begins, and check that of one that is resumed."""
     from thinwire.tasks.pretrained import provenance
 

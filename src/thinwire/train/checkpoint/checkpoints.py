@@ -217,7 +217,7 @@ class Checkpoints:
             problem = f"can't write the checkpoint of step {step} to {self._rank_folder}: {error}"
         folders = self._managed_folders()
         intact = (shard for folder in folders for shard in checkpoint_part.iter_shards(folder))
-        shards = [shard for shard in intact if shard.manifest["run"] == self._run_folder.run]
+        shards = [shard for shard in intact if shard.manifest["run"] == self._run_folder.run_id]
         keys = [(shard.manifest["rank"], checkpoint_key(shard)) for shard in shards]
         reports = ranks.gather_json({"problem": problem, "bytes": nbytes, "held": keys})
         if problem is not None:
@@ -304,7 +304,7 @@ class Checkpoints:
         }
         save_file(progress, folder / PROGRESS_FILE)
         values = {
-            "run": self._run_folder.run,
+            "run": self._run_folder.run_id,
             "attempt": self._run_folder.attempt,
             "rank": place.rank,
             "world_size": place.world_size,
@@ -322,8 +322,8 @@ class Checkpoints:
             "journal": self._journal.state_dict(),
             **run.replicas.save(folder),
         }
-        if run.slices is not None:
-            values["slices"] = run.slices.save_counters()
+        if run.tensor_shards is not None:
+            values["slices"] = run.tensor_shards.save_counters()
         return values
 
 

@@ -85,13 +85,13 @@ def find_checkpoint(
         "committed": run_info.get("committed", 0),
         "best": None if fits else run_info.get("best"),
         "results": results,
-        "diverged": diverged_names(run_info),
+        "diverged": diverged_checkpoints(run_info),
     }
     views = ranks.gather_json(report)
     diverged = _drop_diverged(views)
     lines = [f"{line}, so it is skipped" for line in _merge_damage_reports(views)]
     lines += [f"step {step} is skipped: the run was not finite after it" for step in diverged]
-    writers, fitting = _merge_views(views)
+    writers, fitting = _merge_visible_shards(views)
     # Training from before a result would replace it.
     oldest = max((Key(*key).step for view in views for key in view["results"]), default=0)
     keys = [key for key in writers if key.step >= oldest]
@@ -134,7 +134,7 @@ def find_checkpoint(
     return None, lines
 
 
-def _merge_views(views: list[dict[str, Any]]) -> tuple[dict[Key, set[int]], Counter[Key]]:
+def _merge_visible_shards(views: list[dict[str, Any]]) -> tuple[dict[Key, set[int]], Counter[Key]]:
     """Combine the checkpoints that the ranks see on their machines.
 
     Returns:
@@ -153,7 +153,7 @@ def _merge_views(views: list[dict[str, Any]]) -> tuple[dict[Key, set[int]], Coun
     return writers, fitting
 
 
-def diverged_names(run_info: Mapping[str, Any]) -> list[str]:
+def diverged_checkpoints(run_info: Mapping[str, Any]) -> list[str]:
     """Return the names of the checkpoints that must not be used, from ``run.json``."""
     names: Any = run_info.get("diverged")
     return names if list_of(text)(names) else []
@@ -173,7 +173,7 @@ def mark_diverged(run_folder: RunFolder, good_step: int) -> int:
     """
     keys = scan_shards(run_folder).shards
     names = {checkpoint_name(key) for key in keys if key.step > good_step}
-    names.update(diverged_names(read_run_info(run_folder.folder)))
+    names.update(diverged_checkpoints(read_run_info(run_folder.folder)))
     # Without a committed step, no launcher recommends resuming with the same settings.
     update_run_info(run_folder.folder, diverged=sorted(names), committed=0)
     return max((key.step for key in keys if checkpoint_name(key) not in names), default=0)
@@ -227,7 +227,7 @@ def scan_shards(run_folder: RunFolder) -> _VisibleShards:
         except checkpoint_part.DamagedError as error:
             damaged.append(f"{folder.parent.name}/{folder.name}: {error}")
             continue
-        if shard.manifest["run"] == run_folder.run:
+        if shard.manifest["run"] == run_folder.run_id:
             by_writer = shards.setdefault(checkpoint_key(shard), {})
             writer = shard.manifest["rank"]
             if shard.content >= by_writer.get(writer, shard).content:

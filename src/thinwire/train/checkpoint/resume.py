@@ -209,8 +209,8 @@ def _restore_own_shard(
     tensors = run.model.named_tensors(run.stages)
     with _reraise_as_damaged(shard):
         run.load_state(weights.read_entries(shard.folder, shard.manifest["weights"], tensors))
-        if run.slices is not None:
-            run.slices.load_counters(shard.manifest["slices"])
+        if run.tensor_shards is not None:
+            run.tensor_shards.load_counters(shard.manifest["slices"])
         progress = load_file(shard.folder / PROGRESS_FILE)
         set_generator_states(progress, run.place.device)
         steps_ms = tuple(map(float, progress["steps_ms"].tolist()))
@@ -234,7 +234,7 @@ def _restore_own_shard(
     if not is_same_exchange:
         run.replicas.reset_exchange(checkpoint.key.step)
         lines.append("the exchange between replicas has changed, so its state is reset")
-    _hold_saved_references(run, run_folder, shard.folder)
+    _retain_saved_references(run, run_folder, shard.folder)
     state = dict(shard.manifest["journal"])
     was_stopped = shard.manifest["attempt"] != run_folder.attempt  # else the same process continues
     has_steps_left = checkpoint.key.step < run.steps
@@ -281,14 +281,14 @@ def _timing_settings(config: Config) -> tuple[Any, ...]:
     )
 
 
-def _hold_saved_references(
+def _retain_saved_references(
     run: Run, run_folder: RunFolder, except_folder: Path | None = None
 ) -> None:
     """Keep the references that this rank's other checkpoints need until those are deleted, since
     the run may still be resumed from one of them."""
     for root in run_folder.all_shard_roots():
         for shard in checkpoint_part.iter_shards(checkpoint_part.rank_folder(root, run.place.rank)):
-            if shard.folder != except_folder and shard.manifest["run"] == run_folder.run:
+            if shard.folder != except_folder and shard.manifest["run"] == run_folder.run_id:
                 run.pipeline.hold(shard.folder, shard.manifest["pipeline"])
 
 
@@ -335,7 +335,7 @@ def _restore_by_name(
         effects += "; the links' predictors are trained from scratch"
     if run.replicas.has_peers:
         effects += "; replicas drop their state from earlier gradients"
-    _hold_saved_references(run, run_folder)
+    _retain_saved_references(run, run_folder)
     before = metadata["replicas"]
     now = run.place.replicas
     replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"

@@ -34,14 +34,14 @@ TOKEN_FILE = "relay-token"
 class RunFolder:
     """The location of a run's files on this machine.
 
-    ``shard_root`` contains the folders ``rank-<r>`` with this machine's checkpoint shards. ``run``
-    identifies the run, and ``attempt`` one start of its processes; shards of two attempts never
-    form one checkpoint.
+    ``shard_root`` contains the folders ``rank-<r>`` with this machine's checkpoint shards.
+    ``run_id`` identifies the run, and ``attempt`` one start of its processes; shards of two
+    attempts never form one checkpoint.
     """
 
     folder: Path
     shard_root: Path
-    run: str
+    run_id: str
     attempt: str
     local_rank: int
     resumed: bool = False
@@ -273,14 +273,14 @@ def _create_local_folder(config: Config, run_folder: RunFolder) -> None:
     if run_folder.local_rank != 0:
         return
     try:
-        if read_run_info(run_folder.folder)["run"] == run_folder.run:
+        if read_run_info(run_folder.folder)["run"] == run_folder.run_id:
             return
     except ConfigError:
         pass
     config = dataclasses.replace(config.draft(), out=str(run_folder.folder))
     consistency.check_out_folder(config)
     metrics.create_run_folder(config)
-    write_run_id(run_folder.folder, run_folder.run)
+    write_run_id(run_folder.folder, run_folder.run_id)
 
 
 def _prepare_rank_folder(run_folder: RunFolder, rank: int) -> None:

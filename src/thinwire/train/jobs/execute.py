@@ -36,7 +36,7 @@ def execute_job(
     request: Request,
 ) -> dict[str, Any] | None:
     """Do the job (collective); returns its result as JSON values on the rank that shows output."""
-    mirrors = process.mirrors and request is None and not config.compare
+    mirrors = process.echoes_progress and request is None and not config.compare
     screen = console(to_stderr=config.json, quiet=process.rank != 0 and not mirrors)
     if request is None:
         stored = _open_run_folder(config, folder, resumed, process, screen)
@@ -72,7 +72,7 @@ def _open_run_folder(
         # The digest of a large folder takes minutes.
         with waiting(screen, "checking the base model …"), wait_for_all_ranks(timeout):
             if process.local_rank == 0:
-                base_model.record_or_check(config, stored.folder)
+                base_model.record_or_check_base(config, stored.folder)
     return stored
 
 
@@ -86,12 +86,12 @@ def _train_and_export(
 ) -> dict[str, Any]:
     _limit_threads(config, stored, process, screen)
     try:
-        show_results = not (process.leaves_summary or process.mirrors)
+        show_results = not (process.leaves_summary or process.echoes_progress)
         args = config, data, place, stored, screen, process.stop
         if config.compare:
             summary = compare.run_comparison(*args)
         else:
-            summary = train(*args, process.opens, show_results, process.interruption)
+            summary = train(*args, process.shows_overview, show_results, process.interruption)
     except Stopped:
         dist.destroy_process_group()
         raise

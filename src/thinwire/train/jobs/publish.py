@@ -131,7 +131,10 @@ def push_to_hub(folder: Path, repository: str) -> str:
         stale = [name for name in remote if matches_any(name, replaced)]
         operations: list[CommitOperationAdd | CommitOperationDelete] = [
             *(CommitOperationDelete(name) for name in stale),
-            *(CommitOperationAdd(n, _make_portable(path, repository)) for n, path in files.items()),
+            *(
+                CommitOperationAdd(n, _strip_paths_from_file(path, repository))
+                for n, path in files.items()
+            ),
         ]
         api.create_commit(repository, operations, commit_message="Trained with thinwire")
     if stale:
@@ -147,7 +150,7 @@ def _wrap_hub_errors(repository: str, advice: str) -> Iterator[None]:
         raise ConfigError(f"--push {repository}: {one_line(error)[:300]}; {advice}") from None
 
 
-def _make_portable(path: Path, repository: str) -> Path | bytes:
+def _strip_paths_from_file(path: Path, repository: str) -> Path | bytes:
     """Return a file, or its content without the local paths that it has."""
     if not path.name.endswith("config.json"):
         return path

@@ -10,7 +10,11 @@ from thinwire.config.config import ConfigError
 from thinwire.train.checkpoint import checkpoint_part, metrics, run_folder
 from thinwire.train.checkpoint.checkpoint_part import Shard
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
-from thinwire.train.checkpoint.latest import checkpoint_name, diverged_names, shards_per_replica
+from thinwire.train.checkpoint.latest import (
+    checkpoint_name,
+    diverged_checkpoints,
+    shards_per_replica,
+)
 from thinwire.train.checkpoint.states import verify_local_shards
 from thinwire.utils.console.words import listed, printable
 
@@ -90,7 +94,9 @@ def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, s
     by_key: dict[Key, dict[int, Shard]] = {}
     for shard in intact:
         has_weights = shard.content >= checkpoint_part.Content.WEIGHTS
-        if has_weights and checkpoint_name(checkpoint_key(shard)) not in diverged_names(facts):
+        if has_weights and checkpoint_name(checkpoint_key(shard)) not in diverged_checkpoints(
+            facts
+        ):
             by_key.setdefault(checkpoint_key(shard), {})[shard.manifest["rank"]] = shard
     models = {}
     for key, by_rank in sorted(by_key.items()):

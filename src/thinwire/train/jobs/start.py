@@ -16,9 +16,9 @@ class ProcessInfo:
         is_new: Whether the run begins, although each machine has its folder already.
         leaves_summary: Whether the starting process shows the summary, with all traffic, and
             exports the model from its copy of the checkpoint.
-        mirrors: Whether it shows the progress on a machine that does not have the run's records.
+        echoes_progress: Whether it shows the progress on a machine without the run's records.
         interruption: Why it has been started again, if a loss or a failure has caused that.
-        opens: Whether this machine's screen has yet to describe the run.
+        shows_overview: Whether this machine's screen has yet to describe the run.
         answering: A file that exists while a chat answers. Ctrl-C deletes it, to end the answer.
     """
 
@@ -30,7 +30,7 @@ class ProcessInfo:
     stop: Stop
     is_new: bool = False
     leaves_summary: bool = False
-    mirrors: bool = False
+    echoes_progress: bool = False
     interruption: str = ""
-    opens: bool = True
+    shows_overview: bool = True
     answering: Path | None = None

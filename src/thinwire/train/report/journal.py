@@ -262,7 +262,7 @@ class Journal:
             say(self._screen, f"trace: {traced}; open it at ui.perfetto.dev")
         before = self.clock.seconds_by_activity()
         self.clock.add_step(result.tokens, step_s, cpu_s, link_s, timers)
-        processed = self._count_processed(step, result.tokens / targets if targets else 1.0)
+        processed = self._count_step_tokens(step, result.tokens / targets if targets else 1.0)
         self.clock.processed += processed
         self._timeline.add_step(step, before, self.clock.seconds_by_activity(), is_last)
         self.compute_s = timers["compute_s"]
@@ -309,7 +309,7 @@ class Journal:
             "traffic": self._traffic.total,
         }
 
-    def _count_processed(self, step: int, share: float) -> int:
+    def _count_step_tokens(self, step: int, share: float) -> int:
         """Return the tokens without padding, or the images or texts, of all replicas in a step.
 
         ``share`` is the fraction of the step's targets that was trained on. It differs from 1 if
@@ -357,7 +357,7 @@ class Journal:
         """Return a step's seconds by activity; ``after_s`` have passed since the pipeline's
         step."""
         replicas = self._run.replicas
-        exchange = replicas.take_timers()
+        exchange = replicas.pop_timers()
         later = (
             exchange["wall_s"] if replicas.exchanges_after_step else exchange.get("united_s", 0.0)
         )
@@ -368,8 +368,10 @@ class Journal:
         }
         if "hidden_s" in exchange:
             timers["hidden_s"] = exchange["hidden_s"]
-        if self._run.slices is not None:  # to the pipeline, their sums are a part of computing
-            for name, seconds in self._run.slices.collective.timers.take().items():
+        if (
+            self._run.tensor_shards is not None
+        ):  # to the pipeline, their sums are a part of computing
+            for name, seconds in self._run.tensor_shards.collective.timers.take().items():
                 timers[name] += seconds
                 timers["compute_s"] -= seconds
         return timers
@@ -466,7 +468,7 @@ class Journal:
             loss=result.loss,
             per_s=(self.clock.processed - processed) / (self.clock.step_s - seconds),
             unit=self._unit,
-            sent=self._traffic.total["sent_bytes"] * self._run.place.slices,
+            sent=self._traffic.total["sent_bytes"] * self._run.place.tensor_size,
             left_s=(self._steps - step) * statistics.fmean(recent) / 1e3,
             replicas=self._run.place.replicas,
         )

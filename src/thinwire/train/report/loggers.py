@@ -53,7 +53,7 @@ def _open_wandb(run_folder: RunFolder, config: Config, done: int) -> Logger:
     wandb = importlib.import_module("wandb")
     settings = wandb.Settings(console="off", quiet=True)
     kwargs = _build_init_kwargs("WANDB", run_folder, config)
-    run = wandb.init(id=run_folder.run, dir=run_folder.folder, settings=settings, **kwargs)
+    run = wandb.init(id=run_folder.run_id, dir=run_folder.folder, settings=settings, **kwargs)
     return Logger(lambda values, step: run.log(values, step=step), run.finish)
 
 
@@ -64,7 +64,7 @@ def _open_trackio(run_folder: RunFolder, config: Config, done: int) -> Logger:
 
 
 def _build_init_kwargs(service: str, run_folder: RunFolder, config: Config) -> dict[str, Any]:
-    default_name = f"{run_folder.folder.absolute().name}-{run_folder.run[:4]}"
+    default_name = f"{run_folder.folder.absolute().name}-{run_folder.run_id[:4]}"
     return {
         "project": os.environ.get(f"{service}_PROJECT", "thinwire"),
         "name": os.environ.get(f"{service}_NAME", default_name),

@@ -217,7 +217,7 @@ def _idle_stages_note(config: Config, samples: Samples, model: Model) -> str:
     if busy >= _MIN_BUSY_SHARE:
         return ""
     # Each further micro-batch would need its own copy of a shared prefix.
-    if len(tokens) == config.replica_batch or microbatching.estimate_saving(extent):
+    if len(tokens) == config.replica_batch or microbatching.estimate_prefix_saving(extent):
         remedy = "raise --train.batch"
     elif microbatching.tokens is None:
         remedy = "raise --pipeline.microbatches"

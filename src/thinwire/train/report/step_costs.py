@@ -169,7 +169,7 @@ def _suggest_link_flag(links: list[dict[str, Any]], config: Config) -> str:
     bits = budgets.parse_budget(spec)
     if bits is not None:
         caches = config.plan.forward.startswith("delta")
-        forward, backward = budgets.sufficient_pairs(config.num_stages, caches)[-1]
+        forward, backward = budgets.schemes_with_enough_bits(config.num_stages, caches)[-1]
         default = backward if direction == "backward" else forward
         if bits > (budgets.parse_budget(default) or 0):
             return f"--{direction} '{default}'"

@@ -68,20 +68,24 @@ class Trace:
         for stage in run.pipeline.stages:
             here = stage.stage_index
             for method, name in _PASSES.items():
-                self._wrap(stage, method, f"{name}, stage {here}")
+                self._trace_method(stage, method, f"{name}, stage {here}")
             for end, peer in ((stage.previous, here - 1), (stage.next, here + 1)):
                 if end is not None:
-                    self._wrap(end.outgoing, "send", "send", f"{prefix}stage {here} → {peer}")
-                    self._wrap(end.incoming, "receive", "receive", f"{prefix}stage {peer} → {here}")
-        self._wrap(run.pipeline.transport, "wait", "wait")
-        self._wrap(run.optimizer, "step", "optimizer")
+                    self._trace_method(
+                        end.outgoing, "send", "send", f"{prefix}stage {here} → {peer}"
+                    )
+                    self._trace_method(
+                        end.incoming, "receive", "receive", f"{prefix}stage {peer} → {here}"
+                    )
+        self._trace_method(run.pipeline.transport, "wait", "wait")
+        self._trace_method(run.optimizer, "step", "optimizer")
         label = f"rank {place.rank} ↔ replicas"
         if run.replicas.exchanges_after_step:
-            self._wrap(run.replicas, "end_step", "exchange", label)
+            self._trace_method(run.replicas, "end_step", "exchange", label)
         elif run.replicas.has_peers:
-            self._wrap(run.replicas.reducer, "average", "exchange", label)
+            self._trace_method(run.replicas.reducer, "average", "exchange", label)
 
-    def _wrap(self, owner: Any, method: str, name: str, link: str = "") -> None:
+    def _trace_method(self, owner: Any, method: str, name: str, link: str = "") -> None:
         inner = getattr(owner, method)
 
         def call_and_record(*args: Any, **kwargs: Any) -> Any:

@@ -93,12 +93,12 @@ def gather_traffic(run: Run, all_pipelines: bool = False) -> Traffic:
     for report in reports:
         report["replica"] = place.replica
     exchange = run.replicas.traffic_report()
-    if exchange is None and run.slices is None:
+    if exchange is None and run.tensor_shards is None:
         return _group_reports(reports, [])
     origin = {"rank": place.rank, "replica": place.replica}
     if exchange is not None:
         exchange |= origin | {"stages": [stage.stage_index for stage in run.stages]}
-    sums = [] if run.slices is None else run.slices.collective.report().values()
+    sums = [] if run.tensor_shards is None else run.tensor_shards.collective.report().values()
     # All ranks of a pipeline have the same reports of its links, so only the first sends them.
     link_reports = reports if place.pipeline_rank == 0 else []
     local_reports = [exchange, link_reports + [report | origin for report in sums]]

@@ -62,7 +62,7 @@ class Parser(argparse.ArgumentParser):
             return UnknownOptionError(
                 f"unknown option {option}; did you mean {' or '.join(map(repr, found))}?"
             )
-        if self.is_needless(option):
+        if self.is_ignorable_option(option):
             return UnknownOptionError(
                 f"unknown option {option}; it has no counterpart here, so leave it out"
             )
@@ -77,7 +77,7 @@ class Parser(argparse.ArgumentParser):
             f"unknown section '{section}' in {option}{self._nearest(section, [*sections])}"
         )
 
-    def is_needless(self, option: str) -> bool:
+    def is_ignorable_option(self, option: str) -> bool:
         """Return whether an unknown option is another tool's, and can be left out."""
         return False
 

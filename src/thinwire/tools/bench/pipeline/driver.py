@@ -142,7 +142,7 @@ def _link(
 ) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     """Return the rows of one link, and the measurements behind the predictions."""
     from thinwire.planning.simulation import simulate
-    from thinwire.planning.simulation.widths import covering_pairs
+    from thinwire.planning.simulation.widths import pairs_to_measure
     from thinwire.tools.bench.pipeline.predicted_time import LADDERS, PartTimes
 
     link = f"{_mbit(rate)}, {1e3 * latency:g} ms"
@@ -155,7 +155,7 @@ def _link(
         costs.add(plan, _coding(ranks, specs(plan)))
     plans = {cell: NAMED.get(cell[0], cell[0]) for cell in cells}
     if AUTO in course.plans:
-        codings = {pair: _coding(ranks, pair) for pair in covering_pairs(LADDERS)}
+        codings = {pair: _coding(ranks, pair) for pair in pairs_to_measure(LADDERS)}
         plans |= {
             (AUTO, schedule_name): costs.choose(schedule_name, codings)
             for schedule_name in course.schedules

@@ -13,7 +13,7 @@ from thinwire.planning.simulation.widths import (
     OFF_PAIR,
     CodecChooser,
     Pair,
-    covering_pairs,
+    pairs_to_measure,
 )
 from thinwire.tools.bench.pipeline.driver import STOCK
 from thinwire.tools.bench.pipeline.workload import Workload
@@ -55,7 +55,7 @@ class PartTimes:
             [self.edges[plan]],
             self.network,
             overhead=self.overhead[plan],
-            together=plan not in STOCK,
+            syncs_result=plan not in STOCK,
         )
 
     def choose(self, schedule: str, codings: Mapping[Pair, Mapping[str, Any]]) -> str:
@@ -69,7 +69,7 @@ class PartTimes:
         job = self._job("stock fp32", schedule)
         raw = [Message(self.workload.nbytes)]
         chooser = CodecChooser(job, LADDERS, messages, raw, overhead)
-        chosen = chooser.choose({0: covering_pairs(LADDERS)[0]}, can_disable=True)
+        chosen = chooser.choose({0: pairs_to_measure(LADDERS)[0]}, can_disable=True)
         plan = " / ".join(chosen[0])
         self.edges[plan] = chooser.build_edge(0, chosen[0])
         self.overhead[plan] = overhead if chosen[0] != OFF_PAIR else 0.0
