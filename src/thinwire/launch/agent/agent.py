@@ -30,11 +30,16 @@ from thinwire.utils.signals import handle_signals
 
 _CLOCK_S = 60.0
 _LEAVE_S = 1.0
+#: Raise it when the messages between machines change, since the release number may stay the same.
+_PROTOCOL = 2
 
 
 def get_versions() -> dict[str, str]:
     """Return the installed versions. That of torch may differ, as each gives the golden bytes."""
-    return {"thinwire": thinwire.__version__, "torch": metadata.version("torch").partition("+")[0]}
+    return {
+        "thinwire": f"{thinwire.__version__}+{_PROTOCOL}",
+        "torch": metadata.version("torch").partition("+")[0],
+    }
 
 
 class Agent(Conversation, ABC):
