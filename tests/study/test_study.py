@@ -46,10 +46,20 @@ backward = "topk:0.2,mask=shared"
 """
 
 
-def forked(self: runner.Runner, words: Sequence[str]) -> tuple[Fork, IO[str]]:
+def forked(self: runner.Runner, words: Sequence[str]) -> tuple[Fork, IO[str], IO[str]]:
     """What starts a run of a study, which need not import torch."""
     process = thinwire(*words, cwd=Path.cwd(), more=runner._environment())
-    return process, process.err.open()
+    return process, process.out.open(), process.err.open()
+
+
+@pytest.mark.long
+def test_a_run_that_diverges_is_a_result_and_the_study_continues(tmp_path, monkeypatch):
+    grid = tmp_path / "tiny.toml"
+    grid.write_text(GRID.format(text_in(tmp_path)).replace("[0.001, 0.01]", "[1e30, 0.01]"))
+    monkeypatch.setattr(runner.Runner, "_process", forked)
+    assert study_command.run([str(grid), "--out", str(tmp_path / "out")]) == 0
+    failed = ["failed" in result for result in load(tmp_path / "out").values()]
+    assert sorted(failed) == [False, False, True, True]
 
 
 @pytest.mark.long

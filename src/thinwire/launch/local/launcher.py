@@ -30,7 +30,7 @@ from thinwire.launch.messages import (
     resume_hint,
 )
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.utils.console import status_line
+from thinwire.utils.console import outcome, status_line
 from thinwire.utils.console.screen import console, waiting
 from thinwire.utils.console.streams import lasting
 from thinwire.utils.console.words import Detail
@@ -206,5 +206,7 @@ def _report_result(workers: Workers, result: int | Failure) -> int:
     """Return the exit code of a job, and show its failure."""
     if isinstance(result, Failure):
         print_exit_reason(f"error: {result.reason}{resume_hint(workers.phase, resume_command)}")
+        if result.is_not_finite:
+            outcome.note_fields(not_finite=True)
         return result.code
     return 128 + workers.signal if workers.signal and result else result

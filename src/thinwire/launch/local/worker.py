@@ -130,7 +130,9 @@ def make_failure(
     reason = f"rank {rank}: {kind}{text}"
     if cause:
         cause = f"rank {rank}: {cause}"
-    return Failure(1, reason, False, is_lost_link, expected, time.time(), memory, cause)
+    failure = Failure(1, reason, False, is_lost_link, expected, time.time(), memory, cause)
+    is_at_peer = isinstance(error, tw.PeerAborted) and error.kind == tw.NonFiniteError.__name__
+    return failure._replace(is_not_finite=is_at_peer or isinstance(error, tw.NonFiniteError))
 
 
 def _has_checkpoint(folder: Path | None) -> bool:

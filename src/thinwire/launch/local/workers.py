@@ -61,6 +61,7 @@ class Failure(NamedTuple):
         memory: If memory has run out, whether for the "weights" or in a "pass".
         cause: If memory has run out, ``reason`` without its advice.
         is_resumable: False if the command that resumes the run would only fail again.
+        is_not_finite: Whether a loss, a gradient or an activation was not finite.
     """
 
     code: int
@@ -72,6 +73,7 @@ class Failure(NamedTuple):
     memory: str = ""
     cause: str = ""
     is_resumable: bool = True
+    is_not_finite: bool = False
 
 
 class Workers(contextlib.AbstractContextManager["Workers"]):

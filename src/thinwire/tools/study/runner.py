@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -27,8 +26,6 @@ from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.signals import handle_signals
 
 _POLL_S = 0.2
-#: Errors that the plan itself causes: the study reports them and continues.
-_BROKEN = re.compile(r"not finite|diverged|\b(nan|inf) at index")
 
 
 class StudyStopped(Exception):
@@ -50,6 +47,7 @@ class _Running:
     case: StudyCase
     folder: Path
     process: subprocess.Popen[str] | None
+    stdout: IO[str]
     stderr: IO[str]
     resumed: bool = False
 
@@ -134,7 +132,7 @@ class Runner:
     def _start(self, case: StudyCase) -> _Running:
         folder = self._folder / "runs" / case.key
         if (folder / SUMMARY).exists():
-            return _Running(case, folder, None, _temporary())
+            return _Running(case, folder, None, _temporary(), _temporary())
         words, resumed = ["train", "--resume", str(folder)], (folder / "run.json").exists()
         if not resumed:
             shutil.rmtree(folder, ignore_errors=True)
@@ -142,28 +140,28 @@ class Runner:
             settings = folder.parent / f"{case.key}.toml"
             settings.write_text(to_toml(by_name.build(case.settings)), encoding="utf-8")
             words = ["train", str(settings), "--out", str(folder)]
-        return _Running(case, folder, *self._process(words), resumed)
+        return _Running(case, folder, *self._process([*words, "--json"]), resumed)
 
-    def _process(self, words: Sequence[str]) -> tuple[subprocess.Popen[str], IO[str]]:
+    def _process(self, words: Sequence[str]) -> tuple[subprocess.Popen[str], IO[str], IO[str]]:
         command = [sys.executable, "-m", "thinwire", *words]
+        stdout = _temporary()
         stderr = _temporary()
         process = subprocess.Popen(
             command,
-            stdout=subprocess.DEVNULL,
+            stdout=stdout,
             stderr=stderr,
             env=_environment(),
             text=True,
             start_new_session=True,  # a terminal's signals reach only the study
         )
-        return process, stderr
+        return process, stdout, stderr
 
     def _result(self, run: _Running) -> dict[str, Any]:
         """Return the result of a run that has ended."""
-        with run.stderr:
-            run.stderr.seek(0)
-            line = _last(run.stderr.read())
+        document = _read_and_close(run.stdout)
+        line = _last(_read_and_close(run.stderr))
         if not run.done:
-            if _BROKEN.search(line):
+            if _is_not_finite(document):  # The plan itself causes that, so the study continues.
                 return of_failure(run.case, line)
             advice = f"; remove {run.folder} to run it from scratch" if run.resumed else ""
             raise ConfigError(f"{_name(run.case)}: {line}{advice}")
@@ -200,8 +198,22 @@ class Runner:
 
 
 def _temporary() -> IO[str]:
-    """Open a file for a process's stderr; ``Runner._result`` closes it."""
+    """Open a file for a process's output; ``Runner._result`` closes it."""
     return tempfile.TemporaryFile("w+", encoding="utf-8")
+
+
+def _read_and_close(file: IO[str]) -> str:
+    with file:
+        file.seek(0)
+        return file.read()
+
+
+def _is_not_finite(document: str) -> bool:
+    """Return whether the ``--json`` output of a failed run says that a value was not finite."""
+    try:
+        return bool(json.loads(document).get("not_finite"))
+    except ValueError:  # A process that was killed has printed nothing.
+        return False
 
 
 def _environment() -> dict[str, str]:

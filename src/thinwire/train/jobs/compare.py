@@ -71,7 +71,7 @@ def run_comparison(
         )
     document = {"runs": runs, "comparison": compare_summaries(runs)}
     screen.print()
-    say(screen, format_comparison(runs).replace("; ", ";\n"))
+    say(screen, format_comparison(runs, separator=";\n"))
     screen.print(build_table(runs))
     say(screen, f"run folders: {stored.folder}")
     if place.rank == 0:
@@ -103,7 +103,7 @@ def _training_bytes(run: Mapping[str, Any]) -> int:
     return sum(sent["sent_bytes"] for sent in kinds if sent["kind"] != EVALUATION)
 
 
-def format_comparison(runs: Mapping[str, dict[str, Any]]) -> str:
+def format_comparison(runs: Mapping[str, dict[str, Any]], separator: str = "; ") -> str:
     """Summarize the comparison: training times, losses and accuracies."""
     ours = runs["compressed"]
     fp32 = runs["fp32"]
@@ -111,7 +111,7 @@ def format_comparison(runs: Mapping[str, dict[str, Any]]) -> str:
     times = [_format_time(run, ours) for run in (ours, fp32, bf16)]
     text = (
         f"The same {counted(ours['steps'], 'step')}: {times[0]} instead of {times[1]} uncompressed "
-        f"and {times[2]} in bf16; validation loss {ours['val_loss']:.4f} instead of "
+        f"and {times[2]} in bf16{separator}validation loss {ours['val_loss']:.4f} instead of "
         f"{fp32['val_loss']:.4f}"
     )
     if "val_accuracy" in ours:

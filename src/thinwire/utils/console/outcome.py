@@ -18,6 +18,7 @@ class _State:
     #: The id of the process that still has to print a document. Its forks must not print one.
     debtor: int | None = None
     error: str = ""
+    fields: dict[str, object] = dataclasses.field(default_factory=dict)
 
 
 _STATE = _State()
@@ -28,11 +29,17 @@ def expect(is_expected: bool) -> None:
     is_first_rank = os.environ.get("RANK", "0") == "0"
     _STATE.debtor = os.getpid() if is_expected and is_first_rank else None
     _STATE.error = ""
+    _STATE.fields = {}
 
 
 def note(line: str) -> None:
     """Keep the line that says why the command ends; the document's key replaces its label."""
     _STATE.error = line.removeprefix("error: ")
+
+
+def note_fields(**fields: object) -> None:
+    """Add fields to the document of a failure, so that a program need not read its message."""
+    _STATE.fields |= fields
 
 
 def print_result(document: object) -> None:
@@ -48,6 +55,6 @@ def print_failure(code: int) -> None:
     # A run that has saved and stopped says so in a worker, whose lines are not noted here.
     error = _STATE.error or ("stopped" if code > 128 else "failed; see stderr")
     try:
-        print_result({"error": error, "exit_code": code})
+        print_result({"error": error, "exit_code": code, **_STATE.fields})
     except OSError:  # Nobody reads it, and the exit code is to stay that of the failure.
         drop(sys.stdout)
