@@ -54,7 +54,7 @@ def evaluate(run: Run, samples: Samples, codec: bool) -> Evaluation:
 
     # Taking the timers resets them, since an evaluation is no part of a step.
     run.pipeline.take_timers()
-    replicas.pop_timers()
+    replicas.take_timers()
     if is_divided or config.data.own:
         sums = _sum_columns(replicas.gather(sums))
     loss_sum, count, *correct = sums

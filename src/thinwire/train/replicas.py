@@ -305,7 +305,7 @@ class Replicas:
         if not finite:
             raise tw.NonFiniteError("what replicas average of their models is not finite")
 
-    def pop_timers(self) -> dict[str, float]:
+    def take_timers(self) -> dict[str, float]:
         """Return the wall-clock and CPU seconds of exchanges since the last call."""
         zeros = {"wall_s": 0.0, "cpu_s": 0.0}
         return zeros if self.averages is None else self.averages.take_timers()

@@ -357,7 +357,7 @@ class Journal:
         """Return a step's seconds by activity; ``after_s`` have passed since the pipeline's
         step."""
         replicas = self._run.replicas
-        exchange = replicas.pop_timers()
+        exchange = replicas.take_timers()
         later = (
             exchange["wall_s"] if replicas.exchanges_after_step else exchange.get("united_s", 0.0)
         )
