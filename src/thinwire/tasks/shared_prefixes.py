@@ -71,7 +71,9 @@ def choose_prefixes(texts: Sequence[Prefix], batch_size: int) -> list[Prefix]:
 def match_prefixes(texts: Iterable[Prefix], prefixes: Iterable[Prefix]) -> list[Prefix]:
     """Return the longest of the ``prefixes`` with which each text begins."""
     ordered = sorted(prefixes, key=len, reverse=True)
-    return [next((x for x in ordered if text[: len(x)] == x), ()) for text in texts]
+    return [
+        next((prefix for prefix in ordered if text[: len(prefix)] == prefix), ()) for text in texts
+    ]
 
 
 def split_off_prefixes(

@@ -78,9 +78,18 @@ def train(
     """
     with run_folder.lock(place.rank):
         for restarts in itertools.count():
-            args = config, data, place, run_folder, screen, stop
             try:
-                summary = _build_and_train(*args, restarts, show_overview, interruption)
+                summary = _build_and_train(
+                    config,
+                    data,
+                    place,
+                    run_folder,
+                    screen,
+                    stop,
+                    restarts,
+                    show_overview,
+                    interruption,
+                )
                 break
             except Replan:  # ``auto`` needs another pipeline, which resumes from a checkpoint.
                 run_folder = dataclasses.replace(run_folder, resumed=True)

@@ -174,7 +174,8 @@ class Search:
                     sending[a] += link_s
                     seconds += link_s / candidate.microbatches + self.sites.latency[a][b]
         tied_rate = self._bandwidth(layout.order[0], layout.order[layout.ranks - 1])
-        return max([seconds, *sending.values()]) + 8 * self._tied_bytes(candidate) / tied_rate
+        tied_s = 8 * self._tied_bytes(candidate) / tied_rate
+        return max([seconds, *sending.values()]) + tied_s
 
     def _stage_sites(self, candidate: Candidate, replica: int) -> list[int]:
         sites = enumerate(candidate.layout.replica_sites(replica))

@@ -187,7 +187,9 @@ class CausalTask(Task):
                 return TextSamples(tokens, data.context, data.pad, None, limit, spans, separate)
             if packs:
                 return ChunkSamples(tokens.ids, data.context, limit, tokens.loss_mask)
-            return TextSamples(tokens, data.context, data.pad, split.labels, limit, None, separate)
+            return TextSamples(
+                tokens, data.context, data.pad, split.labels, limit, separate=separate
+            )
 
         test = None if data.test is None else build_samples(data.test, max_eval)
         training = build_samples(data.train, max_train)
