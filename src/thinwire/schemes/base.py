@@ -92,7 +92,7 @@ def limit_cache(cache: dict[Any, Any]) -> None:
         cache.clear()
 
 
-def needs_alone(name: str, *codecs: Codec) -> None:
+def check_standalone(name: str, *codecs: Codec) -> None:
     """Raise SpecError if payloads of one of ``codecs`` cannot be decoded without another link's
     frames."""
     for coder in codecs:

@@ -33,9 +33,9 @@ import operator
 from typing import Literal
 
 from thinwire.codecs import Codec, codec
-from thinwire.schemes.base import LATER, Keyed, Scheme, needs_alone
+from thinwire.schemes.base import LATER, Keyed, Scheme, check_standalone
 from thinwire.schemes.closed_loop import LoopCoding, LoopScheme
-from thinwire.schemes.predicted import Predicted, by_tables
+from thinwire.schemes.predicted import Predicted, build_table_scheme
 from thinwire.schemes.prediction import sources
 from thinwire.schemes.prediction.sources import OFF
 from thinwire.schemes.value import Value
@@ -72,7 +72,7 @@ class Delta(LoopScheme):
     def __post_init__(self) -> None:
         if self.second is None:
             object.__setattr__(self, "second", self.change)  # type: ignore[unreachable]
-        needs_alone("delta", *self._codecs)
+        check_standalone("delta", *self._codecs)
         sources(self.coding.by)
 
     @property
@@ -105,4 +105,4 @@ class Delta(LoopScheme):
     def evaluated(self) -> Scheme:
         if self.weighted:
             return Predicted(self.first, self.by, weighted=True)
-        return by_tables(self.first, self.by)
+        return build_table_scheme(self.first, self.by)

@@ -16,7 +16,7 @@ import dataclasses
 from typing import Literal
 
 from thinwire.codecs import Codec
-from thinwire.schemes.base import Keyed, Scheme, needs_alone
+from thinwire.schemes.base import Keyed, Scheme, check_standalone
 from thinwire.schemes.closed_loop import LoopCoding, LoopScheme
 from thinwire.schemes.delta import FIRST_VISIT
 from thinwire.schemes.value import Value
@@ -33,7 +33,7 @@ class EF21(LoopScheme):
     ref: Literal["fp32", "bf16", "int8", "int4"] = "fp32"
 
     def __post_init__(self) -> None:
-        needs_alone("ef21", self.change)
+        check_standalone("ef21", self.change)
 
     @property
     def coding(self) -> LoopCoding:

@@ -36,8 +36,8 @@ from thinwire.schemes.base import (
     Sender,
     Visit,
     check_finite,
+    check_standalone,
     expect_sections,
-    needs_alone,
 )
 from thinwire.schemes.rows import Space, as_rows, keys_of, lengths_at, rows_at, seeds_at
 from thinwire.schemes.value import Value, ValueReceiver
@@ -56,7 +56,7 @@ class Feedback(Scheme):
     residual: Literal["fp32", "bf16", "int8", "int4"] = "fp32"
 
     def __post_init__(self) -> None:
-        needs_alone("error feedback", self.codec)
+        check_standalone("error feedback", self.codec)
 
     @property
     def keyed(self) -> Keyed:

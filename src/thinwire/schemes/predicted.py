@@ -25,7 +25,7 @@ from __future__ import annotations
 import dataclasses
 
 from thinwire.codecs import Codec
-from thinwire.schemes.base import Scheme, needs_alone
+from thinwire.schemes.base import Scheme, check_standalone
 from thinwire.schemes.closed_loop import LoopCoding, LoopScheme
 from thinwire.schemes.prediction import sources, tables_of
 from thinwire.schemes.prediction.sources import DRIFT, OFF
@@ -47,7 +47,7 @@ class Predicted(LoopScheme):
     weighted: bool = False
 
     def __post_init__(self) -> None:
-        needs_alone("predicted", self.codec)
+        check_standalone("predicted", self.codec)
         if DRIFT in sources(self.coding.by).vectors:
             raise SpecError(f"by={self.by}: drift predicts changes; use delta(…,by=…)")
 
@@ -63,10 +63,10 @@ class Predicted(LoopScheme):
         return Value(self.codec)
 
     def evaluated(self) -> Scheme:
-        return self if self.weighted else by_tables(self.codec, self.by)
+        return self if self.weighted else build_table_scheme(self.codec, self.by)
 
 
-def by_tables(codec: Codec, by: str) -> Scheme:
+def build_table_scheme(codec: Codec, by: str) -> Scheme:
     """Return the scheme that predicts values only from those sources in ``by`` that are tables."""
     tables = tables_of(by)
     return Value(codec) if tables == OFF else Predicted(codec, tables)
