@@ -162,6 +162,7 @@ class Integer(Codec):
         if kernels is None:
             return super()._encode_all(x2, sizes, seeds, out)
         bad_index = kernels.encode(x, sizes, self.format, seeds, out)
+        # A negative result tells the caller the index of a value that could not be encoded.
         return out.numel() if bad_index < 0 else -1 - bad_index
 
     def _decode_all(self, payload: Tensor, y2: Tensor, sizes: list[int] | None) -> bool:
@@ -325,5 +326,5 @@ class Integer(Codec):
 for _bits in range(1, 9):
     register("codec", f"int{_bits}", bits=_bits)(Integer)
 
-# 1-bit SGD: the sign of each value, times a scale for its group
+# 1-bit SGD sends the sign of each value, and a scale for its group. A plugin may take this name.
 register("codec", "sign", yields=True, bits=1, symmetric=True, scale="std")(Integer)

@@ -248,7 +248,10 @@ class Pipeline:
             end.outgoing.zeroes_nonfinite = True
 
     def _find_frozen_stages(self, stage_ranks: Mapping[int, int], skip: bool) -> Frozen:
-        """Find the constant stages before single-tensor edges whose receivers keep references."""
+        """Find the frozen stages that can be skipped, since the next stage caches their output.
+
+        That needs an edge with a single tensor, whose scheme stores a reference for each sample.
+        """
         edges = [
             edge
             for edge, pair in enumerate(self.link_schemes.pairs)

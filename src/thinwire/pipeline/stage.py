@@ -230,7 +230,8 @@ class PipelineStage(pipelining.PipelineStage):
 
     def get_local_bwd_output(self, mb_index: int) -> Any:
         if not self.has_backward:
-            return ()  # the schedule asks a V's stages in evaluation too, where torch's has none
+            # A V-shaped schedule calls this in evaluation too, where there are no gradients.
+            return ()
         if self._is_skipped(mb_index) or self._is_unused(mb_index):
             return (None,) * len(self.inputs)
         return super().get_local_bwd_output(mb_index)  # type: ignore[no-untyped-call]

@@ -18,12 +18,12 @@ there is no room, and evaluation send a value in the ``first`` codec and leave m
 ends add the same decoded payload with one addition for each value, and store the sum by the same
 function, so that their copies are bit-identical.
 
-With ``by`` both ends also predict each value from what is known about its positions, and each
-change from its reference, as in ``predicted``. The prediction, times the gain that leaves the
-smallest difference in the row, is added to the above.
+The option ``by`` names sources of predictions, such as a position's token (see ``predicted``). Both
+ends then predict each value from these, and each change from its reference, and only the error of
+that prediction is coded. Each row scales its prediction by the gain that makes this error smallest.
 
-With ``weighted``, step sizes follow the gradients as in ``predicted``. Only first visits are then
-predicted by their tokens, and steps 3 and 4 are left out.
+The option ``weighted`` quantizes more finely where earlier gradients were larger. Only first visits
+are then predicted from their tokens, and steps 3 and 4 are left out.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ _EXACT = Value(RAW)
 
 
 class _Draft:
-    """A message on the fast path, complete except for its payload and checksum."""
+    """The buffer of a ``FastMessage``, which is complete except for its payload and checksum."""
 
     __slots__ = ("fast_message", "hashed", "message", "payload", "tallies", "values")
 
