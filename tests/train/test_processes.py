@@ -39,7 +39,7 @@ def work():
 signal.signal(signal.SIGTERM, lambda *_: None)
 print(type(one := start(work)).__name__, one.wait(20), one.stdin.closed)
 """
-    assert run(tmp_path, code) == "True 0\nForked 3 False\n"
+    assert run(tmp_path, code) == "True 0\nForkedProcess 3 False\n"
 
 
 @pytest.mark.long

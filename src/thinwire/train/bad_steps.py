@@ -43,8 +43,10 @@ class NotFinite(tw.NonFiniteError):
         """Return the end of the message, with the launcher's command that resumes the run."""
         if not self.options:
             return ""
+        # The options have to stand before a shell comment, which a joining machine's command has.
+        command, mark, comment = resume_command(self.folder).partition("  # ")
         start = f"go on from step {self.step}" if self.step else "begin again"
-        return f"; {start} with: {resume_command(self.folder)} {shell_line(*self.options)}"
+        return f"; {start} with: {command} {shell_line(*self.options)}{mark}{comment}"
 
 
 class BadSteps:
