@@ -82,7 +82,7 @@ class GradientReducer(Averages):
         self.exchange = self.parse_exchange(spec)
         check_seed(seed)
         model = model_of(params)
-        self.trained_parameters: Internal[list[Tensor]] = [p for _, p in model.trained]
+        self.trained_parameters: Internal[list[nn.Parameter]] = [p for _, p in model.trained]
         local_parts = [(name, local(p)) for name, p in model.trained]
         peers = peers_of(group, transport, deadline)
         super().__init__(Averager(local_parts, peers, self.exchange, seed, bucket))
