@@ -18,18 +18,18 @@ from thinwire.planning.arrange.candidates import OFF, Constraints
 from thinwire.planning.arrange.report import format_commands, format_duration, format_verdict
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import BlockWork, Timing, Work
-from thinwire.tasks.base import Activations
+from thinwire.planning.estimate.work import BlockTiming, BlockWork, ModelWorkload
+from thinwire.tasks.base import ActivationBytes
 
 
 def activations(load):
     kept = load.rows * 1.25e6
-    return Activations(kept / 10, 0, kept) if load.recomputes else Activations(kept)
+    return ActivationBytes(kept / 10, 0, kept) if load.recomputes else ActivationBytes(kept)
 
 
 #: 60 ms a sample forward, 120 backward; 0.5 MB a sample across a cut; 10 million parameters.
-TIMES = [Timing((0.0, 0.0), (0.0075, 0.015))] * 8
-WORK = Work([BlockWork(1_250_000, 5_000_000, (256, 512), activations)] * 8, 16, 1000, 100)
+TIMES = [BlockTiming((0.0, 0.0), (0.0075, 0.015))] * 8
+WORK = ModelWorkload([BlockWork(1_250_000, 5_000_000, (256, 512), activations)] * 8, 16, 1000, 100)
 PLANS = [("delta(int4)", "int8"), ("delta(int4)", "int4")]
 
 

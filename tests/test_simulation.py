@@ -6,14 +6,14 @@ import pytest
 
 from thinwire.pipeline.engine import SCHEDULES
 from thinwire.planning.simulation import (
-    Compute,
-    Edge,
+    EdgeCost,
+    ExchangeCost,
     Host,
-    Job,
-    Message,
+    MessageCost,
     Network,
-    ReplicaExchange,
     Route,
+    StageTimes,
+    StepSpec,
     choose_depth,
     simulate,
 )
@@ -34,9 +34,17 @@ def step_s(
 ) -> float:
     """Two stages of 20 + 40 ms a micro-batch."""
     network = Network([Host(rate * MBIT, rate * MBIT)] * 2, latency)
-    edge = Edge(Message(nbytes), Message(back), own)
+    edge = EdgeCost(MessageCost(nbytes), MessageCost(back), own)
     return simulate(
-        Job(schedule, 2, microbatches, [Compute(0.02, 0.04)] * 2, [edge], network, syncs_result=own)
+        StepSpec(
+            schedule,
+            2,
+            microbatches,
+            [StageTimes(0.02, 0.04)] * 2,
+            [edge],
+            network,
+            syncs_result=own,
+        )
     ).seconds
 
 
@@ -68,7 +76,14 @@ def test_without_a_link_a_step_takes_compute_and_the_filling_of_the_pipeline() -
 
 def test_the_gradient_of_what_both_ends_share_waits_for_the_step_and_the_link() -> None:
     network = Network([Host(8e6, 8e6)] * 2, 0.01)
-    job = Job("GPipe", 2, 4, [Compute(0.02, 0.04)] * 2, [Edge(Message(0.0), Message(0.0))], network)
+    job = StepSpec(
+        "GPipe",
+        2,
+        4,
+        [StageTimes(0.02, 0.04)] * 2,
+        [EdgeCost(MessageCost(0.0), MessageCost(0.0))],
+        network,
+    )
     more = simulate(dataclasses.replace(job, tied=1e6)).seconds - simulate(job).seconds
     assert more == pytest.approx(1.0 + 2 * 0.01, abs=0.011)
 
@@ -101,32 +116,32 @@ def test_a_latency_is_waited_for_where_a_schedule_waits_for_gradients() -> None:
 
 
 def test_a_straggler_and_a_slow_host_hold_all_others_up() -> None:
-    edge = Edge(Message(1000), Message(1000))
-    job = Job("GPipe", 4, 8, [Compute(0.01, 0.02)] * 4, [edge] * 3, Network([Host()] * 4))
+    edge = EdgeCost(MessageCost(1000), MessageCost(1000))
+    job = StepSpec("GPipe", 4, 8, [StageTimes(0.01, 0.02)] * 4, [edge] * 3, Network([Host()] * 4))
     usual = simulate(job).seconds
-    slow = simulate(Job(**{**vars(job), "slowness": [1, 3, 1, 1]})).seconds
+    slow = simulate(StepSpec(**{**vars(job), "slowness": [1, 3, 1, 1]})).seconds
     assert slow == pytest.approx(usual + 8 * 2 * 0.03, rel=0.01)
     hosts = [Host(), Host(up=1e5), Host(), Host()]  # 80 ms for each message
-    behind = simulate(Job(**{**vars(job), "network": Network(hosts)})).seconds
+    behind = simulate(StepSpec(**{**vars(job), "network": Network(hosts)})).seconds
     assert behind > 8 * 0.08 + 8 * 0.03
 
 
 def test_replicas_wait_for_the_slowest_and_exchange_seldom_where_they_are_told_to() -> None:
-    edge = Edge(Message(0), Message(0))
+    edge = EdgeCost(MessageCost(0), MessageCost(0))
     hosts = [Host(1e6, 1e6)] * 4
-    job = Job(
+    job = StepSpec(
         "GPipe",
         2,
         2,
-        [Compute(0.01, 0.02)] * 2,
+        [StageTimes(0.01, 0.02)] * 2,
         [edge],
         Network(hosts, 0.01),
         replicas=2,
-        exchange=ReplicaExchange(1e5, rounds=2),
+        exchange=ExchangeCost(1e5, rounds=2),
     )
     each = simulate(job)
     assert each.exchange == pytest.approx(0.8 + 0.02)
-    seldom = simulate(Job(**{**vars(job), "exchange": ReplicaExchange(1e5, rounds=2, every=10)}))
+    seldom = simulate(StepSpec(**{**vars(job), "exchange": ExchangeCost(1e5, rounds=2, every=10)}))
     assert each.seconds - seldom.seconds == pytest.approx(0.9 * 0.82)
 
 
@@ -136,9 +151,9 @@ def test_a_full_uplink_holds_back_what_comes_down() -> None:
     free = Route(0.0, 2e6, 40e6)
 
     def seconds(of: Route, nbytes: float) -> float:
-        edge = Edge(Message(nbytes), Message(1e6))
-        network, stages = Network.from_links(2, [(0, 1, of)]), [Compute(0.01, 0.02)] * 2
-        return simulate(Job("Interleaved1F1B", 2, 8, stages, [edge], network)).seconds
+        edge = EdgeCost(MessageCost(nbytes), MessageCost(1e6))
+        network, stages = Network.from_links(2, [(0, 1, of)]), [StageTimes(0.01, 0.02)] * 2
+        return simulate(StepSpec("Interleaved1F1B", 2, 8, stages, [edge], network)).seconds
 
     assert seconds(way, 50_000.0) > 1.1 * seconds(free, 50_000.0)
     assert seconds(way, 0.0) == seconds(free, 0.0)
@@ -147,8 +162,8 @@ def test_a_full_uplink_holds_back_what_comes_down() -> None:
 def test_the_depth_follows_the_link_as_far_as_memory_allows() -> None:
     def depth(rate: float, latency: float, room=None) -> int:
         network = Network([Host(rate * MBIT, rate * MBIT)] * 2, latency)
-        edges = [Edge(Message(70e3), Message(70e3))]
-        job = Job("Ahead1F1B", 2, 16, [Compute(0.006, 0.012)] * 2, edges, network)
+        edges = [EdgeCost(MessageCost(70e3), MessageCost(70e3))]
+        job = StepSpec("Ahead1F1B", 2, 16, [StageTimes(0.006, 0.012)] * 2, edges, network)
         return choose_depth(job, room).ahead
 
     assert 2 == depth(1000, 0) < depth(30, 0) < depth(30, 0.03)

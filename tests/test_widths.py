@@ -7,7 +7,7 @@ import random
 from collections.abc import Sequence
 
 from thinwire.planning.resolve import budgets
-from thinwire.planning.simulation import Compute, Host, Job, Message, Network
+from thinwire.planning.simulation import Host, MessageCost, Network, StageTimes, StepSpec
 from thinwire.planning.simulation.widths import (
     CHANGES,
     GRADIENTS,
@@ -27,19 +27,19 @@ def measured(*rates: float, forward_s: float = 0.005) -> CodecChooser:
     backward = GRADIENTS if stages == 2 else GRADIENTS_FAR
     ways = {(k, k + 1): rate for k, rate in enumerate(rates)}
     ways |= {(k + 1, k): rate for k, rate in enumerate(rates)}
-    job = Job(
+    job = StepSpec(
         "Interleaved1F1B",
         stages,
         8,
-        [Compute(forward_s, 2 * forward_s)] * stages,
+        [StageTimes(forward_s, 2 * forward_s)] * stages,
         [],
         Network([Host()] * stages, 0.0, ways),
     )
     coded = {
-        spec: [Message(VALUES * nominal_bits(spec) / 8)] * len(rates)
+        spec: [MessageCost(VALUES * nominal_bits(spec) / 8)] * len(rates)
         for spec in (*CHANGES, *backward)
     }
-    return CodecChooser(job, (CHANGES, backward), coded, [Message(4.0 * VALUES)] * len(rates))
+    return CodecChooser(job, (CHANGES, backward), coded, [MessageCost(4.0 * VALUES)] * len(rates))
 
 
 def usual(widths: CodecChooser) -> dict[int, tuple[str, str]]:
@@ -139,9 +139,11 @@ def test_budgets_go_down_to_the_measured_ones_only_where_the_link_bounds() -> No
     pairs = budgets.schemes_with_enough_bits(4)
     widths.ladders = [pair[0] for pair in pairs], [pair[1] for pair in pairs]
     specs = itertools.chain(*pairs)
-    widths.coded = {spec: [Message(VALUES * budgets.parse_budget(spec) / 8)] * 3 for spec in specs}
+    widths.coded = {
+        spec: [MessageCost(VALUES * budgets.parse_bit_budget(spec) / 8)] * 3 for spec in specs
+    }
     widths.errors[0, 1] = "tokenwise:1.9", 0.4
     chosen = widths.choose(dict.fromkeys(range(3), pairs[-1]))
     assert chosen[0][0] == "predicted(entropy:3.2,by=token,weighted)"
-    assert budgets.parse_budget(chosen[0][1]) <= 3
-    assert budgets.parse_budget(chosen[1][0]) > 4
+    assert budgets.parse_bit_budget(chosen[0][1]) <= 3
+    assert budgets.parse_bit_budget(chosen[1][0]) > 4

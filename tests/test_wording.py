@@ -39,7 +39,7 @@ def test_a_note_stays_a_detail_on_its_way_through_json_to_the_screen():
     notes = [Detail("as usual"), "conversations in 'messages'"]
     received = mark_details(*json.loads(json.dumps([notes, find_details(notes)])))
     data = SimpleNamespace(notes=received, left_out=(), skipped={})
-    assert find_details(overview._format_input_notes(SimpleNamespace(notes=()), data)) == [0]
+    assert find_details(overview._format_model_data_notes(SimpleNamespace(notes=()), data)) == [0]
 
 
 @pytest.mark.parametrize("line", ["halted", "the link is gone"])

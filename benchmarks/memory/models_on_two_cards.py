@@ -30,7 +30,7 @@ from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve.preset import FEWER_TARGETS, RANK, choose_preset
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.base import Data
-from thinwire.tasks.pretrained.gguf.architecture import Architecture
+from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
 from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
 from thinwire.tasks.registry import task_of
 
@@ -86,10 +86,10 @@ def verdicts(model: Any, pairs: list[str], tokens: int, folder: Path) -> Iterato
     fewer_targets = defaults.pop(FEWER_TARGETS, None)
     config = resolve(by_name.build(defaults | given | {"nproc": 1, "model.dtype": "bfloat16"}))
     data = task_of(config).load_data(config)
-    describe = fitting.estimate_at_dtype
+    describe = fitting.size_run_at_dtype
     described = {}
 
-    def cached(config: Config, data: Data, dtype: str) -> fitting.Fit:
+    def cached(config: Config, data: Data, dtype: str) -> fitting.SizedRun:
         # Describing a model takes seconds, and gives the same for all cards.
         if (config.lora, dtype) not in described:
             described[config.lora, dtype] = describe(config, data, dtype)
@@ -98,7 +98,7 @@ def verdicts(model: Any, pairs: list[str], tokens: int, folder: Path) -> Iterato
     fixed = Constraints.from_settings(defaults, starter=True)
     for cards in pairs:
         try:
-            with mock.patch.object(fitting, "estimate_at_dtype", cached):
+            with mock.patch.object(fitting, "size_run_at_dtype", cached):
                 found = fitting.fit_to_memory(
                     config, data, sites_of(cards), fixed, True, fewer_targets
                 )
@@ -115,7 +115,7 @@ def file_sizes(model: Any) -> list[str]:
     """Return the sizes of the GGUF files, and of an f16 adapter on all but the experts."""
     with torch.device("meta"):
         skeleton = transformers.AutoModelForCausalLM.from_config(model)
-    architecture = Architecture(model)
+    architecture = GgufConverter(model)
     layout = {}
     for name, tensor in skeleton.named_parameters():
         layout.update(architecture.convert_tensor(name, tensor))

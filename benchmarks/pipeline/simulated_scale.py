@@ -24,13 +24,13 @@ import torch
 
 import thinwire as tw
 from thinwire.planning.simulation import (
-    Compute,
-    Edge,
+    EdgeCost,
+    ExchangeCost,
     Host,
-    Job,
-    Message,
+    MessageCost,
     Network,
-    ReplicaExchange,
+    StageTimes,
+    StepSpec,
     simulate,
 )
 from thinwire.schemes import Delta
@@ -90,11 +90,11 @@ def papers() -> Iterator[dict[str, Any]]:
                 first, later = (
                     min(
                         simulate(
-                            Job(
+                            StepSpec(
                                 schedule,
                                 STAGES,
                                 microbatches,
-                                [Compute(forward, backward)] * STAGES,
+                                [StageTimes(forward, backward)] * STAGES,
                                 [edge(plan, values, is_first)] * (STAGES - 1),
                                 Network([Host(rate, rate)] * STAGES, LATENCY),
                                 syncs_result=plan is not None,
@@ -116,10 +116,10 @@ def papers() -> Iterator[dict[str, Any]]:
                 }
 
 
-def edge(plan: tuple[str, str] | None, values: int, is_first: bool) -> Edge:
+def edge(plan: tuple[str, str] | None, values: int, is_first: bool) -> EdgeCost:
     """What crosses an edge for each micro-batch."""
     if plan is None:
-        return Edge(Message(4.0 * values), Message(4.0 * values), is_managed=False)
+        return EdgeCost(MessageCost(4.0 * values), MessageCost(4.0 * values), is_managed=False)
     ways = []
     for spec in plan:
         scheme = tw.scheme(spec)
@@ -128,8 +128,8 @@ def edge(plan: tuple[str, str] | None, values: int, is_first: bool) -> Edge:
             coder = scheme.first if is_first else scheme.change
         nbytes = coder.row_nbytes(values, torch.float32)
         seconds = 4 * values * next(s for kind, s in CODING.items() if spec.startswith(kind))
-        ways.append(Message(float(nbytes), seconds, seconds))
-    return Edge(*ways)
+        ways.append(MessageCost(float(nbytes), seconds, seconds))
+    return EdgeCost(*ways)
 
 
 def internet(replicas: int = 128) -> dict[str, Any]:
@@ -144,21 +144,21 @@ def internet(replicas: int = 128) -> dict[str, Any]:
     parameters = 1.5e9 / STAGES
     found: dict[str, Any] = {"ranks": ranks}
     for name, plan, exchange in (
-        ("fp32, gradients in fp32", ("raw", "raw"), ReplicaExchange(8 * parameters)),
-        ("4 bits, gradients in 4 bits", ("delta(int4)", "int4"), ReplicaExchange(1.1 * parameters)),
+        ("fp32, gradients in fp32", ("raw", "raw"), ExchangeCost(8 * parameters)),
+        ("4 bits, gradients in 4 bits", ("delta(int4)", "int4"), ExchangeCost(1.1 * parameters)),
         (
             "4 bits, averaged every 100 steps",
             ("delta(int4)", "int4"),
-            ReplicaExchange(1.1 * parameters, every=100),
+            ExchangeCost(1.1 * parameters, every=100),
         ),
     ):
         start = time.perf_counter()
         step = simulate(
-            Job(
+            StepSpec(
                 "Interleaved1F1B",
                 STAGES,
                 microbatches,
-                [Compute(forward, backward)] * STAGES,
+                [StageTimes(forward, backward)] * STAGES,
                 [edge(plan, values, is_first=False)] * (STAGES - 1),
                 Network(hosts, latency),
                 replicas=replicas,

@@ -111,8 +111,8 @@ def _train(settings: config.Config) -> dict[str, Any]:
             "gloo", init_method=f"file://{scratch}/rendezvous", rank=0, world_size=1
         )
         try:
-            run_folder.create_new(dataclasses.replace(settings.draft(), out=str(folder)))
-            own = run_folder.open_new(settings, folder, rank=0, local_rank=0)
+            run_folder.create_new_run_folder(dataclasses.replace(settings.draft(), out=str(folder)))
+            own = run_folder.open_new_run_folder(settings, folder, rank=0, local_rank=0)
             summary = loop.train(settings, text, place, own, Console(quiet=True), Stop())
         finally:
             dist.destroy_process_group()

@@ -23,7 +23,7 @@ from thinwire.train.checkpoint.metrics import SUMMARY
 from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.report.loggers import Loggers
 from thinwire.train.report.page import report
-from thinwire.train.report.page.history import Tail
+from thinwire.train.report.page.history import FileTail
 
 THINWIRE = [sys.executable, "-m", "thinwire"]
 POLL_S = 3  # as the page asks
@@ -38,7 +38,7 @@ def cpu_seconds(pid: int | str = "self") -> float:
 def logged(name: str, run: Path) -> tuple[float, float]:
     """Hand a logger what the run would, in a process that does nothing else; returns the CPU time
     of opening it, and of the rest."""
-    began, records = cpu_seconds(), Tail(run / "metrics.jsonl")
+    began, records = cpu_seconds(), FileTail(run / "metrics.jsonl")
     loggers = Loggers([name], RunFolder(run, run, "measured", "", 0), Config(), 0)
     opened = cpu_seconds()
     while not (run / SUMMARY).exists():

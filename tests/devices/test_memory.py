@@ -19,7 +19,7 @@ from thinwire.pipeline.single_process import process_group
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure import survey
-from thinwire.tasks.base import Load
+from thinwire.tasks.base import MicrobatchSpec
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.utils import devices
 
@@ -91,7 +91,7 @@ def test_the_estimate_follows_the_math_kernel(llama, dtype, recomputes):
     with sdpa_kernel(SDPBackend.MATH):
         unfused = model.math_attention_dtypes(DEVICE)
         peak = peak_of(lambda: stage(*inputs).sum().backward())
-    fused = Load(1, TOKENS, recomputes=recomputes, is_on_cpu=False)
+    fused = MicrobatchSpec(1, TOKENS, recomputes=recomputes, is_on_cpu=False)
     estimate = model.estimate_activations(0, fused._replace(math_attention=unfused))
     assert sum(estimate) == pytest.approx(peak, rel=0.15)
     assert sum(model.estimate_activations(0, fused)) < peak / 2

@@ -139,8 +139,11 @@ def _run(
     if resumed:
         own = run_folder.open_to_resume(config, folder, rank, local_rank)
     else:
-        own = run_folder.open_new(
-            config, run_folder.create_new(config) if rank == 0 else None, rank, local_rank
+        own = run_folder.open_new_run_folder(
+            config,
+            run_folder.create_new_run_folder(config) if rank == 0 else None,
+            rank,
+            local_rank,
         )
     train(config, data, place_of(config, rank, world_size), own, screen, stop)
 

@@ -20,12 +20,12 @@ from tests.distributed.runs import TEXT, TINY, Outcome, records, results, run, t
 from tests.distributed.setup import Case, batch, build
 from thinwire.cli.train import parse_train_args
 from thinwire.config.resumed_settings import evaluated
-from thinwire.planning.simulation import Compute, Message, Route
+from thinwire.planning.simulation import MessageCost, Route, StageTimes
 from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.train import loop
 from thinwire.train.auto import automatic
 from thinwire.train.build import Run
-from thinwire.train.jobs.inspect import describe_run
+from thinwire.train.jobs.inspect import build_run_document
 
 CASE = Case("Interleaved1F1B", 2, forward="delta(int4)", backward="int4", steps=6)
 
@@ -91,11 +91,11 @@ def measured_as(rate: float) -> Iterator[None]:
         routes = {pair: Route(1e-4, rate, rate) for pair in routes}
         widths.job = dataclasses.replace(
             widths.job,
-            compute=[Compute(0.002, 0.004)] * len(widths.job.compute),
+            compute=[StageTimes(0.002, 0.004)] * len(widths.job.compute),
             network=automatic.measurements.build_network(config, routes),
         )
         widths.coded = {
-            spec: [Message(message.nbytes) for message in messages]
+            spec: [MessageCost(message.nbytes) for message in messages]
             for spec, messages in widths.coded.items()
         }
         widths.overhead = 0.0
@@ -240,4 +240,4 @@ def test_a_run_whose_link_was_left_to_torch_goes_on_and_is_evaluated(
     assert config.plan.edges is None
     assert config.plan.forward != "off"
     assert evaluated(Path(folder), {}).plan.forward == "off"
-    assert describe_run(Path(folder))["plan"] == {"forward": "off", "backward": "off"}
+    assert build_run_document(Path(folder))["plan"] == {"forward": "off", "backward": "off"}

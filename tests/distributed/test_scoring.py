@@ -27,7 +27,7 @@ from thinwire.train.build import build_run
 from thinwire.train.checkpoint import run_folder
 from thinwire.train.checkpoint.latest import find_checkpoint
 from thinwire.train.checkpoint.resume import load_weights
-from thinwire.train.jobs.evaluate import collect_warnings, evaluate_run
+from thinwire.train.jobs.evaluate import codec_off_warnings, evaluate_run
 from thinwire.train.place import RankPlace
 
 IMAGES = [
@@ -211,10 +211,10 @@ def test_what_cannot_be_evaluated_is_told_in_one_line(pool: Pool, tmp_path: Path
 
 def test_only_a_plan_that_changes_the_function_is_warned_of() -> None:
     for spec in ("topk:0.1", "ef(topk:0.1)", "efmixed(topk:0.1)", "randk:0.1", "threshold:2"):
-        assert collect_warnings(PlanConfig(spec, "int8"), EvalRequest())
-        assert not collect_warnings(PlanConfig(spec, "int8"), EvalRequest(("as-trained",)))
+        assert codec_off_warnings(PlanConfig(spec, "int8"), EvalRequest())
+        assert not codec_off_warnings(PlanConfig(spec, "int8"), EvalRequest(("as-trained",)))
     for spec in ("int4", "delta(int4)", "ef21(topk:0.1)", "delta(topk:0.5)", "off", "topk:1"):
-        assert not collect_warnings(PlanConfig(spec, "int8"), EvalRequest())
+        assert not codec_off_warnings(PlanConfig(spec, "int8"), EvalRequest())
 
 
 def test_statistics_of_another_model_are_refused(pool: Pool, tmp_path: Path) -> None:

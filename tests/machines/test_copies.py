@@ -11,10 +11,10 @@ from tests import forks
 from tests.chaos import Cluster
 from tests.distributed.runs import TINY, Ending, run, text_in
 from thinwire.config import by_name
-from thinwire.launch.protocol.conversation import Conversation
+from thinwire.launch.protocol.conversation import RpcEndpoint
 from thinwire.launch.transfer import copies
 from thinwire.train.checkpoint import checkpoint_part, run_folder
-from thinwire.train.checkpoint.checkpoint_part import Content
+from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.latest import scan_shards
 
 WORDS = ("--steps=80", "--checkpoint.every=5", "--checkpoint.copy-references=never")
@@ -43,12 +43,12 @@ class Wire:
         self._peer._handle_message(channel, data)
 
 
-class Machine(Conversation):
+class Machine(RpcEndpoint):
     """Offers the parts in ``folder`` to the conversation ``hub``."""
 
     def __init__(self, folder, rate):
         super().__init__()
-        self._folder, self.hub = folder, Conversation()
+        self._folder, self.hub = folder, RpcEndpoint()
         self.link, self.hub.link = Wire(self.hub, rate), Wire(self, rate)
 
     def on_files(self, step, ranks):
@@ -92,10 +92,10 @@ def copied(folder, setting, rate):
 @pytest.mark.parametrize(
     ("setting", "seconds", "content"),
     [
-        ("auto", 0.1, Content.WHOLE),
-        ("auto", 8, Content.TRAINING),
-        ("always", 2.5, Content.WHOLE),
-        ("never", 0.1, Content.TRAINING),
+        ("auto", 0.1, CopyLevel.WHOLE),
+        ("auto", 8, CopyLevel.TRAINING),
+        ("always", 2.5, CopyLevel.WHOLE),
+        ("never", 0.1, CopyLevel.TRAINING),
     ],
 )
 def test_references_are_copied_if_they_come_in_time(
@@ -104,7 +104,7 @@ def test_references_are_copied_if_they_come_in_time(
     monkeypatch.setattr(copies, "_REFERENCES_S", 2.0)
     monkeypatch.setattr(copies, "_GRACE_S", 0.5)
     part, sent = copied(stopped, setting, ROWS / seconds)
-    is_whole = content is Content.WHOLE
+    is_whole = content is CopyLevel.WHOLE
     assert (part.content, (part.folder.parent / "references").exists()) == (content, is_whole)
     assert sent > ROWS if is_whole else sent < ROWS / 4
 
@@ -117,7 +117,7 @@ def test_a_whole_part_is_preferred_to_a_copy_without_references(stopped):
     identity = run_folder.read_run_info(stopped)["run"]
     home = run_folder.RunFolder(stopped, stopped / "elsewhere", identity, "", 0)
     (parts,) = scan_shards(home).shards.values()
-    assert [part.content for part in parts.values()] == [Content.WHOLE] * 2
+    assert [part.content for part in parts.values()] == [CopyLevel.WHOLE] * 2
 
 
 @pytest.fixture(scope="module")
@@ -186,6 +186,6 @@ def test_without_that_machine_one_line_says_what_is_missing(finished):
 def test_one_whole_replica_is_enough_to_train_longer(pool, tmp_path):
     words, folder = [*TINY, f"--data.path={text_in(tmp_path)}", "--parallel.data=2"], tmp_path / "r"
     pool.run(run, [*words, "--steps=3"], str(folder), world_size=2)
-    checkpoint_part.trim_copy(folder / "rank-1/step-00000003", Content.COUNTERS)
+    checkpoint_part.trim_copy(folder / "rank-1/step-00000003", CopyLevel.COUNTERS)
     outcome = pool.run(run, ["--steps=4"], str(folder), True, world_size=2)[0]
     assert (outcome.how, "replica 0 has the model" in outcome.shown) == ("complete", True)

@@ -27,8 +27,8 @@ from thinwire.launch.coordinator import (
     recovery,
     scripts,
 )
-from thinwire.launch.coordinator.totals import Totals
-from thinwire.launch.job import Offer
+from thinwire.launch.coordinator.totals import TrafficTotals
+from thinwire.launch.job import RunOffer
 from thinwire.launch.protocol import conversation
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import WrongKey
@@ -108,13 +108,13 @@ class Run:
         )
         run_folder.write_run_id(folder)
 
-    def start(self, settings=None, kind=recovery.Recovery, nodes=2, request=None):
+    def start(self, settings=None, kind=recovery.RecoveryPolicy, nodes=2, request=None):
         defaults = {"machines": 2, "nproc": 1, "checkpoint.copy": False}
         config = by_name.build(defaults | {"pipeline.deadline": TIMEOUT} | (settings or {}))
-        self.totals = Totals(run_folder.read_run_info(self.folder).get("sockets", {}))
-        offer = Offer(by_name.values_of(config), run="id", again="AGAIN", request=request)
+        self.totals = TrafficTotals(run_folder.read_run_info(self.folder).get("sockets", {}))
+        offer = RunOffer(by_name.values_of(config), run="id", again="AGAIN", request=request)
         setup = recovery.Setup(offer, nodes, self.folder, self.totals, "AGAIN ON {}".format)
-        given = ({}, "LINE") if kind is no_recovery.NoRecovery else (setup,)
+        given = ({}, "LINE") if kind is no_recovery.NoRestartPolicy else (setup,)
         self.coordinator = coordinator.Coordinator(config, self.own, lambda run: kind(run, *given))
         self._leading = self.loop.create_task(self.coordinator.serve())
 
@@ -291,7 +291,7 @@ def test_a_field_of_a_failure_decides_whether_resuming_is_suggested(run, why, is
     assert desk.ending == (2, f"error: laptop: {why}{remedy}")
 
 
-@pytest.mark.parametrize("kind", [recovery.Recovery, scripts.ScriptPolicy])
+@pytest.mark.parametrize("kind", [recovery.RecoveryPolicy, scripts.ScriptPolicy])
 def test_the_cause_of_a_failure_is_shown_though_its_consequence_is_reported_first(run, kind):
     run.start(kind=kind)
     desk, laptop = run.machines("desk", "laptop")
@@ -451,7 +451,7 @@ def test_the_summary_of_a_complete_run_explains_all_bytes_of_the_sockets(run):
 # Elastic training.
 
 
-def two_replicas(run, kind=recovery.Recovery):
+def two_replicas(run, kind=recovery.RecoveryPolicy):
     """Begin elastic training with two of three replicas; returns the machines and the ranks."""
     run.start(ELASTIC, kind)
     machines = run.machines("desk", "laptop")
@@ -595,7 +595,7 @@ def test_an_elastic_script_fails_only_for_an_error_on_rank_0(run, failing, code)
 
 
 def test_the_same_line_starts_the_ranks_once_it_is_typed_everywhere(run):
-    run.start({"machines": 3}, no_recovery.NoRecovery)
+    run.start({"machines": 3}, no_recovery.NoRestartPolicy)
     laptop, desk = run.machines("laptop", "desk")
     assert laptop.lines == ["desk and laptop wait for 1 more machine; type there: LINE"]
     cloud, surplus = run.machines("cloud", "surplus")
@@ -605,7 +605,7 @@ def test_the_same_line_starts_the_ranks_once_it_is_typed_everywhere(run):
 
 
 def test_a_mistake_in_the_same_line_ends_the_machines_that_wait(run):
-    run.start({"machines": 3}, no_recovery.NoRecovery)
+    run.start({"machines": 3}, no_recovery.NoRestartPolicy)
     desk, laptop = run.machines("desk", "laptop")
     laptop.says("leaving", code=2, why="run.toml is missing", is_mismatch=False)
     run.wait(2)
@@ -613,7 +613,7 @@ def test_a_mistake_in_the_same_line_ends_the_machines_that_wait(run):
 
 
 def test_a_lost_connection_is_blamed_on_the_machine_that_is_silent(run):
-    run.start(kind=no_recovery.NoRecovery)
+    run.start(kind=no_recovery.NoRestartPolicy)
     desk, laptop = run.machines("desk", "laptop")
     desk.fails("the connection is gone", consequence=True)
     run.wait(1)
@@ -624,7 +624,7 @@ def test_a_lost_connection_is_blamed_on_the_machine_that_is_silent(run):
 
 
 def test_a_port_that_cannot_be_reached_is_named_with_its_machine(run):
-    run.start(kind=no_recovery.NoRecovery)
+    run.start(kind=no_recovery.NoRestartPolicy)
     desk, laptop = run.machines("desk", "laptop")
     run.rank(desk)
     run.rank(laptop).says("unreachable", name="rank of desk", why="timed out")
@@ -636,7 +636,7 @@ def test_a_port_that_cannot_be_reached_is_named_with_its_machine(run):
 
 @pytest.mark.parametrize(("keep_going", "code"), [(True, 0), (False, 1)])
 def test_the_same_line_outlasts_a_failed_machine_only_with_keep_going(run, keep_going, code):
-    run.start({"parallel.data": 2, "parallel.keep_going": keep_going}, no_recovery.NoRecovery)
+    run.start({"parallel.data": 2, "parallel.keep_going": keep_going}, no_recovery.NoRestartPolicy)
     desk, laptop = run.machines("desk", "laptop")
     run.own.phase_name = "training"
     laptop.fails("rank 1 was killed", code=137, killed=True)
@@ -673,7 +673,7 @@ def codes_of_leaving(machine):
 
 def test_a_wrong_key_ends_the_join_at_once(new_joiner, capsys):
     machine = new_joiner(WrongKey("the key is wrong"))
-    machine.check_coordinator()
+    machine.handle_lost_coordinator()
     assert codes_of_leaving(machine) == [2]
     assert "type the line that thinwire start has shown" in capsys.readouterr().err
 
@@ -683,11 +683,11 @@ def test_a_join_waits_for_a_closed_port_until_the_first_timeout(new_joiner, caps
     timeout = by_name.build({}).pipeline.first_deadline
     for seconds in (1, timeout - 1):
         machine.link.down = seconds
-        machine.check_coordinator()
+        machine.handle_lost_coordinator()
     assert capsys.readouterr().err.count("is the port open?") == 1
     assert codes_of_leaving(machine) == []
     machine.link.down = timeout + 1
-    machine.check_coordinator()
+    machine.handle_lost_coordinator()
     assert codes_of_leaving(machine) == [1]
 
 
@@ -699,9 +699,9 @@ def test_a_machine_waits_for_a_silent_coordinator_unless_its_port_is_closed(
 ):
     machine = new_joiner(error)
     machine.starter_name = "desk"
-    machine._offer = Offer(again="AGAIN")
+    machine._offer = RunOffer(again="AGAIN")
     machine.link.silent = 6
-    machine.check_coordinator()
+    machine.handle_lost_coordinator()
     assert codes_of_leaving(machine) == codes
     assert "type there: AGAIN, then join again here" in capsys.readouterr().err
 
@@ -726,7 +726,7 @@ def test_machines_with_the_same_line_name_each_setting_that_differs(caller):
     here = {"settings": {"train.steps": "4", "model.dim": "32"}, "plugins": ""}
     there = {"settings": {"train.steps": "8", "model.dim": "32", "seed": "1"}, "plugins": "ab"}
     job = by_address._Job(by_name.build({}), None, "no training", None, is_first=False)
-    peer = by_address._Peer(caller.address, None, "LINE", here, job)
+    peer = by_address._PeerAgent(caller.address, None, "LINE", here, job)
     differences = peer._find_mismatches(there | {"host": "desk", "name": "laptop"})
     assert [line.partition(";")[0] for line in differences] == [
         "seed is 1 on desk and not given on laptop",

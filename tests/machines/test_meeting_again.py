@@ -32,7 +32,7 @@ RELAYED = {"via": "relay", "send": "data"}
 @pytest.fixture
 def folder(tmp_path):
     """The folder of a run that has not begun."""
-    return run_folder.create_new(Config(out=str(tmp_path / "run")))
+    return run_folder.create_new_run_folder(Config(out=str(tmp_path / "run")))
 
 
 def options_after(folder, **given):

@@ -20,7 +20,7 @@ from tests.models.test_hub import Hub
 from tests.parity import save
 from thinwire.cli.train import read_arguments
 from thinwire.config.config import ConfigError
-from thinwire.launch.protocol.conversation import Conversation
+from thinwire.launch.protocol.conversation import RpcEndpoint
 from thinwire.launch.transfer import packing, receiving
 from thinwire.launch.transfer.blocks import BLOCK
 from thinwire.models.files import INDEX, PARTIAL, WHOLE, tensor_file
@@ -50,7 +50,7 @@ def sent(config):
         if file.name != INDEX:
             (folder / file.name).write_bytes(file.read_bytes())
     (folder / PARTIAL).write_text(json.dumps(plan["partial"]))
-    for file, tensors in packing.pack_tensors(config, str(source), plan["slots"][1]):
+    for file, tensors in packing.read_tensors_by_file(config, str(source), plan["slots"][1]):
         save_file(tensors, folder / file)
     return folder
 
@@ -174,7 +174,7 @@ def receive(records=None):
 
 async def _receive(records):
     """Fetch ``CONTENT`` over a link that ends after so many ``records``; return its bytes sent."""
-    starter, joiner, passed = Conversation(), Conversation(), []
+    starter, joiner, passed = RpcEndpoint(), RpcEndpoint(), []
 
     def send(channel, data):
         if len(passed) == records:
@@ -188,7 +188,7 @@ async def _receive(records):
     if not Path("offered").exists():
         Path("offered").write_bytes(CONTENT)
     digest = xxhash.xxh3_128_hexdigest(CONTENT)
-    files = {"file": receiving.Expected(Path("here/file"), len(CONTENT), digest)}
+    files = {"file": receiving.ExpectedFile(Path("here/file"), len(CONTENT), digest)}
     await receiving.receive_files("a file", files, Path("here"), joiner, console(True))
     assert Path("here/file").read_bytes() == CONTENT
     return sum(passed)

@@ -16,7 +16,7 @@ from tests.chaos import Cluster
 from tests.machines.test_copies import Machine
 from tests.models import saved
 from thinwire.launch.coordinator.records import MachineRecord
-from thinwire.launch.coordinator.totals import Totals, extend_traffic
+from thinwire.launch.coordinator.totals import TrafficTotals, extend_traffic
 from thinwire.launch.protocol.conversation import FileRequest
 from thinwire.launch.transfer import blocks
 
@@ -83,7 +83,7 @@ def test_the_total_is_that_of_the_sockets(tmp_path):
 
 def test_a_rank_that_dials_again_after_leaving_keeps_its_bytes():
     async def total():
-        totals = Totals({})
+        totals = TrafficTotals({})
         left, again = (MachineRecord(b"one name", ("", ""), dict) for _ in range(2))
         left.on_links(sent=42_000, resent=0, paths={})
         for guest in (left, again):

@@ -11,7 +11,7 @@ from tests.network.endpoints import meet
 from thinwire.network.tls.key import Key
 from thinwire.network.tls.node import Card, Node
 from thinwire.network.tls.transport import SealedTransport
-from thinwire.planning.measure.link import measure_route
+from thinwire.planning.measure.link import measure_sustained_link
 
 PORT = 33340
 
@@ -39,6 +39,6 @@ def _end(rank, public_host, folder):
     node.run(meet(node, cards))
     transport = SealedTransport(node, [card.name for card in cards])
     began = time.monotonic()
-    _, there, back = measure_route(transport, 1 - rank)
+    _, there, back = measure_sustained_link(transport, 1 - rank)
     print(json.dumps([there, back, time.monotonic() - began]))
     node.close()

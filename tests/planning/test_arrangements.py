@@ -11,14 +11,14 @@ from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
 from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import BlockWork, Timing, Work
-from thinwire.tasks.base import Activations, Load
-from thinwire.tasks.batches import Extent
+from thinwire.planning.estimate.work import BlockTiming, BlockWork, ModelWorkload
+from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
+from thinwire.tasks.batches import SampleLengths
 
 #: Each of four blocks has 100 parameters, and keeps 1,000 bytes of a sample.
-BLOCK = BlockWork(100, 400, (8,), lambda load: Activations(1000 * load.rows, 10, 50))
-WORK = Work([BLOCK] * 4, batch=8, steps=10, first_steps=10)
-TIMES = [Timing(fixed=(1, 2), sample=(10, 20), update=5)] * 4
+BLOCK = BlockWork(100, 400, (8,), lambda load: ActivationBytes(1000 * load.rows, 10, 50))
+WORK = ModelWorkload([BLOCK] * 4, batch=8, steps=10, first_steps=10)
+TIMES = [BlockTiming(fixed=(1, 2), sample=(10, 20), update=5)] * 4
 FAST = Site("fast", speed=2, times=TIMES, device="mps")
 SLOW = Site("slow", times=TIMES, device="mps")
 PIPELINE = Candidate(Layout((0, 1)), "1F1B", microbatches=4, shares=(8,), stops=(3, 4))
@@ -30,7 +30,7 @@ def network(*machines: Site) -> Sites:
     return Sites(machines, [[0.0] * len(machines)] * len(machines))
 
 
-def balancer(work: Work = WORK) -> Balancer:
+def balancer(work: ModelWorkload = WORK) -> Balancer:
     return Balancer(work, network(FAST, SLOW), Constraints())
 
 
@@ -118,20 +118,26 @@ def test_what_the_settings_rule_out_is_not_said_not_to_fit(
     assert report._compare_step_times(search, [best], best) == end
 
 
-def text_work(**changes: object) -> Work:
+def text_work(**changes: object) -> ModelWorkload:
     """Return eight blocks for texts of 1,000 tokens, of which each keeps a byte or a tenth."""
 
-    def activations(load: Load) -> Activations:
-        return Activations(load.rows * load.positions * (0.1 if load.recomputes else 1))
+    def activations(load: MicrobatchSpec) -> ActivationBytes:
+        return ActivationBytes(load.rows * load.positions * (0.1 if load.recomputes else 1))
 
-    extent = Extent(1000, 1000, lengths=(1000,))
-    work = Work([BlockWork(0, 0, (1000, 8), activations)] * 8, 8, 10, 10, extent=extent, state=0)
+    extent = SampleLengths(1000, 1000, lengths=(1000,))
+    work = ModelWorkload(
+        [BlockWork(0, 0, (1000, 8), activations)] * 8, 8, 10, 10, extent=extent, state=0
+    )
     flags = dict.fromkeys(("can_recompute", "by_tokens", "packs", "recomputes_by_size"), True)
     return replace(work, **flags | changes)
 
 
-def pipeline_on(*machines: Site, work: Work, fixed: Constraints = Constraints()) -> Candidate:  # noqa: B008
-    sites = [replace(machine, times=[Timing((0, 0), (1, 1))] * 8) for machine in machines]
+def pipeline_on(
+    *machines: Site,
+    work: ModelWorkload,
+    fixed: Constraints = Constraints(),  # noqa: B008
+) -> Candidate:
+    sites = [replace(machine, times=[BlockTiming((0, 0), (1, 1))] * 8) for machine in machines]
     search = Search(work, network(*sites), [("raw", "raw")], fixed=fixed._replace(replicas=1))
     return next(way for way in search.find_candidates() if len(way.layout.order) == len(machines))
 
@@ -160,6 +166,6 @@ def test_the_first_stage_gets_more_blocks_if_it_can_work_while_the_last_one_drai
 
 
 def test_three_machines_take_a_micro_batch_for_each_of_sixteen_samples() -> None:
-    work = text_work(batch=16, by_tokens=False, extent=Extent(1000, 1000))
+    work = text_work(batch=16, by_tokens=False, extent=SampleLengths(1000, 1000))
     best = pipeline_on(SLOW, SLOW, SLOW, work=work)
     assert (best.schedule, best.microbatches) == ("Ahead1F1B", 16)

@@ -14,12 +14,12 @@ from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
-from thinwire.tasks.base import Activations, Load
+from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
 
 #: One stage holds three micro-batches at once, and the other two.
-STAGES = [(Activations(1000, 10, 400), 3), (Activations(2000, 20, 700), 2)]
+STAGES = [(ActivationBytes(1000, 10, 400), 3), (ActivationBytes(2000, 20, 700), 2)]
 ROWS, TOKENS = 3, 32
 
 
@@ -104,14 +104,17 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> Pretrained:
 
 
 def test_the_activations_of_a_dense_model_are_those_that_autograd_keeps(llama) -> None:
-    estimate = llama.estimate_activations(0, Load(ROWS, TOKENS))
+    estimate = llama.estimate_activations(0, MicrobatchSpec(ROWS, TOKENS))
     assert estimate.held == pytest.approx(kept_by_autograd(llama), rel=0.05)
 
 
 def test_activation_checkpointing_holds_only_the_input_of_each_block(llama) -> None:
     (stage,) = llama.build_stages([0])
     blocks = sum(name.endswith("q_proj.weight") for name, _ in stage.named_parameters())
-    estimate = llama.estimate_activations(0, Load(ROWS, TOKENS, recomputes=True))
+    estimate = llama.estimate_activations(0, MicrobatchSpec(ROWS, TOKENS, recomputes=True))
     assert estimate.boundary == 4 * ROWS * TOKENS * 64
     assert estimate.held == blocks * estimate.boundary
-    assert estimate.transient > llama.estimate_activations(0, Load(ROWS, TOKENS)).held / blocks
+    assert (
+        estimate.transient
+        > llama.estimate_activations(0, MicrobatchSpec(ROWS, TOKENS)).held / blocks
+    )

@@ -10,15 +10,21 @@ from thinwire.planning import measure
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import BlockWork, CodingTimes, MachineCosts, Timing, Work
-from thinwire.planning.simulation import Edge, Host, Message, Network, Route
-from thinwire.tasks.base import Activations
-from thinwire.tasks.batches import Extent
+from thinwire.planning.estimate.work import (
+    BlockTiming,
+    BlockWork,
+    CodingTimes,
+    ModelWorkload,
+    PlanCosts,
+)
+from thinwire.planning.simulation import EdgeCost, Host, MessageCost, Network, Route
+from thinwire.tasks.base import ActivationBytes
+from thinwire.tasks.batches import SampleLengths
 
 #: Four blocks have a million parameters together, and each puts out 2,048 values for a sample.
-BLOCK = BlockWork(250_000, 1_000_000, (64, 32), lambda load: Activations(10, 10, 10))
-WORK = Work([BLOCK] * 4, batch=9, steps=10, first_steps=3)
-TIMES = [Timing(fixed=(1, 2), sample=(10, 20), update=5)] * 4
+BLOCK = BlockWork(250_000, 1_000_000, (64, 32), lambda load: ActivationBytes(10, 10, 10))
+WORK = ModelWorkload([BLOCK] * 4, batch=9, steps=10, first_steps=3)
+TIMES = [BlockTiming(fixed=(1, 2), sample=(10, 20), update=5)] * 4
 DELTA = ("delta(int4)", "int4")
 FIRST, CHANGE = 2144, 1120  # bytes of 2,048 values in int8 and int4
 
@@ -33,7 +39,9 @@ PIPELINE_S = 4 * (3 + 9 * 30) + 2 * 5
 @pytest.fixture(autouse=True)
 def known_coding_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the measurement of codecs, whose times differ from run to run."""
-    cost = measure.CodingCost(Edge(Message(CHANGE, 0.5, 0.25), Message(CHANGE, 2, 1)), overhead=7)
+    cost = measure.CodingCost(
+        EdgeCost(MessageCost(CHANGE, 0.5, 0.25), MessageCost(CHANGE, 2, 1)), overhead=7
+    )
     monkeypatch.setattr("thinwire.planning.estimate.work.measure_coding", lambda *_: cost)
 
 
@@ -47,7 +55,7 @@ def replicas(every: int | None = None) -> Candidate:
     return found
 
 
-def pipeline(plan: tuple[str, str], work: Work = WORK) -> Candidate:
+def pipeline(plan: tuple[str, str], work: ModelWorkload = WORK) -> Candidate:
     """Two stages. Activations travel at 8,000 bit/s, and gradients at 2,000 bit/s."""
     machines = [Site("first", up=8000), Site("last", up=2000)]
     sites = Sites(machines, [[0, 0], [0, 0]]).replace_all(times=TIMES)
@@ -102,21 +110,21 @@ def test_a_run_takes_longer_by_the_larger_messages_of_its_first_epoch() -> None:
 
 
 def test_coding_costs_grow_with_the_rows_and_leave_out_the_padding() -> None:
-    costs = MachineCosts(replace(WORK, extent=Extent(valid=0.75)))
-    edge = costs.build_edge(DELTA, cut=2, rows=4, first=False)
-    assert edge == Edge(Message(3 * CHANGE, 1.5, 0.75), Message(3 * CHANGE, 6, 3))
+    costs = PlanCosts(replace(WORK, extent=SampleLengths(valid=0.75)))
+    edge = costs.build_edge_cost(DELTA, cut=2, rows=4, first=False)
+    assert edge == EdgeCost(MessageCost(3 * CHANGE, 1.5, 0.75), MessageCost(3 * CHANGE, 6, 3))
 
 
 def test_each_end_of_an_edge_codes_at_the_speed_of_its_own_machine() -> None:
-    costs = MachineCosts(WORK)
+    costs = PlanCosts(WORK)
     costs.site_times[DELTA] = [CodingTimes(1, 2, 3, 4, 5), CodingTimes(10, 20, 30, 40, 50)]
-    edge = costs.build_edge(DELTA, cut=2, rows=1, first=False, ends=(1, 0))
-    assert edge == Edge(Message(CHANGE, 10, 2), Message(CHANGE, 3, 40))
+    edge = costs.build_edge_cost(DELTA, cut=2, rows=1, first=False, ends=(1, 0))
+    assert edge == EdgeCost(MessageCost(CHANGE, 10, 2), MessageCost(CHANGE, 3, 40))
 
 
 def test_a_machine_with_slow_codecs_slows_only_the_pipelines_that_it_is_part_of() -> None:
     sites = Sites([Site("a"), Site("slow"), Site("c")], [[0] * 3] * 3).replace_all(times=TIMES)
-    costs = MachineCosts(WORK)
+    costs = PlanCosts(WORK)
     fast = CodingTimes(0, 0, 0, 0, 0)
     costs.site_times[DELTA] = [fast, CodingTimes(1, 2, 3, 4, 5), fast]
     fixed = Constraints(microbatches=1, schedule="GPipe", replicas=1, starter=True)
@@ -128,13 +136,15 @@ def test_a_machine_with_slow_codecs_slows_only_the_pipelines_that_it_is_part_of(
 
 def test_a_cut_sends_the_output_of_the_block_before_it() -> None:
     work = replace(WORK, blocks=[BLOCK, BLOCK._replace(shape=(5, 7)), BLOCK])
-    edge = MachineCosts(work).build_edge(OFF, cut=2, rows=3, first=False)
+    edge = PlanCosts(work).build_edge_cost(OFF, cut=2, rows=3, first=False)
     assert edge.forward.nbytes == 3 * 5 * 7 * 4
 
 
 def test_no_compressed_gradient_is_sent_to_frozen_blocks() -> None:
     work = replace(WORK, blocks=[BLOCK._replace(has_gradients=False), BLOCK])
-    assert MachineCosts(work).build_edge(DELTA, cut=1, rows=3, first=False).backward == Message(0)
+    assert PlanCosts(work).build_edge_cost(
+        DELTA, cut=1, rows=3, first=False
+    ).backward == MessageCost(0)
 
 
 def test_a_tied_matrix_counts_once_among_the_parameters() -> None:

@@ -17,7 +17,7 @@ from thinwire.planning.arrange.candidates import OFF, Constraints
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate.work import CodingTimes
 from thinwire.planning.measure import link, survey
-from thinwire.planning.simulation import Edge, Message
+from thinwire.planning.simulation import EdgeCost, MessageCost
 from thinwire.utils.errors import LinkError
 
 PAYLOAD = 1448 / 1514  # of an Ethernet frame
@@ -27,7 +27,7 @@ SITES = Sites([Site("a"), Site("b"), Site("b", index=1)], [[0.0] * 3] * 3)
 
 def routes_of(ends):
     with ThreadPoolExecutor() as threads:
-        return [*threads.map(link.measure_route, ends, (1, 0))]
+        return [*threads.map(link.measure_sustained_link, ends, (1, 0))]
 
 
 @pytest.mark.long
@@ -81,7 +81,7 @@ def test_invalid_numbers_from_the_other_end_are_refused(answer):
 def timed_codecs(rank, world_size):
     """Rank 1 knows no plans, and takes 40 times as long for each."""
     slower = 40.0 if rank else 1.0
-    edge = Edge(Message(100, slower, 2 * slower), Message(100, 3 * slower, 4 * slower))
+    edge = EdgeCost(MessageCost(100, slower, 2 * slower), MessageCost(100, 3 * slower, 4 * slower))
     cost = measure.CodingCost(edge, 5 * slower)
     with mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost):
         return survey.measure_codecs(
@@ -128,7 +128,7 @@ def test_a_single_machine_times_no_codec_in_advance():
 )
 def test_invalid_plans_and_times_of_another_rank_are_refused(plans, times):
     gathered = json.loads(json.dumps([[plans, []], [[1.0] * 5, times]]))
-    cost = measure.CodingCost(Edge(Message(1), Message(1)), 0.0)
+    cost = measure.CodingCost(EdgeCost(MessageCost(1), MessageCost(1)), 0.0)
     with (
         mock.patch.object(survey.ranks, "gather_json", side_effect=gathered),
         mock.patch("thinwire.planning.estimate.work.measure_coding", return_value=cost),

@@ -12,12 +12,12 @@ from thinwire.config.plans import plan_of, read_edges, write_edges
 from thinwire.data_parallel.reducer import DEFAULT
 from thinwire.planning.resolve import consistency, spec_checks
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.planning.simulation import Compute, Job, Message, Route
+from thinwire.planning.simulation import MessageCost, Route, StageTimes, StepSpec
 from thinwire.planning.simulation.widths import OFF_PAIR, CodecChooser, nominal_bits
 from thinwire.train.auto.automatic import (
     _ADAPTIVE_BITS,
     AutoPlanner,
-    _filter_compatible,
+    _filter_compatible_specs,
     _replace_exchange,
     candidate_schemes,
 )
@@ -36,9 +36,9 @@ def following(rate: float, pair: tuple[str, str], steps_s: float = 1.0) -> AutoP
     )
     ways = {(0, 1): Route(0.0, rate, rate)}
     forward, backward = found = candidate_schemes(config)
-    coded = {s: [Message(100_000 * nominal_bits(s) / 8)] for s in (*forward, *backward)}
-    job = Job("GPipe", 2, 8, [Compute(0.005, 0.01)] * 2, [], build_network(config, ways))
-    widths = CodecChooser(job, found, coded, [Message(400_000.0)])
+    coded = {s: [MessageCost(100_000 * nominal_bits(s) / 8)] for s in (*forward, *backward)}
+    job = StepSpec("GPipe", 2, 8, [StageTimes(0.005, 0.01)] * 2, [], build_network(config, ways))
+    widths = CodecChooser(job, found, coded, [MessageCost(400_000.0)])
     automatic = AutoPlanner(config, widths, ways, {0: pair})
     automatic.should_probe(0.0, steps_s)
     return automatic
@@ -161,7 +161,7 @@ def test_a_shared_matrix_keeps_its_few_bits_where_links_are_left_to_torch() -> N
 def test_what_replicas_may_send_goes_with_when_they_exchange() -> None:
     def last(*words: str) -> str:
         return [
-            *_filter_compatible(
+            *_filter_compatible_specs(
                 resolve(read_arguments(["--parallel.data=2", *words])), _ADAPTIVE_BITS
             )
         ][-1]

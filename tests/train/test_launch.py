@@ -260,7 +260,7 @@ def test_a_network_on_images_trains_in_processes_and_tells_its_accuracy(tmp_path
     numbers = {"images", "images_per_s", "val_accuracy", "test_loss_codec", "test_accuracy_codec"}
     assert summary.keys() >= SUMMARY_KEYS - {"tokens", "tokens_per_s"} | numbers
     assert [link["values"] for link in summary["links"]] == [48 * 32 * 4 * 4] * 2
-    shown = inspection.describe_run(tmp_path / "run")
+    shown = inspection.build_run_document(tmp_path / "run")
     assert (shown["step"], shown["complete"], shown["stages"]) == (3, True, 2)
     Path(words[2], "train-labels-idx1-ubyte").unlink()
     with pytest.raises(ConfigError, match="train-images-idx3-ubyte, but no labels beside it"):
@@ -360,11 +360,11 @@ def test_a_run_that_goes_on_is_not_resumed_a_second_time(tmp_path: Path) -> None
         assert line.startswith("thinwire: error: rank 0: ")
         assert line.endswith(" is in use by a run in progress; wait until it ends, or stop it")
         assert process.poll() is None
-        assert inspection.describe_run(tmp_path / "run")["running"]
+        assert inspection.build_run_document(tmp_path / "run")["running"]
         process.kill()
         process.communicate(timeout=30)
         time.sleep(1)
-        assert not inspection.describe_run(tmp_path / "run")["running"]
+        assert not inspection.build_run_document(tmp_path / "run")["running"]
         (tmp_path / "run" / "metrics.jsonl").unlink()
     with long_run(tmp_path, "--resume", "run"):
         pass

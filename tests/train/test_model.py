@@ -67,7 +67,9 @@ def test_building_a_stage_leaves_the_global_generator_alone() -> None:
 @pytest.mark.parametrize("layers", [1, 4, 5, 7])
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_layers_are_shared_out_evenly_and_in_order(layers: int, number: int) -> None:
-    parts = [cuts.stage_blocks(cuts.split_evenly(layers, number), index) for index in range(number)]
+    parts = [
+        cuts.stage_blocks(cuts.even_stage_ends(layers, number), index) for index in range(number)
+    ]
     assert [layer for part in parts for layer in part] == list(range(layers))
     assert max(map(len, parts)) - min(map(len, parts)) <= 1
 
@@ -78,7 +80,7 @@ def test_boundary_tensors_have_the_shapes_of_the_real_ones(index: int) -> None:
     parts = stages(3)
     for stage in parts[:index]:
         x = stage(x)
-    declared_in, declared_out = gpt(3).main_stage_io(index, 3, 2)
+    declared_in, declared_out = gpt(3).first_meta_stage_io(index, 3, 2)
     out = parts[index](x)
     assert (declared_in.shape, declared_in.dtype) == (x.shape, x.dtype)
     assert (declared_out.shape, declared_out.dtype) == (out.shape, out.dtype)
@@ -98,8 +100,8 @@ def test_stages_of_frozen_blocks_alone_need_no_gradient(frozen: int) -> None:
         assert ("embedding.token.weight" in trained) == (frozen == 0)
         for index, part in enumerate(parts[:-1]):
             whole = gpt(number, frozen)
-            is_needed = whole.main_stage_io(index, number, 2)[1].requires_grad
-            assert is_needed == whole.main_stage_io(index + 1, number, 2)[0].requires_grad
+            is_needed = whole.first_meta_stage_io(index, number, 2)[1].requires_grad
+            assert is_needed == whole.first_meta_stage_io(index + 1, number, 2)[0].requires_grad
             learns = any(p.requires_grad for part in parts[: index + 1] for p in part.parameters())
             assert is_needed == learns
 

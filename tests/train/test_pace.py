@@ -81,4 +81,6 @@ def test_replicas_in_one_process_each_wait_for_each_other():
     alone = config("--link.transport=memory", "--pipeline.schedule=LoopedBFS")
     replicas = ("--parallel.data=2", "--train.batch=16")
     several = config("--link.transport=memory", "--pipeline.schedule=LoopedBFS", *replicas)
-    assert step_time.count_latencies(several) == step_time.count_latencies(alone) + 2
+    assert (
+        step_time.count_critical_latencies(several) == step_time.count_critical_latencies(alone) + 2
+    )

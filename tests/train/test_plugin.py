@@ -24,7 +24,7 @@ from thinwire.config.spelling import to_toml
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.gpt import text as data
 from thinwire.train import data_ranks
-from thinwire.train.jobs.inspect import describe_run
+from thinwire.train.jobs.inspect import build_run_document
 
 
 @pytest.mark.long
@@ -48,7 +48,7 @@ def test_a_run_with_a_codec_of_ones_own_goes_on_from_where_its_file_is_by_then(
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("thinwire: error: --resume run: its plugin ")
     assert line.endswith("sign.py is not there; name where it is with --plugin")
-    assert describe_run(Path("run"))["resumable_step"] == 4  # what is shown needs no plugin
+    assert build_run_document(Path("run"))["resumable_step"] == 4  # what is shown needs no plugin
 
     words = ["--resume", "run", "--steps", "6", "--plugin", "moved/it.py"]
     as_ranks(partial(command, ("train", *words)), 2, tmp_path)

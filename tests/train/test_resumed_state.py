@@ -11,7 +11,7 @@ from tests.train.one_process import summary_of, tiny_gpt, train
 from thinwire.planning import precision
 from thinwire.train.checkpoint import checkpoint_part, metrics
 from thinwire.train.checkpoint.checkpoint_part import DamagedError
-from thinwire.train.report.journal import Clock
+from thinwire.train.report.journal import StepTimeTotals
 
 OPTIONS = ["--steps=5", "--train.eval-steps=2", "--checkpoint.every=2", "--train.measure-every=3"]
 
@@ -133,7 +133,7 @@ def test_records_after_the_checkpoint_are_dropped_on_a_resume(tmp_path):
 def test_the_clock_counts_the_cpu_time_of_an_exchange_as_coding_and_the_rest_as_waiting():
     timers = {"compute_s": 1, "optimizer_s": 2, "encode_s": 4, "decode_s": 8, "wait_s": 16}
     timers |= {"exchange_s": 96, "average_s": 32, "hidden_s": 5}
-    clock = Clock()
+    clock = StepTimeTotals()
     for _ in range(2):
         clock.add_step(tokens=10, step_s=127, cpu_s=47, link_s=7, timers=timers)
     of_a_step = {name: seconds / 2 for name, seconds in clock.seconds_by_activity().items()}

@@ -8,7 +8,7 @@ from thinwire.config.config import ParallelConfig, TrainConfig
 from thinwire.planning.precision import LossScale
 from thinwire.train import rounds
 from thinwire.train.loop import compute_lr
-from thinwire.train.rounds import Effort, TimedRounds
+from thinwire.train.rounds import RoundWork, TimedRounds
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_an_automatic_round_lasts_as_long_as_that_of_the_fastest_replica(monkeyp
     replica = Replica(monkeypatch, sync_seconds="auto")
     assert len(replica.train(8)) == 8
     own = replica.rounds.effort
-    replica.rounds.record_exchange(own, [own, Effort(steps=8, targets=80, step_s=0.5)])
+    replica.rounds.record_exchange(own, [own, RoundWork(steps=8, targets=80, step_s=0.5)])
     assert replica.train(16) == [9, 10, 11, 16]
 
 
@@ -140,4 +140,4 @@ def test_steps_during_an_exchange_count_for_the_next_one(monkeypatch):
     sent = replica.rounds.effort
     replica.train(11)
     replica.rounds.record_exchange(sent, [sent])
-    assert replica.rounds.effort == Effort(steps=3, targets=30, step_s=1.0)
+    assert replica.rounds.effort == RoundWork(steps=3, targets=30, step_s=1.0)

@@ -12,7 +12,7 @@ from thinwire.planning.estimate.storage import (
     StorageNeed,
     choose_storage,
     describe_references,
-    estimate_storage,
+    estimate_ref_storage,
     slow_disk_warning,
 )
 from thinwire.planning.resolve import consistency
@@ -66,7 +66,7 @@ def test_anything_else_is_refused_by_the_name_of_its_setting(text):
 def test_a_rank_remembers_at_its_ends_of_links(words, ends):
     made = config(*words)
     for rank, count in enumerate(ends):
-        need = estimate_storage(made, Gpt(made), rank, 100)
+        need = estimate_ref_storage(made, Gpt(made), rank, 100)
         assert need.ends == count
         assert need.total == 100 * count * ROW
         assert need.step_bytes == 8 * count * ROW
@@ -74,7 +74,7 @@ def test_a_rank_remembers_at_its_ends_of_links(words, ends):
 
 def test_without_a_budget_all_is_in_ram(tmp_path):
     made = config()
-    need = estimate_storage(made, Gpt(made), 0, 100)
+    need = estimate_ref_storage(made, Gpt(made), 0, 100)
     kept = choose_storage(made, need, tmp_path, 2)
     assert kept == tw.Storage()
     text = describe_references(made, Gpt(made), need, kept, [], torch.device("cpu"))
@@ -112,7 +112,7 @@ FOLDERS = {  # settings, samples: what is said of them
 def test_what_lies_where_and_how_much_is_written_a_day_is_told(case, tmp_path, monkeypatch):
     words, where = FOLDERS[case]
     made, folder = config(*words.split()), tmp_path / "references"
-    need = estimate_storage(made, Gpt(made), 0, 100)
+    need = estimate_ref_storage(made, Gpt(made), 0, 100)
     monkeypatch.setattr(storage, "free_disk_bytes", lambda _: 7 * 10**9)
     monkeypatch.setattr(storage, "available_memory", lambda: None)
     kept = choose_storage(made, need, folder, 2)
@@ -152,14 +152,14 @@ def test_a_step_writes_what_does_not_stay_in_ram_and_what_a_checkpoint_lacks(
     words, written, tmp_path
 ):
     made = config(*words.split())
-    need = estimate_storage(made, Gpt(made), 0, 100)
+    need = estimate_ref_storage(made, Gpt(made), 0, 100)
     kept = choose_storage(made, need, tmp_path, 2)
     assert storage.disk_bytes_per_step(made, need, kept) == pytest.approx(written)
 
 
 def test_a_disk_of_0_bounds_what_is_remembered_by_ram(tmp_path):
     made = config("--ref.budget=100kb", "--ref.disk=0")
-    need = estimate_storage(made, Gpt(made), 0, 100)
+    need = estimate_ref_storage(made, Gpt(made), 0, 100)
     kept = choose_storage(made, need, tmp_path, 2)
     assert kept == tw.Storage(100_000)
     text = describe_references(made, Gpt(made), need, kept, [], torch.device("cpu"))
@@ -171,11 +171,11 @@ def test_a_bound_of_the_disk_counts_wherever_the_references_lie(tmp_path):
     bounds = set()
     for budget in ("none", "100kb", "1gb"):
         made = config(f"--ref.budget={budget}", f"--ref.disk={4 * 50 * SLOT}b")
-        kept = choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2)
+        kept = choose_storage(made, estimate_ref_storage(made, Gpt(made), 0, 100), tmp_path, 2)
         bounds.add(kept.capacity)
     assert bounds == {50 * SLOT}
     made = config(f"--ref.disk={4 * 50 * SLOT}b")
-    need = estimate_storage(made, Gpt(made), 0, 100)
+    need = estimate_ref_storage(made, Gpt(made), 0, 100)
     text = describe_references(
         made, Gpt(made), need, choose_storage(made, need, tmp_path, 2), [], torch.device("cpu")
     )
@@ -186,7 +186,8 @@ def test_a_bound_of_the_disk_counts_wherever_the_references_lie(tmp_path):
 def test_without_a_disk_checkpoints_bound_nothing(tmp_path):
     made = config("--ref.disk=0", "--checkpoint.every=5")
     assert (
-        choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2) == tw.Storage()
+        choose_storage(made, estimate_ref_storage(made, Gpt(made), 0, 100), tmp_path, 2)
+        == tw.Storage()
     )
 
 
@@ -194,7 +195,7 @@ def test_without_a_disk_checkpoints_bound_nothing(tmp_path):
 def test_rows_that_lie_on_disk_are_found_though_all_would_fit_into_ram(budget, tmp_path):
     (tmp_path / "0-forward-0-sender-2304.rows").touch()
     made = config(f"--ref.budget={budget}")
-    kept = choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2)
+    kept = choose_storage(made, estimate_ref_storage(made, Gpt(made), 0, 100), tmp_path, 2)
     assert kept.folder == tmp_path
 
 
@@ -210,7 +211,7 @@ def test_rows_that_lie_on_disk_are_found_though_all_would_fit_into_ram(budget, t
 def test_what_does_not_fit_asks_for_the_setting_that_would_help(tmp_path, words, samples, asks):
     made = config(*words)
     with pytest.raises(ConfigError, match=asks):
-        choose_storage(made, estimate_storage(made, Gpt(made), 0, samples), tmp_path, 2)
+        choose_storage(made, estimate_ref_storage(made, Gpt(made), 0, samples), tmp_path, 2)
 
 
 def test_a_disk_that_does_not_keep_up_is_told_with_numbers():
@@ -268,7 +269,7 @@ def test_visits_for_which_there_was_no_room_are_told_at_the_end():
 def test_a_disk_without_room_for_a_sample_is_refused(tmp_path):
     made = config(f"--ref.disk={4 * SLOT - 1}b")
     with pytest.raises(ConfigError, match=r"--ref.disk \d+b has room for no sample: one takes"):
-        choose_storage(made, estimate_storage(made, Gpt(made), 0, 100), tmp_path, 2)
+        choose_storage(made, estimate_ref_storage(made, Gpt(made), 0, 100), tmp_path, 2)
 
 
 def test_a_run_that_remembers_nothing_says_nothing():

@@ -12,7 +12,7 @@ from thinwire.cli.train import read_arguments
 from thinwire.planning.resolve import consistency
 from thinwire.tasks.base import ShardedLayer
 from thinwire.train.checkpoint.weights import Entry
-from thinwire.train.slices import TensorShards
+from thinwire.train.slices import TensorParallelShards
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def on_shards(whole, work, fused=1):
     def on_shard(rank):
         model = copy.deepcopy(whole)
         layers = [ShardedLayer(model[0], 0, fused), ShardedLayer(model[2], 1, fused)]
-        return work(rank, TensorShards(config, layers, endpoints[rank]), model)
+        return work(rank, TensorParallelShards(config, layers, endpoints[rank]), model)
 
     return on_ranks(on_shard, 2)
 

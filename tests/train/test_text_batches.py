@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import torch
 
 from thinwire.tasks.pretrained.pairs import PairSamples, PairSplit
-from thinwire.tasks.pretrained.samples import TextSamples, pack_texts, round_to_bucket
+from thinwire.tasks.pretrained.samples import TextSamples, pack_sample_bounds, round_to_bucket
 from thinwire.tasks.pretrained.tokens import tokens_from_lists
 
 PAD, NO = 99, -100  # the padding token, and the target that torch's cross entropy ignores
@@ -14,7 +14,7 @@ ALL = torch.arange(3)
 
 
 def spans(tokens, context):
-    starts, stops = pack_texts(tokens, context)
+    starts, stops = pack_sample_bounds(tokens, context)
     return [tokens.ids[start:stop].tolist() for start, stop in zip(starts, stops, strict=True)]
 
 
@@ -78,7 +78,7 @@ def test_a_piece_in_which_only_the_first_token_counts_is_left_out():
 
 def test_packed_texts_that_are_kept_apart_do_not_predict_each_other():
     tokens = tokens_from_lists([[10, 11, 12], [20, 21], [30, 31, 32, 33]])
-    samples = TextSamples(tokens, 6, PAD, spans=pack_texts(tokens, 6), separate=True)
+    samples = TextSamples(tokens, 6, PAD, spans=pack_sample_bounds(tokens, 6), separate=True)
     batch = samples.get_batch(torch.arange(2))
     assert batch.inputs.tolist() == [[10, 11, 12, 20, 21, PAD], [30, 31, 32, 33, PAD, PAD]]
     assert batch.target.tolist() == [[11, 12, NO, 21, NO, NO], [31, 32, 33, NO, NO, NO]]

@@ -201,7 +201,7 @@ def _add_setting_options(
         flags = [f"--{aliases[name]}"] if name in aliases else []
         if prefixes is None or name.startswith(prefixes):
             # argparse expands the help as a format string.
-            text = (common.get(name) or format_help(setting)).replace("%", "%%")
+            text = (common.get(name) or format_setting_help(setting)).replace("%", "%%")
         else:
             text = argparse.SUPPRESS
         groups[section].add_argument(
@@ -222,7 +222,7 @@ def _add_setting_options(
         parser.common.append((label, text or _format_short_help(setting)))
 
 
-def format_help(setting: Setting) -> str:
+def format_setting_help(setting: Setting) -> str:
     """Return the whole help of a setting, with its choices and defaults."""
     tasks = ""
     if setting.tasks is not None:

@@ -25,5 +25,5 @@ def run(arguments: Sequence[str]) -> int:
     """Run ``thinwire chat`` with these arguments, and return its exit code."""
     parser = generate.build_parser("chat", _DESCRIPTION, _EXAMPLES, _DEFAULTS)
     options = vars(parser.read(arguments))
-    with stdin.share_with_workers():
+    with stdin.share_stdin_with_workers():
         return generate.launch_generation(options, _DEFAULTS, ["chat", *arguments])

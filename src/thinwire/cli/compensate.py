@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.arguments import show_torch_loading
-from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, get_help, load_run_config
+from thinwire.cli.stored_run import LOCAL_SETTINGS, SPLITS, get_setting_help, load_run_config
 from thinwire.config.config import PLUGIN_HELP, Config
 from thinwire.train.checkpoint.new_folder import require_new_path
 from thinwire.utils.console.parser import Parser, within
@@ -51,7 +51,13 @@ def parse_compensate_args(arguments: Sequence[str]) -> tuple[Config, Path, argpa
     add("--plugin", action="append", default=[], metavar="FILE", help=PLUGIN_HELP)
     parser.add_json()
     for name in LOCAL_SETTINGS:
-        add(f"--{name}", dest=name, metavar="VALUE", default=argparse.SUPPRESS, help=get_help(name))
+        add(
+            f"--{name}",
+            dest=name,
+            metavar="VALUE",
+            default=argparse.SUPPRESS,
+            help=get_setting_help(name),
+        )
     options = parser.read(arguments)
     # Here --out names the repaired run, and must not be taken for the stored run's setting.
     run_options = {name: value for name, value in vars(options).items() if name != "out"}

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from thinwire.cli.arguments import show_torch_loading
-from thinwire.cli.stored_run import get_help
+from thinwire.cli.stored_run import get_setting_help
 from thinwire.config import resumed_settings
 from thinwire.config.config import PUSH_HELP, Config
 from thinwire.tasks.pretrained import gguf
@@ -64,7 +64,7 @@ def parse_export_args(
         type=within(1, 10**12),
         help="the step of a checkpoint to export instead of the run's result",
     )
-    parser.add_argument("--model.path", dest="model", help=get_help("model.path"))
+    parser.add_argument("--model.path", dest="model", help=get_setting_help("model.path"))
     parser.add_argument("--push", metavar="REPOSITORY", help=PUSH_HELP)
     options = parser.read(arguments)
     folder = Path(options.run)

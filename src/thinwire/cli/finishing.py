@@ -40,7 +40,7 @@ def finish_export(
     if not (folder / SUMMARY).exists() or not (config.export_to or fetches):
         return False
     stored = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
-    if _get_run_limits(config) != _get_run_limits(stored):
+    if _get_stopping_criteria(config) != _get_stopping_criteria(stored):
         return False
     with waiting(console(config.json), "loading torch …"):
         # This loads numpy without its threads, so that this process can fork.
@@ -98,7 +98,7 @@ def hint_resume_on_abort(folder: Path, command: str) -> Iterator[None]:
         raise ConfigError(f"{error}{resume_hint(phase, format_resume)}") from None
 
 
-def _get_run_limits(config: Config) -> tuple[int | None, ...]:
+def _get_stopping_criteria(config: Config) -> tuple[int | None, ...]:
     train = config.train
     return train.steps or None, None if train.steps else train.epochs, train.early_stopping_patience
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.cli import start_join
-from thinwire.cli.stored_run import build_run_parser, extract_settings, get_help
+from thinwire.cli.stored_run import build_run_parser, extract_settings, get_setting_help
 from thinwire.config import by_name, resumed_settings
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.config.requests import OFF, GenerateRequest
@@ -86,7 +86,7 @@ def build_parser(
     for name, text in _NETWORK_OPTIONS.items():
         parser.add_argument(f"--{name}", metavar="VALUE", help=text)
     parser.add_argument(
-        "--link.ports", dest="link.ports", metavar="VALUE", help=get_help("link.ports")
+        "--link.ports", dest="link.ports", metavar="VALUE", help=get_setting_help("link.ports")
     )
     return parser
 

@@ -79,7 +79,7 @@ def run(arguments: Sequence[str]) -> int:
     return _search_and_print_plan(config, settings, links, measured, arguments)
 
 
-def _format_load_warning(config: Config) -> str | None:
+def _busy_machine_warning(config: Config) -> str | None:
     """Return a warning if this machine is too busy to time a model on it."""
     load = os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
     cores = os.cpu_count() or 1
@@ -110,7 +110,7 @@ def _search_and_print_plan(
         machines = sites.from_measurements(measured)
     else:
         machines, measured = sites.read_links_file(Path(links))
-    busy_note = _format_load_warning(config) if measured is None else None
+    busy_note = _busy_machine_warning(config) if measured is None else None
     with waiting(console(to_stderr=True), "reading the data, and timing the model …"):
         search, changes = prepare_search(config, settings, machines, measured)
         candidates = search.find_candidates()

@@ -177,13 +177,13 @@ def restore_network_options(
     if "address" in values or "listen" in options:
         saved.pop("via", None)
     if "address" in saved:
-        saved |= _match_stored_port(saved, values.get("address"), options.get("listen"))
+        saved |= _override_stored_port(saved, values.get("address"), options.get("listen"))
         # Unlike the others, this option is a setting.
         values = {"address": saved.pop("address"), **values}
     return dict(values), {**saved, **options}
 
 
-def _match_stored_port(
+def _override_stored_port(
     stored: Mapping[str, str], address: str | None, listen: str | None
 ) -> dict[str, str]:
     """Return the stored ``address`` or ``listen`` with the port that is given in the other one.

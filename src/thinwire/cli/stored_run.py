@@ -36,11 +36,11 @@ def build_run_parser(
     parser.add_argument("--nproc", metavar="VALUE", help=nproc_help)
     parser.add_argument("--plugin", action="append", metavar="FILE", help=PLUGIN_HELP)
     for name in _SETTINGS:
-        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=get_help(name))
+        parser.add_argument(f"--{name}", dest=name, metavar="VALUE", help=get_setting_help(name))
     return parser
 
 
-def get_help(name: str) -> str:
+def get_setting_help(name: str) -> str:
     """Return the help of a setting for a command that uses a stored run."""
     overrides = {
         "data.path": "The data to use instead of the run's, or the new place of the run's data",

@@ -13,7 +13,7 @@ from thinwire.config.requests import GenerateRequest, from_json
 
 
 @dataclasses.dataclass(frozen=True)
-class Offer:
+class RunOffer:
     """The run that a machine joins under ``thinwire start``.
 
     Attributes:
@@ -46,7 +46,7 @@ class Offer:
         return isinstance(from_json(self.request), GenerateRequest)
 
     @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> Offer:
+    def from_dict(cls, values: Mapping[str, Any]) -> RunOffer:
         """Return the offer in the coordinator's greeting."""
         return cls(**{field.name: values[field.name] for field in dataclasses.fields(cls)})
 
@@ -81,7 +81,7 @@ class Job:
     Attributes:
         settings: The run's settings by name, with this machine's own.
         first_rank: The rank of the machine's first worker.
-        request: As in ``Offer``.
+        request: As in ``RunOffer``.
         folder: The run folder, if this machine knows it.
         resumed: Whether the run has begun in that folder.
         scratch: The command's temporary folder, in which the data may have been read already.
@@ -98,7 +98,7 @@ class Job:
     resumed: bool = False
     scratch: str | None = None
     contact: Contact | None = None
-    offer: Offer | None = None
+    offer: RunOffer | None = None
     interruption: str = ""
     opens: bool = True
 
@@ -106,5 +106,5 @@ class Job:
     def from_dict(cls, values: Mapping[str, Any]) -> Job:
         """Return the job that has been written as JSON."""
         contact = values["contact"] and Contact(**values["contact"])
-        offer = values["offer"] and Offer(**values["offer"])
+        offer = values["offer"] and RunOffer(**values["offer"])
         return cls(**{**values, "contact": contact, "offer": offer})

@@ -73,7 +73,8 @@ def format_aborted(signum: int, phase: Phase | None, command: Command) -> str:
     if phase is not None and phase.name == "closing":
         hint = f"; the last step is saved, go on with: {command(phase.folder)}"
     elif phase is not None and phase.name == "complete":
-        hint = f"; the run in {phase.folder} is complete{_discard_export(phase.folder, command)}"
+        export_hint = _discard_partial_export(phase.folder, command)
+        hint = f"; the run in {phase.folder} is complete{export_hint}"
     return f"{stop_reason(signum)}{hint}"
 
 
@@ -82,7 +83,7 @@ def resume_hint(phase: Phase | None, command: Command) -> str:
     if phase is None:
         return ""
     if phase.name == "complete":
-        rest = _discard_export(phase.folder, command)
+        rest = _discard_partial_export(phase.folder, command)
         return rest and f"; the run in {phase.folder} is complete{rest}"
     from thinwire.train.checkpoint import run_folder
 
@@ -92,7 +93,7 @@ def resume_hint(phase: Phase | None, command: Command) -> str:
     return ""
 
 
-def _discard_export(folder: Path, command: Command) -> str:
+def _discard_partial_export(folder: Path, command: Command) -> str:
     """Delete an incomplete ``--export-to`` folder, and return a hint on how to finish the export.
 
     A run removes ``export_to`` from its settings once the export and the upload are done.

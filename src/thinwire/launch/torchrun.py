@@ -112,7 +112,7 @@ def _prepare_and_run(
     folder = resume_dir
     if folder is None and context.rank == 0 and request is None:
         consistency.check_out_folder(config)
-        folder = run_folder.create_new(config)
+        folder = run_folder.create_new_run_folder(config)
     worker.run_request(config, folder, resume_dir is not None, context, request)
 
 

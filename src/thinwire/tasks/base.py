@@ -78,14 +78,14 @@ class Data(ABC):
         """The JSON values that a summary lists beside the source and the digest."""
 
 
-class Tie(NamedTuple):
+class TiedParameter(NamedTuple):
     """A parameter that several stages share, with its shape and the indices of these stages."""
 
     shape: tuple[int, ...]
     stages: tuple[int, ...]
 
 
-class Activations(NamedTuple):
+class ActivationBytes(NamedTuple):
     """The activation memory of one micro-batch in a stage, in bytes.
 
     Attributes:
@@ -99,7 +99,7 @@ class Activations(NamedTuple):
     transient: float = 0
 
 
-class Load(NamedTuple):
+class MicrobatchSpec(NamedTuple):
     """A micro-batch of texts, and how it is computed.
 
     Attributes:
@@ -130,7 +130,7 @@ class ShardedLayer(NamedTuple):
     fused: int = 1
 
 
-def ties_across_ranks(config: Config, ties: Sequence[Tie]) -> list[Tie]:
+def filter_cross_rank_ties(config: Config, ties: Sequence[TiedParameter]) -> list[TiedParameter]:
     """Return the ``ties`` whose stages are in several processes."""
     import thinwire as tw  # torch takes seconds
 
@@ -202,16 +202,16 @@ class Model(ABC):
         """Build the stages at ``indices`` on ``device``."""
         return [stage.to(device) for stage in self.build_stages(indices)]
 
-    def estimate_weights(self, indices: Sequence[int]) -> tuple[int, int] | None:
+    def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int] | None:
         """Return the bytes of the stages' weights and their number of trainable parameters.
 
         Returns None if this kind of model has no estimate.
         """
         return None
 
-    def estimate_activations(self, index: int, load: Load) -> Activations:
+    def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         """Estimate the memory of a micro-batch of texts in a stage."""
-        return Activations()
+        return ActivationBytes()
 
     def block_range(self, stage_index: int) -> range:
         """Return the indices of a stage's blocks, or an empty range if they are not numbered."""
@@ -255,7 +255,7 @@ class Model(ABC):
         """Return the parameters and buffers of some stages by names that do not depend on cuts."""
 
     @property
-    def ties(self) -> Sequence[Tie]:
+    def ties(self) -> Sequence[TiedParameter]:
         """The trainable parameters that several stages share."""
         return ()
 
@@ -267,7 +267,9 @@ class Model(ABC):
         """Return the layers of some stages that tensor parallelism shards."""
         return []
 
-    def main_stage_io(self, stage_index: int, num_stages: int, rows: int) -> tuple[Tensor, Tensor]:
+    def first_meta_stage_io(
+        self, stage_index: int, num_stages: int, rows: int
+    ) -> tuple[Tensor, Tensor]:
         """Return the input and the output of a stage for a micro-batch of ``rows`` samples."""
         x = self.meta_input(rows) if stage_index == 0 else self.meta_boundary(stage_index - 1, rows)
         if stage_index == num_stages - 1:
@@ -278,7 +280,7 @@ class Model(ABC):
         self, stage_index: int, num_stages: int, rows: int
     ) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
         """Return all inputs and all outputs of a stage, which may have several of each."""
-        x, y = self.main_stage_io(stage_index, num_stages, rows)
+        x, y = self.first_meta_stage_io(stage_index, num_stages, rows)
         return (x,), (y,)
 
     def boundary_numel(self, edge: int) -> int:
@@ -290,7 +292,7 @@ class Model(ABC):
         return self.meta_boundary(edge, 1).requires_grad
 
 
-class Generation(ABC):
+class GenerationSetup(ABC):
     """A model that generates text, with its tokenizer."""
 
     model: Model
@@ -399,16 +401,16 @@ class Task(ABC):
         finds the data there that another one has read.
         """
 
-    def encode_outline(self, data: Data) -> bytes:
+    def serialize_data_outline(self, data: Data) -> bytes:
         """Return the description of the data that is sent to ranks that do not read them."""
         raise NotImplementedError
 
-    def decode_outline(self, message: bytes) -> Data:
-        """Rebuild the data on a rank that does not read them, from ``encode_outline``'s result."""
+    def parse_data_outline(self, message: bytes) -> Data:
+        """Rebuild the data on a rank that does not read them, from their serialized outline."""
         raise NotImplementedError
 
     @abstractmethod
-    def check_samples(self, config: Config, data: Data, count: int) -> None:
+    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
         """Refuse a run whose ``count`` training samples are too few."""
 
     @abstractmethod
@@ -419,7 +421,7 @@ class Task(ABC):
     def build_model(self, config: Config, data: Data) -> Model:
         """Return the model of a resolved configuration."""
 
-    def build_generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         """Return the text generation of the run in ``folder``.
 
         The stages of its model are allocated, but the caller has to load the run's weights.

@@ -53,7 +53,7 @@ class Batch:
         return {**tokens, "target": self.target}
 
 
-class Extent(NamedTuple):
+class SampleLengths(NamedTuple):
     """The size of samples of text; for other samples, both widths are 0.
 
     Attributes:
@@ -108,10 +108,10 @@ class Samples(ABC):
         """Return the tokens of the ``count`` longest samples, or nothing if they are not known."""
         return ()
 
-    def measure_extent(self, batch_size: int) -> Extent:
+    def estimate_sample_lengths(self, batch_size: int) -> SampleLengths:
         """Estimate the size of the samples from a few batches."""
         if not len(self) or not (longest := self.max_width()):
-            return Extent()
+            return SampleLengths()
         rows = min(batch_size, _PROBE_ROWS)
         probes = [*map(self.get_batch, spaced_indices(len(self), 8 * rows).split(rows))]
         positions = sum(probe.inputs.numel() for probe in probes)
@@ -120,7 +120,7 @@ class Samples(ABC):
         targets, width = torch.cat(counts), positions / sum(map(len, counts))
         peak = int(targets.max()) / max(probe.inputs.shape[1] for probe in probes)
         trained = int(targets.sum()) / positions
-        return Extent(longest, round(width), valid / positions, trained, peak)
+        return SampleLengths(longest, round(width), valid / positions, trained, peak)
 
     def sample_ids(self, indices: Tensor, epoch: int) -> Tensor:
         """Return the ids under which links cache the samples at ``indices`` in ``epoch``."""

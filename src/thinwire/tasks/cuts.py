@@ -37,10 +37,10 @@ def stage_ends(config: Config, blocks: int) -> tuple[int, ...]:
     """Return the number of blocks before the end of each stage."""
     if config.pipeline.cuts is not None:
         return (*parse_cuts(config.pipeline.cuts, blocks), blocks)
-    return split_evenly(blocks, config.num_stages)
+    return even_stage_ends(blocks, config.num_stages)
 
 
-def split_evenly(blocks: int, stages: int) -> tuple[int, ...]:
+def even_stage_ends(blocks: int, stages: int) -> tuple[int, ...]:
     """Return the ends of stages whose sizes differ by at most one block."""
     return tuple(blocks * (stage + 1) // stages for stage in range(stages))
 

@@ -18,7 +18,14 @@ from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.request import SharedShape, row_lengths
 from thinwire.tasks import shared_prefixes
 from thinwire.tasks.base import Model
-from thinwire.tasks.batches import IGNORED, Batch, Extent, Samples, epoch_order, spaced_indices
+from thinwire.tasks.batches import (
+    IGNORED,
+    Batch,
+    SampleLengths,
+    Samples,
+    epoch_order,
+    spaced_indices,
+)
 from thinwire.tasks.shared_prefixes import Prefix
 
 #: The tokens of a sample in each input of the model. An encoder-decoder has two.
@@ -89,7 +96,7 @@ class Microbatching(NamedTuple):
         sharing = PrefixSharing()
         if training is not None and model is not None and model.shares_prefixes:
             # The largest replica decides, so that all share the same prefixes.
-            extent = measure_run_extent(config, training, model)
+            extent = estimate_run_lengths(config, training, model)
             saving = cls.from_config(config, model).estimate_prefix_saving(extent)
             if saving:
                 sharing = PrefixSharing(frozenset(filter(None, extent.prefixes)), saving)
@@ -127,11 +134,11 @@ class Microbatching(NamedTuple):
         """The most micro-batches of a step. By tokens, each sample may need its own."""
         return self.num_microbatches if self.tokens is None else self.max_samples
 
-    def count_slots(self, filled: int | None = None) -> int:
+    def count_schedule_slots(self, filled: int | None = None) -> int:
         """Return the micro-batches of a schedule with room for ``filled`` ones, or for any step."""
         if self.tokens is None:
             return self.num_microbatches
-        return round_microbatches(filled or self.max_microbatches, self.ranks, self.stages)
+        return round_up_microbatches(filled or self.max_microbatches, self.ranks, self.stages)
 
     def split_batch(self, batch: Batch, samples: Samples) -> tuple[Batch, list[Shape] | None]:
         """Return a batch of ``samples`` as it enters the pipeline, and its ``microbatch_shapes``.
@@ -155,7 +162,7 @@ class Microbatching(NamedTuple):
         return dataclasses.replace(batch, **tensors), shapes
 
     def _split_with_prefixes(self, batch: Batch) -> tuple[Batch, list[Shape]]:
-        prompts = shared_prefixes.extract_prompts(batch)
+        prompts = shared_prefixes.tokens_before_targets(batch)
         prefixes = shared_prefixes.match_prefixes(prompts, self.sharing.prefixes)
         groups = self.group_rows(sample_sizes(batch), prefixes)
         shared = [_shared_prefix(rows, prefixes) for rows in groups]
@@ -222,7 +229,7 @@ class Microbatching(NamedTuple):
             len(group) * max(lengths) <= MAX_PADDING * sum(lengths) for lengths in by_input
         )
 
-    def estimate_step_tokens(self, extent: Extent) -> list[int]:
+    def estimate_step_tokens(self, extent: SampleLengths) -> list[int]:
         """Return the tokens of each micro-batch in a typical step."""
         known = extent.lengths or (extent.usual or 1,)
         spread = [(2 * k + 1) * len(known) // (2 * self.share) for k in range(self.share)]
@@ -235,7 +242,7 @@ class Microbatching(NamedTuple):
         prefixes = [extent.prefixes[k] if shares else () for k in mixed]
         return self._count_positions([known[k] for k in mixed], prefixes)
 
-    def estimate_prefix_saving(self, extent: Extent) -> float:
+    def estimate_prefix_saving(self, extent: SampleLengths) -> float:
         """Return the share of the positions that shared prefixes save; 0 if it is too small."""
         if not extent.prefixes:
             return 0.0
@@ -252,7 +259,7 @@ class Microbatching(NamedTuple):
         return [_num_positions(rows, sizes, prefixes) for rows in self.group_rows(sizes, prefixes)]
 
     def max_microbatch_rows(
-        self, extent: Extent, held: int, available: int | None = None
+        self, extent: SampleLengths, held: int, available: int | None = None
     ) -> list[float]:
         """Return upper bounds for the ``held`` largest micro-batches of any step.
 
@@ -310,7 +317,7 @@ def make_filler_batch(samples: Samples) -> Batch:
     )
 
 
-def divide_samples(config: Config, samples: Samples, indices: Tensor) -> list[Tensor]:
+def divide_among_replicas(config: Config, samples: Samples, indices: Tensor) -> list[Tensor]:
     """Divide the samples of a step among the replicas, with tokens in proportion to their shares.
 
     Each sample, from the longest on, goes to the replica that would be done with it first.
@@ -331,17 +338,19 @@ def divide_samples(config: Config, samples: Samples, indices: Tensor) -> list[Te
     return [indices[sorted(rows)] for rows in assigned]
 
 
-def round_microbatches(count: int, ranks: int, stages: int) -> int:
+def round_up_microbatches(count: int, ranks: int, stages: int) -> int:
     """Return a number of micro-batches, at least ``count``, that every schedule can run."""
     return -(-max(count, stages) // ranks) * ranks
 
 
-def measure_run_extent(config: Config, samples: Samples, model: Model | None = None) -> Extent:
+def estimate_run_lengths(
+    config: Config, samples: Samples, model: Model | None = None
+) -> SampleLengths:
     """Return the size of the samples as a run computes them.
 
     Their prefixes are looked for only if a ``model`` is given that can share them.
     """
-    extent = samples.measure_extent(config.replica_batch)
+    extent = samples.estimate_sample_lengths(config.replica_batch)
     if not config.has_own_widths or not extent.longest:
         return extent
     indices = spaced_indices(len(samples), _NUM_PROBES)
@@ -350,7 +359,7 @@ def measure_run_extent(config: Config, samples: Samples, model: Model | None = N
     batches = [samples.get_batch(chunk) for chunk in indices.split(_NUM_PROBES // 8)]
     lengths = [size[0] for batch in batches for size in sample_sizes(batch)]
     if model is not None and model.shares_prefixes:
-        texts = [text for batch in batches for text in shared_prefixes.extract_prompts(batch)]
+        texts = [text for batch in batches for text in shared_prefixes.tokens_before_targets(batch)]
         common = shared_prefixes.choose_prefixes(texts, config.replica_batch)
         if config.pipeline.microbatch_tokens is None:
             common = common[:1]  # A given number of micro-batches has to mix all samples.
@@ -367,14 +376,14 @@ def measure_run_extent(config: Config, samples: Samples, model: Model | None = N
     )
 
 
-def make_timing_setup(config: Config, model: Model, extent: Extent) -> tuple[Config, Model]:
+def make_timing_setup(config: Config, model: Model, extent: SampleLengths) -> tuple[Config, Model]:
     """Return settings and a model whose equal micro-batches approximate a typical step."""
     microbatching = Microbatching.from_config(config, model)
     if microbatching.tokens is not None:
         count = len(microbatching.estimate_step_tokens(extent))
         # Whole samples are timed, so the number must suit them and the schedule.
         rows = max(1, config.replica_batch // count)
-        count = microbatching.count_slots(-(-config.replica_batch // rows))
+        count = microbatching.count_schedule_slots(-(-config.replica_batch // rows))
         pipeline = dataclasses.replace(config.pipeline, microbatches=count)
         config = dataclasses.replace(config.draft(), pipeline=pipeline)
     return config, model.copy_for_length(extent.usual)

@@ -10,7 +10,7 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Samples
 from thinwire.tasks.pretrained.large import StoredSplit, WindowSamples
 from thinwire.tasks.pretrained.pairs import Pairs, PairSamples
-from thinwire.tasks.pretrained.places import Place, unpack_places
+from thinwire.tasks.pretrained.places import Place, decompress_locations
 from thinwire.tasks.pretrained.samples import TextSamples
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.utils.console.words import listed, printable
@@ -25,7 +25,7 @@ def describe_origins(data: Data, samples: Samples, indices: Sequence[int]) -> st
 
     Samples that can't be traced to their files, such as images, are named by their numbers.
     """
-    places = _find_places(data, samples, indices)
+    places = _find_source_locations(data, samples, indices)
     if not places:
         places = [(data.source, f"sample {index + 1}") for index in indices]
     groups: dict[str, set[int]] = {}  # by file and noun
@@ -54,7 +54,7 @@ def _truncate_list(items: list[str], limit: int) -> list[str]:
     return items if len(items) <= limit else [*items[:limit], "…"]
 
 
-def _find_places(data: Data, samples: Samples, indices: Sequence[int]) -> list[Place]:
+def _find_source_locations(data: Data, samples: Samples, indices: Sequence[int]) -> list[Place]:
     """Return the places of all texts in these samples, or nothing if they are not known."""
     if isinstance(samples, PairSamples):
         samples = samples.inputs
@@ -67,4 +67,4 @@ def _find_places(data: Data, samples: Samples, indices: Sequence[int]) -> list[P
         return [(record.path, record.place) for record in records]
     if split.places is None:
         return []
-    return unpack_places(split.places, texts)
+    return decompress_locations(split.places, texts)

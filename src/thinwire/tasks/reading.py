@@ -14,14 +14,14 @@ from thinwire.data.rules import switches
 _FIRST_TABLES = (".jsonl", ".ndjson", ".csv", ".tsv", ".parquet")  # all that rules 1 know
 
 
-def make_gpt_request(data: DataConfig) -> Request:
+def make_gpt_data_request(data: DataConfig) -> Request:
     """Return the request for the texts of the built-in GPT."""
     assert data.path is not None
     columns = Wanted(labelled=False, plain=True, rules=data.rules)
     return Request(data.path, columns, data.format, fraction=data.held_out, seed=data.seed)
 
 
-def make_pretrained_request(config: Config, classes: Sequence[str] | None = None) -> Request:
+def make_hf_data_request(config: Config, classes: Sequence[str] | None = None) -> Request:
     """Return the request for the texts of a pretrained model that already has ``classes``."""
     data, kind, form = config.data, KINDS[config.model.kind], config.data.format
     assert data.path is not None

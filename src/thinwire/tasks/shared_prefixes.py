@@ -25,7 +25,7 @@ Prefix = tuple[int, ...]
 _MIN_SAVED_TOKENS = 64
 
 
-def extract_prompts(batch: Batch) -> list[Prefix]:
+def tokens_before_targets(batch: Batch) -> list[Prefix]:
     """Return the tokens of each sample before the first position that has a target.
 
     A shared position would have to count in the loss once for each sample.

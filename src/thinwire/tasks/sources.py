@@ -35,9 +35,9 @@ def list_data_files(config: Config, cache_dir: Path | None = None) -> frozenset[
         if kind == LANGUAGE and not switches(data.rules).weighs_texts_against_tables:
             return _list_legacy_files(data)
         if kind == LANGUAGE:
-            request = reading.make_gpt_request(data)
+            request = reading.make_gpt_data_request(data)
         else:
-            request = reading.make_pretrained_request(config)
+            request = reading.make_hf_data_request(config)
         if request.wanted.labelled:  # The classes are checked where the model is known.
             columns = dataclasses.replace(request.wanted, has_classes=True)
             request = dataclasses.replace(request, wanted=columns)

@@ -129,7 +129,7 @@ class BadSteps:
             cause = f"all steps were skipped, so nothing was learned; in the last, {self._reason}"
             raise self._diagnose_failure(cause, are_weights_sound=True)
 
-    def check_final_model(self, scores: Mapping[str, float]) -> None:
+    def check_final_loss_finite(self, scores: Mapping[str, float]) -> None:
         """Raise NotFinite if the run's last steps have ruined the model (collective)."""
         if not self._journal.health.in_a_row and all(map(math.isfinite, scores.values())):
             return

@@ -28,7 +28,7 @@ from thinwire.planning.estimate import memory, storage
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.tasks.base import Data, Model, Task
 from thinwire.tasks.batches import Batch, BatchSampler, Samples, Splits
-from thinwire.tasks.microbatches import Microbatching, divide_samples
+from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import fast_edges, out_of_memory
@@ -36,8 +36,8 @@ from thinwire.train.checkpoint import checkpoint_part, weights
 from thinwire.train.place import RankPlace
 from thinwire.train.replicas import Groups, Replicas, create_groups
 from thinwire.train.report.machine_table import Machines
-from thinwire.train.slices import TensorShards
-from thinwire.train.trial_step import try_widest_batches
+from thinwire.train.slices import TensorParallelShards
+from thinwire.train.trial_step import dry_run_longest_batches
 from thinwire.train.waiting import wait_for_all_ranks
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted
@@ -78,7 +78,7 @@ class Run:
     busy_s: Callable[[], float] | None  # how long the emulated link was busy sending
     cache_summary: str | None  # a description of this rank's cache of references
     scale: precision.LossScale
-    tensor_shards: TensorShards | None = None
+    tensor_shards: TensorParallelShards | None = None
     #: The devices of the run, and the slowest link between its machines.
     machines: Machines = dataclasses.field(default_factory=Machines)
     need: memory.MemoryNeed | None = None  # of this rank, as estimated
@@ -125,7 +125,9 @@ class Run:
         for epoch, indices in self.sampler.iter_steps(done):
             if self._divides_by_tokens:
                 samples_of_step = torch.cat(indices)
-                indices = tuple(divide_samples(self.config, self.samples.training, samples_of_step))
+                indices = tuple(
+                    divide_among_replicas(self.config, self.samples.training, samples_of_step)
+                )
             own_targets = self.config.data.own_targets
             if own_targets:  # This replica knows only the sizes of the others' samples.
                 targets = sum(
@@ -243,7 +245,7 @@ def _check_samples(config: Config, data: Data, samples: Splits) -> None:
         pipeline = dataclasses.replace(config.pipeline, microbatches=microbatches)
         try:
             draft = dataclasses.replace(config.draft(), pipeline=pipeline)
-            task_of(config).check_samples(draft, data, counts[replica])
+            task_of(config).check_sample_count(draft, data, counts[replica])
         except ConfigError as error:
             if replicas > 1:
                 raise ConfigError(f"replica {replica}: {error}") from None
@@ -294,7 +296,7 @@ def build_run(
     sampler = build_sampler(config, task, samples.training)
     if config.parallel.shards == "fixed":  # A replica sees only the samples of its own shard.
         count = int(sampler.counts.max())
-    need = storage.estimate_storage(config, model, place.pipeline_rank, count, variants)
+    need = storage.estimate_ref_storage(config, model, place.pipeline_rank, count, variants)
     need = storage.subtract_padding(need, config, model, samples.training)
     tables = storage.check_table_memory(config, model, place.pipeline_rank, place.local_world_size)
     references = storage.choose_storage(
@@ -308,11 +310,11 @@ def build_run(
     with wait_for_all_ranks(config.pipeline.first_deadline):
         stages = build_stages(config, model, place)
         if try_batches:
-            try_widest_batches(config, model, stages, samples, place)
+            dry_run_longest_batches(config, model, stages, samples, place)
     slices = None
     if place.tensor_size > 1:
         layers = model.sharded_layers(stages)
-        slices = TensorShards(
+        slices = TensorParallelShards(
             config, layers, _open_side_transport(transport, config, place.tensor_ranks)
         )
     optimizer = build_optimizer(
@@ -342,7 +344,7 @@ def build_run(
     ranks.count_into(pipeline.link_counters()[-1].training)  # with the pipeline's own messages
 
     cache_device = pipeline.references_device
-    storage.check_device(need, references, cache_device)
+    storage.check_refs_fit_device(need, references, cache_device)
     description = storage.describe_references(
         config, model, need, references, stages, place.device, cache_device
     )
@@ -436,7 +438,7 @@ def build_pipeline(
     references: tw.Storage,
     replicas: Replicas,
     groups: Groups,
-    slices: TensorShards | None = None,
+    slices: TensorParallelShards | None = None,
 ) -> tw.Pipeline:
     """Build torch's schedule over ``stages``, with the codecs of the plan on every link."""
     rows = microbatching.declared_rows
@@ -459,7 +461,7 @@ def build_pipeline(
     schedule = tw.build_schedule(
         config.pipeline.schedule,
         wrapped,
-        microbatching.count_slots(),
+        microbatching.count_schedule_slots(),
         task.build_loss(model),
         config.pipeline.ahead,
     )

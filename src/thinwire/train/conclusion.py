@@ -16,7 +16,7 @@ from thinwire.train.checkpoint.metrics import SUMMARY, replace_non_finite, write
 from thinwire.train.checkpoint.resume import load_weights
 from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 from thinwire.train.evaluation import evaluate_splits
-from thinwire.train.examples import Examples
+from thinwire.train.examples import BeforeAfterAnswers
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import write_report
 from thinwire.train.report.summary import build_summary
@@ -28,7 +28,7 @@ def finish_run(
     journal: Journal,
     run_folder: RunFolder,
     screen: Console,
-    examples: Examples,
+    examples: BeforeAfterAnswers,
     bad_steps: BadSteps,
 ) -> dict[str, Any]:
     """Evaluate the run's model, release its resources, and write its summary (collective)."""
@@ -37,7 +37,7 @@ def finish_run(
 
     with contextlib.closing(journal.loggers), waiting(screen, "validating …"):
         scores = evaluate_splits(run)
-        bad_steps.check_final_model(scores)
+        bad_steps.check_final_loss_finite(scores)
         answers = examples.compare_answers()
         summary = build_summary(run, journal, scores)
         if answers:

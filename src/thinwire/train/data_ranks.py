@@ -35,7 +35,7 @@ def needs_data(config: Config, rank: int, world_size: int) -> bool:
 def _needs_tokens(config: Config) -> bool:
     """Return whether all stages may need the tokens: for predictions, or to find prefixes."""
     plan = config.plan
-    if plan.forward == BY_EPOCHS and budgets.can_use_budgets(config):
+    if plan.forward == BY_EPOCHS and budgets.can_use_bit_budgets(config):
         return True
     specs = [spec for spec in (plan.forward, plan.backward) if spec not in (BY_EPOCHS, "off")]
     return config.may_share_prefixes or any(tw.scheme(spec).takes for spec in specs)
@@ -53,13 +53,13 @@ def broadcast_data_outline(
     ranks_without_data = [r for r in range(world_size) if not needs_data(config, r, world_size)]
     if rank in ranks_without_data:
         config = ResolvedConfig.of(config, plan=PlanConfig(**json.loads(ranks.receive_bytes(0))))
-        return config, task.decode_outline(ranks.receive_bytes(0))
+        return config, task.parse_data_outline(ranks.receive_bytes(0))
     assert data is not None
     if config.data.own and config.parallel.data > 1:
         return own_data.pool_data_sizes(config, data)
     if rank == 0 and ranks_without_data:
         plan = json.dumps(dataclasses.asdict(config.plan)).encode()
-        outline = task.encode_outline(data)
+        outline = task.serialize_data_outline(data)
         for target in ranks_without_data:
             ranks.send_bytes(plan, target)
             ranks.send_bytes(outline, target)

@@ -22,7 +22,7 @@ _MAX_TOKENS = 48
 _TIME_LIMIT_S = 30.0  # for all answers together, since other replicas wait meanwhile
 
 
-class Examples:
+class BeforeAfterAnswers:
     """Generates with the stages of the first replica. Creating it is collective."""
 
     def __init__(self, run: Run, folder: run_folder.RunFolder, screen: Console) -> None:

@@ -18,7 +18,7 @@ import torch
 from rich.console import Console
 
 from thinwire.config.config import ResolvedConfig, TrainConfig
-from thinwire.planning.resolve.traffic import has_equal_shards
+from thinwire.planning.resolve.traffic import keeps_shards_in_sync
 from thinwire.tasks.base import Data
 from thinwire.train import elastic
 from thinwire.train.auto.automatic import (
@@ -29,7 +29,7 @@ from thinwire.train.auto.automatic import (
     is_early_in_epoch,
     update_plan,
 )
-from thinwire.train.auto.depth import DepthTuner
+from thinwire.train.auto.depth import PipelineDepthTuner
 from thinwire.train.bad_steps import BadSteps
 from thinwire.train.build import Run
 from thinwire.train.checkpoint.checkpoints import Checkpoints
@@ -37,7 +37,7 @@ from thinwire.train.checkpoint.run_folder import RunFolder
 from thinwire.train.checkpoint.stop import Stop, Stopped
 from thinwire.train.conclusion import finish_run
 from thinwire.train.evaluation import evaluate
-from thinwire.train.examples import Examples
+from thinwire.train.examples import BeforeAfterAnswers
 from thinwire.train.place import RankPlace
 from thinwire.train.report.journal import Journal
 from thinwire.train.report.overview import print_results, write_report
@@ -138,7 +138,7 @@ def _build_and_train(
     if planner is not None:
         journal.record_plan(progress.step, config.plan)
     checkpoints = Checkpoints(run, run_folder, journal, progress.step)
-    examples = Examples(run, run_folder, screen)
+    examples = BeforeAfterAnswers(run, run_folder, screen)
     bad_steps = BadSteps(run, journal, run_folder, screen)
 
     with run.tolerate_lost_ranks(), run.annotate_oom(), bad_steps.explain_errors():
@@ -172,9 +172,9 @@ def fit(
         Stopped: A stop was requested, and the last step has been saved.
         Replan: The next steps need another pipeline.
     """
-    depth_tuner = DepthTuner(run, journal)
+    depth_tuner = PipelineDepthTuner(run, journal)
     # Tensor-parallel shards may drift apart in the tensors that all of them hold.
-    drifting_shards = None if has_equal_shards(run.config) else run.tensor_shards
+    drifting_shards = None if keeps_shards_in_sync(run.config) else run.tensor_shards
     batches = run.iter_batches(steps_done)
     batch = next(batches)
     step = steps_done + 1
@@ -272,7 +272,7 @@ def _run_validation(
     journal.record_validation(step, epoch, evaluation)
     if run.config.train.keeps_best:
         journal.best.update(run, step, evaluation.loss)
-    checkpoints.record_if_best(step)
+    checkpoints.record_best_if_saved(step)
 
 
 def _should_stop_early(run: Run, journal: Journal) -> bool:

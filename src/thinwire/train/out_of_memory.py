@@ -194,7 +194,7 @@ def format_oom_retry(cause: str, changes: Mapping[str, Any]) -> str:
     return f"{cause}; the run goes back to its last checkpoint, with {_format_options(changes)}"
 
 
-def format_interruption(host: str, changes: Mapping[str, Any]) -> str:
+def format_oom_interruption(host: str, changes: Mapping[str, Any]) -> str:
     """Return the cause of an interruption, after which a run resumes with ``changes``."""
     return f"{host} ran out of memory, so {_format_options(changes)} is set"
 
@@ -204,7 +204,7 @@ def _format_options(changes: Mapping[str, Any]) -> str:
     return " ".join(f"--{name}" if x is True else f"--{name} {x}" for name, x in options.items())
 
 
-def describe_cause(error: BaseException) -> str:
+def oom_line_without_advice(error: BaseException) -> str:
     """Return the line of a failure for lack of memory without its advice, or else ""."""
     if isinstance(error, DoesNotFitError):
         return error.cause

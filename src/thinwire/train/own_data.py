@@ -41,7 +41,9 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
                 "samples to validate or test; give both enough data, with the same splits"
             )
     counts = [len(peer["targets"]) for peer in replicas]
-    shares = config.parallel.shares or ",".join(map(str, _divide_batch(counts, config.train.batch)))
+    shares = config.parallel.shares or ",".join(
+        map(str, _replica_batch_sizes(counts, config.train.batch))
+    )
     config = ResolvedConfig.of(
         config,
         data=dataclasses.replace(config.data, own_targets=[peer["targets"] for peer in replicas]),
@@ -60,7 +62,7 @@ def pool_data_sizes(config: ResolvedConfig, data: Any) -> tuple[ResolvedConfig, 
     return config, dataclasses.replace(data, sha256=digest)
 
 
-def _divide_batch(counts: Sequence[int], batch_size: int) -> list[int]:
+def _replica_batch_sizes(counts: Sequence[int], batch_size: int) -> list[int]:
     """Divide a batch so that the replicas need about as many steps for their samples."""
     shares = [1] * len(counts)
     for _ in range(batch_size - len(counts)):

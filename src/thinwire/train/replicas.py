@@ -25,7 +25,7 @@ from thinwire.data_parallel.averages import Replicating
 from thinwire.data_parallel.exchanges import Exchange, Local, exchange
 from thinwire.data_parallel.synchronize import average_buffers
 from thinwire.optim.exchanging import OptimizerExchange, exchanges
-from thinwire.train.rounds import Effort, TimedRounds
+from thinwire.train.rounds import RoundWork, TimedRounds
 
 _STATE = "exchange.safetensors"
 _OWN = "own."  # before the names of a replica's own tensors, where the saved model is the mean
@@ -242,7 +242,7 @@ class Replicas:
             messages = averages.messages or self.gather(averages.message)
             stop = any(asks for asks, *_ in messages)
             if self._rounds is not None:
-                efforts = [Effort(*effort) for _, *effort in messages]
+                efforts = [RoundWork(*effort) for _, *effort in messages]
                 local = efforts[averages.peers.rank]
                 self._rounds.record_exchange(local, efforts)
                 self.round_steps = [effort.steps for effort in efforts]

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from thinwire.config.config import AUTO, ParallelConfig
 
 
-class Effort(NamedTuple):
+class RoundWork(NamedTuple):
     """A replica's steps and targets since the last exchange, and its recent seconds per step."""
 
     steps: int = 0
@@ -37,7 +37,7 @@ class TimedRounds:
         self._began = 0.0  # when this step began
         self._taken = 0  # steps in this round
         self._spent_s = 0.0  # in those steps
-        self.effort = Effort()
+        self.effort = RoundWork()
 
     def begin_step(self, step: int, last_step: int) -> int:
         """Return the step that follows this one (collective in the replica)."""
@@ -57,14 +57,14 @@ class TimedRounds:
         self._spent_s += time.monotonic() - self._began
         self._taken += 1
         steps, earlier, _ = self.effort
-        self.effort = Effort(steps + 1, earlier + targets, self._spent_s / self._taken)
+        self.effort = RoundWork(steps + 1, earlier + targets, self._spent_s / self._taken)
         if self._step % self._interval == 0:
             self._spent_s = 0.0
             self._taken = 0
 
-    def record_exchange(self, sent: Effort, efforts: Sequence[Effort]) -> None:
+    def record_exchange(self, sent: RoundWork, efforts: Sequence[RoundWork]) -> None:
         """Record the ``efforts`` that an exchange has carried; ``sent`` is this replica's."""
         steps, targets, step_s = self.effort
-        self.effort = Effort(steps - sent.steps, targets - sent.targets, step_s)
+        self.effort = RoundWork(steps - sent.steps, targets - sent.targets, step_s)
         if self._follows_fastest:
             self._seconds = self._interval * min(effort.step_s for effort in efforts)

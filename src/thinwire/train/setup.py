@@ -20,7 +20,7 @@ from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info
 from thinwire.train.first_weights import load_initial_adapter
 from thinwire.train.place import RankPlace
 from thinwire.train.report import machine_table
-from thinwire.train.report.opening import show_choices
+from thinwire.train.report.opening import show_run_setup
 from thinwire.train.report.overview import few_rounds_warning, few_steps_warning, format_overview
 from thinwire.utils.console.screen import is_calm, say, say_detail, waiting
 from thinwire.utils.console.words import Detail
@@ -48,7 +48,7 @@ def set_up_run(
 
     def check_memory(model: Model, samples: Samples, cache_bytes: int) -> memory.MemoryNeed | None:
         nonlocal machines
-        need = memory.report_memory(
+        need = memory.check_and_log_memory(
             config, local_ranks, place.rank, show, model, samples, cache_bytes
         )
         bandwidth = read_run_info(run_folder.folder).get("bandwidth")
@@ -72,7 +72,7 @@ def _has_references_on_disk(run_folder: RunFolder, rank: int) -> bool:
         checkpoint_part.rank_folder(root, rank) / checkpoint_part.REFERENCES
         for root in run_folder.all_shard_roots()
     ]
-    return any(storage.list_row_files(folder) for folder in folders)
+    return any(storage.list_reference_files(folder) for folder in folders)
 
 
 def restore_state(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgress:
@@ -100,7 +100,7 @@ def print_overview(run: Run, screen: Console, is_resumed: bool) -> None:
     if run.microbatching.sharing.prefixes:
         overview.append(Detail(f"prefix: {run.microbatching.sharing}"))
     if is_calm(screen):
-        show_choices(screen, run, overview)
+        show_run_setup(screen, run, overview)
     else:
         say(screen, "\n".join(overview))
     for warning in (

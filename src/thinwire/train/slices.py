@@ -21,14 +21,14 @@ from thinwire.data_parallel.averager import square_of
 from thinwire.data_parallel.synchronize import broadcast
 from thinwire.model_parallel.collective import RAW, Collective
 from thinwire.model_parallel.tensor import FORWARD, TensorGroup
-from thinwire.planning.resolve.traffic import tensor_codecs
+from thinwire.planning.resolve.traffic import tensor_parallel_codecs
 from thinwire.tasks.base import ShardedLayer
 from thinwire.train.checkpoint.weights import Entry
 
 Entries = Mapping[str, Entry]
 
 
-class TensorShards:
+class TensorParallelShards:
     """Splits ``layers`` into shards among the ranks of ``transport`` (collective)."""
 
     def __init__(
@@ -39,7 +39,7 @@ class TensorShards:
             deadline=config.pipeline.first_deadline,
             transport=transport,
         )
-        self._codecs = tensor_codecs(config)
+        self._codecs = tensor_parallel_codecs(config)
         self._seed = config.train.seed
         self._group = TensorGroup(self.collective, RAW, RAW)
         self._sliced: dict[Tensor, ShardedLayer] = {}

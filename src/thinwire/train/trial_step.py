@@ -12,14 +12,14 @@ from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure.compute import time_stage
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples, Splits
-from thinwire.tasks.microbatches import Microbatching, measure_run_extent
+from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.train import out_of_memory
 from thinwire.train.place import RankPlace
 from thinwire.utils.console.status_line import doing
 
 
-def try_widest_batches(
+def dry_run_longest_batches(
     config: Config, model: Model, stages: Sequence[BuiltInStage], samples: Splits, place: RankPlace
 ) -> None:
     """Pass the widest micro-batch of training, and that of validation, through each stage.
@@ -35,18 +35,18 @@ def try_widest_batches(
         return
     with doing("trying the widest micro-batch"), out_of_memory.annotate_oom(place.device, stages):
         for stage in stages:
-            _run_widest_batch(config, model, stage, samples.training, place)
+            _dry_run_longest_batch(config, model, stage, samples.training, place)
             stage.zero_grad(set_to_none=True)
             if len(samples.validation):
                 with torch.no_grad():
-                    _run_widest_batch(config, model, stage.eval(), samples.validation, place)
+                    _dry_run_longest_batch(config, model, stage.eval(), samples.validation, place)
                 stage.train()
 
 
-def _run_widest_batch(
+def _dry_run_longest_batch(
     config: Config, model: Model, stage: BuiltInStage, samples: Samples, place: RankPlace
 ) -> None:
-    extent = measure_run_extent(config, samples, model)
+    extent = estimate_run_lengths(config, samples, model)
     microbatching = Microbatching.from_config(config, model, place.data_shard)
     (size,) = microbatching.max_microbatch_rows(extent, held=1, available=len(samples))
     # The size counts rows of the longest sample, and is spread over whole rows.

@@ -65,7 +65,8 @@ def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout:
             if not busy:
                 return
             lines = {
-                rank: _check_progress(rank, progress, timeout) for rank, progress in busy.items()
+                rank: _describe_progress_or_raise(rank, progress, timeout)
+                for rank, progress in busy.items()
             }
             lines.pop(dist.get_rank(), None)
             status_line.STATE.others = "; ".join(lines.values())
@@ -73,7 +74,7 @@ def _exchange_progress(ended: threading.Event, failed: threading.Event, timeout:
         status_line.STATE.others = ""
 
 
-def _check_progress(rank: int, progress: dict[str, Any], timeout: float) -> str:
+def _describe_progress_or_raise(rank: int, progress: dict[str, Any], timeout: float) -> str:
     """Return a line on a rank's progress. Raises LinkError if it has failed or is stalled."""
     if "failed" in progress:
         raise LinkError(f"rank {rank} has failed before the first step")

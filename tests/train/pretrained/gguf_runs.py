@@ -138,6 +138,6 @@ class Run:
         if not form.startswith("gguf"):
             exporting.export_run(self.config, self.weights, form, self.folder, out)
             return out
-        exporting.check_gguf(self.config, form, self.folder, dtype)
+        exporting.check_gguf_exportable(self.config, form, self.folder, dtype)
         exporting.export_gguf(self.config, self.weights, form, self.folder, out, dtype)
         return next(out.glob("*.gguf"))

@@ -13,7 +13,7 @@ from thinwire.planning.arrange.candidates import Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
-from thinwire.planning.estimate.work import Timing
+from thinwire.planning.estimate.work import BlockTiming
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.registry import task_of
@@ -54,10 +54,10 @@ def test_several_epochs_take_aq_sgd_if_the_references_fit(more, caches, words):
 )
 def test_an_arrangement_takes_it_only_where_the_link_bounds_the_run(rate, disk, caches, words):
     config, data = loaded(words)
-    found = fitting.estimate_at_dtype(config, data, "float32")
-    times = [Timing((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
+    found = fitting.size_run_at_dtype(config, data, "float32")
+    times = [BlockTiming((0.0, 0.0), (0.03, 0.03))] * len(found.work.blocks)
     sites = Sites([Site(name, rate, rate, times=times) for name in "ab"], [[0.0] * 2] * 2)
-    plans = fitting.list_plans(config, data, found.work, 1e10)
+    plans = fitting.list_scheme_pairs(config, data, found.work, 1e10)
     plans = fitting.add_caching_plans(plans, found, data, sites, storage.FreeSpace(1e10, disk))
     search = Search(found.work, sites, plans, fixed=Constraints(replicas=1))
     best = search.choose_simplest([way for way in search.find_candidates() if way.cuts])

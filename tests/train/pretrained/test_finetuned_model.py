@@ -180,7 +180,7 @@ def test_the_estimate_of_memory_counts_master_weights(tmp_path):
     options = [f"--model.path={tmp_path / 'base'}", "--lora.rank=2", "--model.dtype=bfloat16"]
     options += ["--pipeline.stages=1"]
     plain, saving = (
-        Pretrained(read_arguments([*options, *more]), 8, ()).estimate_weights([0])
+        Pretrained(read_arguments([*options, *more]), 8, ()).estimate_weight_size([0])
         for more in ([], ["--lora.modules-to-save=lm_head"])
     )
     assert saving[0] - plain[0] == 4 * 640 * 64

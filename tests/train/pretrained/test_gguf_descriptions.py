@@ -16,7 +16,7 @@ from thinwire.tasks.pretrained.chats import ChatTemplate
 
 gguf = pytest.importorskip("gguf")
 
-from thinwire.tasks.pretrained.gguf.architecture import Architecture  # noqa: E402
+from thinwire.tasks.pretrained.gguf.architecture import GgufConverter  # noqa: E402
 from thinwire.tasks.pretrained.gguf.modelfile import missing_feature_notes  # noqa: E402
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary  # noqa: E402
 
@@ -32,8 +32,8 @@ SIZES = {
 SLIDING, FULL = "sliding_attention", "full_attention"
 
 
-def described(kind: str, **options: Any) -> Architecture:
-    return Architecture(transformers.AutoConfig.for_model(kind, **SIZES | options))
+def described(kind: str, **options: Any) -> GgufConverter:
+    return GgufConverter(transformers.AutoConfig.for_model(kind, **SIZES | options))
 
 
 def rope(kind: str, **options: Any) -> dict[str, Any]:

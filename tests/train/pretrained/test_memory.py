@@ -15,7 +15,7 @@ from thinwire.config.config import ConfigError
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.estimate import memory
 from thinwire.planning.resolve import consistency
-from thinwire.tasks.batches import Extent
+from thinwire.tasks.batches import SampleLengths
 from thinwire.tasks.pretrained.model import Pretrained
 
 CPU = torch.device("cpu")
@@ -40,7 +40,7 @@ def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
     save(tmp_path, "mixtral", hidden_size=320, intermediate_size=320, head_dim=32)
     config = settings(tmp_path, "--lora.rank=2", f"--model.dtype={dtype}")
     model = Pretrained(config, 8, ())
-    need = memory.estimate_need(config, model, 1, CPU, Extent())
+    need = memory.estimate_need(config, model, 1, CPU, SampleLengths())
     (stage,) = model.build_stages([1])
     held = sum(x.nbytes for x in (*stage.parameters(), *stage.buffers()))
     learned = sum(p.nbytes for p in stage.parameters() if p.requires_grad)
@@ -50,7 +50,10 @@ def test_the_weights_are_those_of_the_loaded_stage(dtype, tmp_path):
 
 def test_plain_sgd_needs_no_state(tmp_path):
     config = settings(saved.save(tmp_path), "--train.optimizer=sgd(momentum=0)")
-    assert memory.estimate_need(config, Pretrained(config, 8, ()), 0, CPU, Extent(8)).optimizer == 0
+    assert (
+        memory.estimate_need(config, Pretrained(config, 8, ()), 0, CPU, SampleLengths(8)).optimizer
+        == 0
+    )
 
 
 @pytest.mark.long
@@ -87,7 +90,7 @@ def test_frozen_blocks_keep_no_activations(eight_billion):
             Pretrained(config, 8, ()),
             0,
             CPU,
-            Extent(2048),
+            SampleLengths(2048),
         )
         for more in ([], ["--train.frozen=18"])
     ]

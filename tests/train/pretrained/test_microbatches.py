@@ -18,8 +18,8 @@ from thinwire.config import by_name, resumed_settings, spelling
 from thinwire.config.config import ConfigError
 from thinwire.planning.resolve.choosing import build_sampler
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.batches import BatchSampler, Extent
-from thinwire.tasks.microbatches import Microbatching, divide_samples
+from thinwire.tasks.batches import BatchSampler, SampleLengths
+from thinwire.tasks.microbatches import Microbatching, divide_among_replicas
 from thinwire.tasks.pretrained.samples import TextSamples
 from thinwire.tasks.pretrained.tokens import tokens_from_lists
 from thinwire.tasks.registry import task_of
@@ -128,7 +128,7 @@ def test_a_given_number_of_micro_batches_divides_the_samples_evenly(packs, count
 @pytest.mark.parametrize(("count", "tokens"), [(16, 512), (16, 2048), (4, None), (16, None)])
 def test_no_step_holds_more_tokens_than_the_estimate_counts(count, tokens):
     data = drawn(0, 40)
-    extent = Extent(max(data), largest=tuple(sorted(data, reverse=True)))
+    extent = SampleLengths(max(data), largest=tuple(sorted(data, reverse=True)))
     bound = sum(microbatching(count, tokens).max_microbatch_rows(extent, 3)) * max(data)
     for seed in range(50):
         lengths = random.Random(seed).sample(data, 16)
@@ -145,7 +145,7 @@ def test_replicas_get_tokens_in_proportion_to_their_shares(shares, part):
     for seed in range(10):
         lengths = torch.tensor(drawn(seed))
         samples = TextSamples(tokens_from_lists([[5] * n for n in lengths]), 1024, 0, separate=True)
-        first, second = divide_samples(config, samples, torch.arange(16))
+        first, second = divide_among_replicas(config, samples, torch.arange(16))
         assert sorted([*first.tolist(), *second.tolist()]) == [*range(16)]
         assert lengths[first].sum() / lengths.sum() == pytest.approx(part, abs=0.02)
 

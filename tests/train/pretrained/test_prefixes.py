@@ -13,7 +13,7 @@ from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counte
 from thinwire.cli.train import parse_train_args
 from thinwire.config import resumed_settings
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.batches import IGNORED, Batch, Extent
+from thinwire.tasks.batches import IGNORED, Batch, SampleLengths
 from thinwire.tasks.microbatches import Microbatching, PrefixSharing
 from thinwire.tasks.registry import task_of
 from thinwire.tasks.shared_prefixes import choose_prefixes, match_prefixes
@@ -178,7 +178,7 @@ def by_tokens(tokens, batch, prefixes=()):
 @pytest.mark.parametrize("batch", [4, 8, 16])
 def test_a_prompt_of_400_tokens_halves_chats_of_uneven_lengths_at_any_batch(batch):
     lengths = tuple(400 + 20 + 160 * k // 255 for k in range(256))
-    extent = Extent(600, lengths=lengths, prefixes=((1,) * 400,) * 256)
+    extent = SampleLengths(600, lengths=lengths, prefixes=((1,) * 400,) * 256)
     assert by_tokens(512, batch).estimate_prefix_saving(extent) > 0.5
 
 
@@ -214,7 +214,7 @@ def test_the_rows_of_a_step_give_back_its_samples_within_the_estimated_memory(se
     rows, shapes = by_tokens(256, 16, prefixes).split_batch(batch, None)
     assert len(set(rows.sample_ids.tolist())) == len(rows.inputs)
     assert (rows.target != IGNORED).sum() == (inputs >= 10).sum()
-    extent = Extent(inputs.shape[1], prefixes=tuple(prefixes))
+    extent = SampleLengths(inputs.shape[1], prefixes=tuple(prefixes))
     (most,) = by_tokens(256, 16).max_microbatch_rows(extent, held=1)
     found = {}
     parts = torch.arange(len(rows.inputs)).split([shape[0] for shape in shapes])

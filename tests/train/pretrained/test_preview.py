@@ -16,7 +16,7 @@ from thinwire.data import large
 from thinwire.planning.resolve.choosing import choose_defaults
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.registry import task_of
-from thinwire.train.jobs.preview import describe_data
+from thinwire.train.jobs.preview import build_data_preview
 
 TEXTS = saved.texts(12)
 
@@ -24,7 +24,7 @@ TEXTS = saved.texts(12)
 def both(*words):
     """Return the preview, and the run's data and samples."""
     config = complete_config(read_arguments([*words]))
-    shown, task = describe_data(config), task_of(config)
+    shown, task = build_data_preview(config), task_of(config)
     data = task.load_data(config)
     assert shown["left_out"] == [vars(one) for one in data.left_out]
     return shown, data, task.build_splits(config, data).training

@@ -17,7 +17,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.data.records import Record
 from thinwire.planning.resolve.consistency import complete_config
 from thinwire.tasks.batches import IGNORED, Samples
-from thinwire.tasks.pretrained.samples import pack_texts
+from thinwire.tasks.pretrained.samples import pack_sample_bounds
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokenizer, tokens_from_lists
 from thinwire.tasks.registry import task_of
@@ -118,7 +118,7 @@ def test_packing_loses_nothing_and_cuts_only_what_is_too_long(context: int) -> N
     sizes = torch.randint(1, 12, (50,), generator=generator).tolist()
     texts = [[100 * number + place for place in range(size)] for number, size in enumerate(sizes)]
     tokens = tokens_from_lists(texts)
-    starts, stops = (found.tolist() for found in pack_texts(tokens, context))
+    starts, stops = (found.tolist() for found in pack_sample_bounds(tokens, context))
     assert all(0 < b - a <= context + 1 for a, b in zip(starts, stops, strict=True))
     predicted = {at for a, b in zip(starts, stops, strict=True) for at in range(a + 1, b)}
     for first, last in itertools.pairwise(tokens.starts.tolist()):
@@ -257,7 +257,7 @@ def test_a_rank_that_reads_no_text_arrives_at_the_same_batches(
     data = saved.chats(tmp_path / "chats.jsonl")
     config, found = given(causal, data, "--data.loss=assistant", f"--data.pack={pack}")
     task = task_of(config)
-    other = task.decode_outline(task.encode_outline(found))
+    other = task.parse_data_outline(task.serialize_data_outline(found))
     assert isinstance(other, Texts)
     assert (other.sha256, other.statistics) == (found.sha256, found.statistics)
     assert other.train.tokens.ids.untyped_storage().nbytes() == 4

@@ -80,7 +80,7 @@ def test_an_end_of_a_link_remembers_every_variant_of_what_crosses_it(tmp_path: P
     config, _, samples, model = made(tmp_path, *words, "--forward=delta(int4)", "--backward=raw")
     assert [model.boundary_numel(edge) for edge in (0, 1)] == [16 * 8 * 8, 32 * 4 * 4]
     needs = [
-        storage.estimate_storage(
+        storage.estimate_ref_storage(
             config, model, rank, len(samples.training), samples.training.variants
         )
         for rank in range(3)
@@ -97,8 +97,8 @@ def test_too_few_images_for_the_micro_batches_are_one_line(tmp_path: Path) -> No
     config, data, samples, _ = made(tmp_path)
     write_idx(tmp_path / "few", "train-", *labelled(12))
     with pytest.raises(ConfigError, match="11 images to train on, fewer than the 16 of a step of"):
-        task_of(config).check_samples(config, data, 11)
-    task_of(config).check_samples(config, data, len(samples.training))
+        task_of(config).check_sample_count(config, data, 11)
+    task_of(config).check_sample_count(config, data, len(samples.training))
 
 
 def test_fewer_images_are_spread_over_all_and_more_than_there_are_is_one_line(

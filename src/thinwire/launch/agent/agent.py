@@ -18,7 +18,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.launch.job import Contact, Job
 from thinwire.launch.local.workers import DEBOUNCE_S, Failure, Workers
 from thinwire.launch.messages import Phase, format_aborted, notify, resume_hint, stop_reason
-from thinwire.launch.protocol.conversation import TICK_S, Conversation
+from thinwire.launch.protocol.conversation import TICK_S, RpcEndpoint
 from thinwire.network import interfaces
 from thinwire.network.tls.dialling import Caller, RunEnded, WrongKey
 from thinwire.network.tls.key import Key
@@ -42,7 +42,7 @@ def get_versions() -> dict[str, str]:
     }
 
 
-class Agent(Conversation, ABC):
+class Agent(RpcEndpoint, ABC):
     """This machine's side of the conversation with the coordinator.
 
     Args:
@@ -85,7 +85,7 @@ class Agent(Conversation, ABC):
         """Greet the coordinator, and tell it when this machine is ready."""
 
     @abstractmethod
-    def check_coordinator(self) -> None:
+    def handle_lost_coordinator(self) -> None:
         """Print a message if the coordinator does not answer, and leave the run if it is gone."""
 
     @abstractmethod
@@ -101,8 +101,8 @@ class Agent(Conversation, ABC):
         with handle_signals(lambda signum, _: loop.call_soon_threadsafe(on_signal, signum)):
             while self.exit_code is None:
                 await asyncio.sleep(TICK_S)
-                self._check_task(self.task)
-                self.check_coordinator()
+                self._leave_if_task_failed(self.task)
+                self.handle_lost_coordinator()
                 self._show_status()
             status_line.alert("")
             self.task.cancel()
@@ -113,7 +113,7 @@ class Agent(Conversation, ABC):
     async def wait_for_workers(self) -> None:
         """Wait for workers that are given time to end."""
 
-    def _check_task(self, task: asyncio.Task[None]) -> None:
+    def _leave_if_task_failed(self, task: asyncio.Task[None]) -> None:
         """Leave the run if what this machine was doing has failed."""
         error = task.exception() if task.done() and not task.cancelled() else None
         if error is None:
@@ -138,7 +138,7 @@ class Agent(Conversation, ABC):
         for name, ours in get_versions().items():
             theirs = offer["versions"][name]
             if ours != theirs:
-                difference = self.format_mismatch(name, ours, theirs, offer)
+                difference = self.format_value_mismatch(name, ours, theirs, offer)
                 if name != "torch":
                     raise MismatchError(f"{difference}; install the same")
                 self.on_say(f"note: {difference}; that works if both give the same bytes")
@@ -150,7 +150,9 @@ class Agent(Conversation, ABC):
             )
         return offer
 
-    def format_mismatch(self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]) -> str:
+    def format_value_mismatch(
+        self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]
+    ) -> str:
         return f"{name} is {ours} here and {theirs} on {offer['host']}"
 
     def is_coordinator_gone(self) -> bool:

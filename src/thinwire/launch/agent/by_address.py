@@ -23,7 +23,7 @@ from thinwire.config.requests import DoctorRequest, Request, as_json
 from thinwire.launch import preparing
 from thinwire.launch.agent.agent import Agent, MismatchError
 from thinwire.launch.coordinator.coordinator import Coordinator
-from thinwire.launch.coordinator.no_recovery import GONE, NoRecovery
+from thinwire.launch.coordinator.no_recovery import GONE, NoRestartPolicy
 from thinwire.launch.job import Job
 from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import resume_command, resume_hint
@@ -59,7 +59,7 @@ def launch(
 
     def make_agent(address: sockets.Address, is_first: bool) -> Agent:
         job = _Job(config, folder, request, workers, is_first)
-        return _Peer(address, point, command, offer, job)
+        return _PeerAgent(address, point, command, offer, job)
 
     return _run_agent(point, config, offer, command, make_agent)
 
@@ -92,7 +92,7 @@ def _run_agent(
         if listener is None:
             return await make_agent((point.host, point.port), False).serve()
         local = make_agent(("127.0.0.1", point.port), True)
-        coordinator = Coordinator(config, local, lambda run: NoRecovery(run, offer, command))
+        coordinator = Coordinator(config, local, lambda run: NoRestartPolicy(run, offer, command))
         coordinator.listen(listener, Key.public())
         code, _ = await asyncio.gather(local.serve(), coordinator.serve())
         return code
@@ -110,7 +110,7 @@ class _Job(NamedTuple):
     is_first: bool
 
 
-class _Peer(Agent):
+class _PeerAgent(Agent):
     """A machine that has its own settings and files, which must equal the coordinator's."""
 
     def __init__(
@@ -152,7 +152,9 @@ class _Peer(Agent):
     def format_resume_command(self, folder: Path) -> str:
         return resume_command(folder, self.config.address)
 
-    def format_mismatch(self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]) -> str:
+    def format_value_mismatch(
+        self, name: str, ours: str, theirs: str, offer: Mapping[str, Any]
+    ) -> str:
         return f"{name} is {theirs} on {offer['host']} and {ours} on {offer['name']}"
 
     def rank_address(self, reached_at: str) -> str:
@@ -173,7 +175,7 @@ class _Peer(Agent):
         while not self._reading.ended(0):
             await asyncio.sleep(TICK_S)
         self.config = self._reading.result()
-        self.send("ready", parts=[[rank, 0] for rank in self._saved_ranks()])
+        self.send("ready", parts=[[rank, 0] for rank in self._checkpointed_ranks()])
 
     def _find_mismatches(self, offer: Mapping[str, Any]) -> Iterator[str]:
         ours = self._expected["settings"]
@@ -182,12 +184,12 @@ class _Peer(Agent):
             our_value = ours.get(name, "not given")
             their_value = theirs.get(name, "not given")
             if our_value != their_value:
-                difference = self.format_mismatch(name, our_value, their_value, offer)
+                difference = self.format_value_mismatch(name, our_value, their_value, offer)
                 yield f"{difference}; type the same line, with the same files"
         if self._expected["plugins"] != offer["plugins"]:
             yield f"plugins on {offer['host']} and {offer['name']} differ; give all the same"
 
-    def _saved_ranks(self) -> set[int]:
+    def _checkpointed_ranks(self) -> set[int]:
         from thinwire.train.checkpoint.checkpoint_part import rank_folders
 
         folders = [self._job.folder, self.config.checkpoint.dir] if self._job.folder else []
@@ -205,7 +207,7 @@ class _Peer(Agent):
         is_new = folder is None and request is None
         created = None
         if is_new and not orders["slot"]:  # The ranks of the others make theirs by its name.
-            created = run_folder.create_new(self.config)
+            created = run_folder.create_new_run_folder(self.config)
             folder = created
         job = Job(
             by_name.values_of(self.config),
@@ -227,7 +229,7 @@ class _Peer(Agent):
         )
         super().on_end(code, line and f"{line}{hint}")
 
-    def check_coordinator(self) -> None:
+    def handle_lost_coordinator(self) -> None:
         error = self.caller.error
         point = self._point
         if self.starter_name and (self.link.ended or self.link.silent > SILENT_S):
@@ -271,7 +273,7 @@ class _ErrorReporter(Agent):
         await self.request("machine", host=socket.gethostname())
         self.leave_run(2, self._fault)
 
-    def check_coordinator(self) -> None:
+    def handle_lost_coordinator(self) -> None:
         if self.caller.error is not None:
             self.on_end(2, "")
 

@@ -18,7 +18,7 @@ from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.launch import preparing
 from thinwire.launch.agent.agent import Agent
-from thinwire.launch.job import Job, Offer
+from thinwire.launch.job import Job, RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.workers import Workers
 from thinwire.launch.messages import stop_reason
@@ -71,7 +71,7 @@ class Joiner(Agent):
         self._is_starter = folder is not None
         self.folder = folder or Path()
         self._arguments = arguments
-        self._offer = Offer()
+        self._offer = RunOffer()
         self._began = time.monotonic()
         self._reasons: set[str] = set()  # for which the coordinator has not answered
         self._stages: Path | None = None  # the folder that receives this machine's stages
@@ -106,13 +106,13 @@ class Joiner(Agent):
         if isinstance(self.workers, ScriptWorkers):
             await self.workers.wait_or_kill()
 
-    def check_coordinator(self) -> None:
+    def handle_lost_coordinator(self) -> None:
         if not self.starter_name:
-            self._check_dialing()
+            self._handle_connect_failure()
         elif self.link.ended or self.link.silent > SILENT_S:
-            self._check_silence()
+            self._handle_silent_coordinator()
 
-    def _check_dialing(self) -> None:
+    def _handle_connect_failure(self) -> None:
         """Say why the coordinator has not greeted this machine yet, and give up in the end."""
         error = self.caller.error
         target = "{} port {}".format(*self.caller.address)
@@ -127,7 +127,7 @@ class Joiner(Agent):
             line = f"waiting for {target}, which answers, to send the run's settings"
             self.on_say(line, is_detail=True)
 
-    def _check_silence(self) -> None:
+    def _handle_silent_coordinator(self) -> None:
         timeout = self.config.pipeline.deadline
         name = self.starter_name
         hint = f"type there: {self._offer.again}, then join again here"
@@ -179,7 +179,7 @@ class Joiner(Agent):
             raise ConfigError(
                 f"thinwire here and on {greeting['host']} differ in {name}; install the same"
             )
-        self._offer = Offer.from_dict(greeting)
+        self._offer = RunOffer.from_dict(greeting)
         self.starter_name = greeting["host"]
         self.config = by_name.build(self._offer.settings)
         if not self._is_starter:
@@ -296,7 +296,7 @@ class Joiner(Agent):
             for rank, folder in checkpoint_part.rank_folders(self.checkpoint_dir).items()
             for shard in checkpoint_part.iter_shards(folder)
             if shard.manifest["run"] == self._offer.run
-            and shard.content >= checkpoint_part.Content.TRAINING
+            and shard.content >= checkpoint_part.CopyLevel.TRAINING
         }
 
     @property

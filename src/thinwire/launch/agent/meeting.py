@@ -24,7 +24,7 @@ from thinwire.config.requests import ArrangeRequest, DoctorRequest, GenerateRequ
 from thinwire.launch import preparing
 from thinwire.launch.agent.joiner import Joiner, preload_and_check
 from thinwire.launch.coordinator.coordinator import Coordinator
-from thinwire.launch.job import Offer
+from thinwire.launch.job import RunOffer
 from thinwire.launch.local import processes
 from thinwire.launch.local.scratch import scratch_folder
 from thinwire.launch.messages import has_calm_screen, notify, show_activity
@@ -122,13 +122,13 @@ def start_run(config: Config, request: StartRequest, check: Callable[[Config], N
         port = listener.getsockname()[1]
         _print_join_command(request, point, port, key, bool(config.parallel.elastic))
         code, coordinator = _run_coordinator(config, setup, request, listener, point, key)
-    return _finish_run(code, coordinator, setup, request)
+    return _report_traffic_and_result(code, coordinator, setup, request)
 
 
 def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
     """Read the run's inputs, and make its folder unless it has one or needs none."""
     from thinwire.launch.coordinator.recovery import Setup
-    from thinwire.launch.coordinator.totals import Totals
+    from thinwire.launch.coordinator.totals import TrafficTotals
     from thinwire.train.checkpoint import metrics, run_folder
 
     offer, stages = _build_offer(config, request)
@@ -136,8 +136,10 @@ def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
         run = run_folder.read_run_info(request.resume)["run"]
         offer = dataclasses.replace(offer, run=run, folder=request.resume.absolute().name)
     if request.script or request.is_doctor or request.generate_job:
-        return Setup(offer, request.nodes, None, Totals({}), lambda nodes: offer.again, stages)
-    folder = request.resume or run_folder.create_new(by_name.build(offer.settings))
+        return Setup(
+            offer, request.nodes, None, TrafficTotals({}), lambda nodes: offer.again, stages
+        )
+    folder = request.resume or run_folder.create_new_run_folder(by_name.build(offer.settings))
     _save_key(key, folder / _KEY_FILE)
     _save_connection_options(folder, request)
     if (
@@ -153,7 +155,7 @@ def _prepare_run(config: Config, request: StartRequest, key: Key) -> Setup:
     name = folder.absolute().name
     again = resume_command(request.nodes)
     offer = dataclasses.replace(offer, run=record["run"], folder=name, again=again)
-    totals = Totals(record.get("sockets", {}))
+    totals = TrafficTotals(record.get("sockets", {}))
     return Setup(offer, request.nodes, folder, totals, resume_command, stages)
 
 
@@ -168,10 +170,10 @@ def _run_coordinator(
     """Run the coordinator and this machine's agent; returns the exit code and the coordinator."""
     from thinwire.launch.coordinator.generation import GenerationPolicy
     from thinwire.launch.coordinator.log import log_to_folder
-    from thinwire.launch.coordinator.recovery import Recovery
+    from thinwire.launch.coordinator.recovery import RecoveryPolicy
     from thinwire.launch.coordinator.scripts import ScriptPolicy
 
-    policy = Recovery
+    policy = RecoveryPolicy
     if request.script:
         policy = ScriptPolicy
     elif request.generate_job:
@@ -197,7 +199,9 @@ def _run_coordinator(
         return sockets.run(serve()), coordinators[0]
 
 
-def _finish_run(code: int, coordinator: Coordinator, setup: Setup, request: StartRequest) -> Result:
+def _report_traffic_and_result(
+    code: int, coordinator: Coordinator, setup: Setup, request: StartRequest
+) -> Result:
     """Show or store the traffic of a run that has ended, and return its result."""
     from thinwire.launch.coordinator.scripts import ScriptPolicy
     from thinwire.launch.script import closing
@@ -324,13 +328,13 @@ def _reachability_warning(point: MeetingPoint, port: int, request: StartRequest)
 def _load_or_create_key(resume_dir: Path | None) -> Key:
     """Return the key that the environment names, or that of a resumed run, or a new one."""
     text = os.environ.get(KEY) or None
-    if text is not None and is_weak(_make_key(text).text):
+    if text is not None and is_weak(_parse_or_generate_key(text).text):
         raise ConfigError(f"{KEY} is easy to guess; leave it out to get a random key")
     if text is None and resume_dir is not None:
         with contextlib.suppress(OSError, ValueError):
             return Key((resume_dir / _KEY_FILE).read_text("ascii"))
         notify(f"note: there is no key in {resume_dir / _KEY_FILE}, so the run gets a new one")
-    return _make_key(text)
+    return _parse_or_generate_key(text)
 
 
 def _save_key(key: Key, path: Path) -> None:
@@ -386,7 +390,7 @@ def join_run(
     point = parse(address, "join", may_be_here=True)
     link_ports(by_name.build({"link.ports": overrides.get("link.ports")}).link)
     point.addresses("join")  # which refuses a name that is not known
-    key = _make_key(key_text or os.environ.get(KEY) or _prompt_for_key())
+    key = _parse_or_generate_key(key_text or os.environ.get(KEY) or _prompt_for_key())
 
     async def run_joiner(scratch: Path) -> int:
         joiner = Joiner((point.host, point.port), key, overrides, scratch, None, arguments)
@@ -404,7 +408,7 @@ def _prompt_for_key() -> str:
         return ""
 
 
-def _make_key(text: str | None) -> Key:
+def _parse_or_generate_key(text: str | None) -> Key:
     try:
         return Key(text)
     except ValueError as error:
@@ -438,7 +442,7 @@ def _open_listener(config: Config, request: StartRequest) -> tuple[socket.socket
     return listener, MeetingPoint(point.host, listener.getsockname()[1])
 
 
-def _build_offer(config: Config, request: StartRequest) -> tuple[Offer, dict[str, Any] | None]:
+def _build_offer(config: Config, request: StartRequest) -> tuple[RunOffer, dict[str, Any] | None]:
     """Return what a joining machine is told, and the plan of the stages that are sent."""
     fields = processes.run_in_fork(lambda: _collect_inputs(config, request))
     stages = fields.pop("stages")
@@ -449,11 +453,13 @@ def _build_offer(config: Config, request: StartRequest) -> tuple[Offer, dict[str
         )
         stages["slots"] = [{}] * request.nodes  # No weights are needed before the cuts are chosen.
     is_resumed = request.resume is not None and request.arrange_job is None
-    return Offer(**fields, script=request.script, request=as_json(job), resumed=is_resumed), stages
+    return RunOffer(
+        **fields, script=request.script, request=as_json(job), resumed=is_resumed
+    ), stages
 
 
 def _collect_inputs(config: Config, request: StartRequest) -> dict[str, Any]:
-    """Read the data and list the files; returns fields of ``Offer``, and the ``stages``."""
+    """Read the data and list the files; returns fields of ``RunOffer``, and the ``stages``."""
     scratch = request.scratch
     assert scratch is not None
     if not (request.script or request.generate_job):

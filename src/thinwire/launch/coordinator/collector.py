@@ -22,7 +22,7 @@ _NO_COPY = "note: for eval and export, copy the others' folders rank-… here"
 Poll = Callable[[], Awaitable[None]]
 
 
-class Collector:
+class CheckpointCollector:
     """Keeps the copy of the first process group's checkpoint.
 
     Args:
@@ -60,13 +60,15 @@ class Collector:
         last_rank = config.processes // config.parallel.data - 1  # of one replica
         return range(1, config.machine_of(last_rank) + 1)
 
-    def _group_machines(self) -> list[MachineRecord]:
+    def _first_group_machines(self) -> list[MachineRecord]:
         slots = self._run.slots
         return [slots[slot] for slot in self._run.group_slots(0) if slot in slots]
 
     def start_due_copy(self) -> None:
         """Start to copy a new checkpoint, if the pause after the last copy is over."""
-        running = [machine for machine in self._group_machines() if machine.state is State.RUNNING]
+        running = [
+            machine for machine in self._first_group_machines() if machine.state is State.RUNNING
+        ]
         if not self._makes_copies or len(running) < self._run.group_size:
             return
         if time.monotonic() <= self.copies.due:
@@ -89,7 +91,7 @@ class Collector:
 
     async def _copy_checkpoint(self, step: int, foreground: bool = False) -> None:
         try:
-            await self.copies.refresh(step, self._group_machines(), foreground)
+            await self.copies.refresh(step, self._first_group_machines(), foreground)
             LOG.info("the copy of the checkpoint is that of step %d", self.copies.step)
         except (OSError, DamagedError) as error:
             LOG.info("step %d is not copied: %s", step, error)
@@ -97,7 +99,7 @@ class Collector:
 
     async def copy_last_checkpoint(self) -> None:
         """Copy the checkpoint of a stopped run, unless that would keep the user waiting."""
-        machines = self._group_machines()
+        machines = self._first_group_machines()
         if not self._makes_copies or len(machines) < self._run.group_size:
             return
         step = self.saved_step()

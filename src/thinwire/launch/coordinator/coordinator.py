@@ -122,7 +122,7 @@ class Policy(ABC):
         """Return the advice to append to the error message that ends the run."""
         return ""
 
-    def completion_line(self, result: MachineRecord) -> str:
+    def completion_message(self, result: MachineRecord) -> str:
         """Return the last line of the machines that do not have the result."""
         run = self.run
         if run.is_local(result):
@@ -182,12 +182,12 @@ class Coordinator:
         """Serve until the run is over, and then send the exit code to all reachable machines."""
         result: MachineRecord | None = None
         try:
-            ended = await self._run_job()
+            ended = await self._wait_for_result_machine()
             while not ended.code and (policy := self.policy.next_policy()) is not None:
                 self.policy = policy
                 self.attempt = 0
                 self._set_state(RunState.GATHERING)
-                ended = await self._run_job()
+                ended = await self._wait_for_result_machine()
             self._set_state(RunState.CONCLUDING)
             await self.policy.finalize_run(ended)
         except RunOver as over:
@@ -200,7 +200,7 @@ class Coordinator:
             result = ended
             code = ended.code
             # If the run was stopped, each machine has said so.
-            line = "" if code else self.policy.completion_line(ended)
+            line = "" if code else self.policy.completion_message(ended)
         LOG.info("exit code %d: %s", code, line or "stopped")
         self._set_state(RunState.ENDED)
         machines = [record for record in self.records.values() if record.host]
@@ -209,13 +209,13 @@ class Coordinator:
         if machines:
             await asyncio.wait([sockets.spawn(m.link.leave(1.5)) for m in machines], timeout=3)
 
-    async def _run_job(self) -> MachineRecord:
+    async def _wait_for_result_machine(self) -> MachineRecord:
         """Return the machine that has the result of the present job."""
         while (result := self.policy.result_machine()) is None:
             await asyncio.sleep(TICK_S)
             self._announce_stops()
             self.policy.tick()
-            self._send_rank_cards()
+            self._send_rank_addresses()
             self._announce_waits()
             self.send_status()
         return result
@@ -308,7 +308,7 @@ class Coordinator:
             host = (others or [machine])[-1].dialed_ip
         machine.send("go", attempt=self.attempt, slot=slot, host=host, follows=follows, **orders)
 
-    def check_silence(self, slot: int) -> Iterator[str]:
+    def report_silent_peers(self, slot: int) -> Iterator[str]:
         """Announce when a machine or one of its ranks falls silent or is back.
 
         Yields:
@@ -336,7 +336,7 @@ class Coordinator:
 
     # What is the same under every policy.
 
-    def _send_rank_cards(self) -> None:
+    def _send_rank_addresses(self) -> None:
         """Send each rank the others' addresses, whenever a process group becomes complete."""
         size = self.config.ranks_on(self.group_size - 1).stop
         firsts = range(0, self.config.machines or 1, self.group_size)

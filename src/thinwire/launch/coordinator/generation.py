@@ -7,17 +7,19 @@ from collections.abc import Iterator
 
 from thinwire.launch.coordinator.coordinator import RunOver, Wait
 from thinwire.launch.coordinator.records import MachineRecord
-from thinwire.launch.coordinator.recovery import Recovery
+from thinwire.launch.coordinator.recovery import RecoveryPolicy
 from thinwire.launch.local.workers import Failure
 
 
-class GenerationPolicy(Recovery):
+class GenerationPolicy(RecoveryPolicy):
     """Ends the command on all machines when one is lost. A silent one is waited for."""
 
     def tick(self) -> None:
         local = self.run.slots.get(0)
         if local and local.exit_cause and local.exit_cause.code == 128 + signal.SIGINT:
-            raise RunOver(0, self.completion_line(local))  # Ctrl-C at the prompt is a way to leave.
+            raise RunOver(
+                0, self.completion_message(local)
+            )  # Ctrl-C at the prompt is a way to leave.
         super().tick()
 
     def pending_waits(self) -> Iterator[Wait]:
@@ -35,5 +37,5 @@ class GenerationPolicy(Recovery):
             self.run.fail(1, f"{self.run.slot_name(slot)} has left; type the same lines again")
         super().halt_group(slot)
 
-    def completion_line(self, result: MachineRecord) -> str:
+    def completion_message(self, result: MachineRecord) -> str:
         return f"the conversation on {result.host} has ended"

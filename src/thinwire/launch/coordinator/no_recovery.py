@@ -18,7 +18,7 @@ _REDIAL_S = 1.5  # for the machines that wait for this one to dial again
 _MESSAGE_BYTES = 1 << 20  # from a machine, which anybody can pretend to be
 
 
-class NoRecovery(Policy):
+class NoRestartPolicy(Policy):
     """Starts the ranks once. With ``parallel.keep_going``, they survive a lost machine themselves.
 
     Args:
@@ -52,7 +52,7 @@ class NoRecovery(Policy):
         run = self.run
         machines = self._live_machines()
         if run.attempt:
-            self._check_failures()
+            self._handle_failed_machines()
         else:
             self._start_when_ready(machines[: run.group_size])
         taken = [*run.slots.values()] or machines[: run.group_size]
@@ -65,7 +65,7 @@ class NoRecovery(Policy):
 
     def _start_when_ready(self, machines: list[MachineRecord]) -> None:
         run = self.run
-        if self._check_setup_errors() or not machines or not run.is_local(machines[0]):
+        if self._abort_on_setup_errors() or not machines or not run.is_local(machines[0]):
             return
         missing = run.group_size - len(machines)
         if missing:
@@ -84,7 +84,7 @@ class NoRecovery(Policy):
                 if slot:
                     run.announce(f"the output is on {run.slots[0].host}", [machine])
 
-    def _check_setup_errors(self) -> bool:
+    def _abort_on_setup_errors(self) -> bool:
         """Return whether a machine has left with an error, and end the run after a short wait.
 
         A code of 128 or more means a signal, which ends the run only if this machine received it.
@@ -106,20 +106,20 @@ class NoRecovery(Policy):
         if late:
             yield Wait(f"waiting for {listed(late)} to read the data")
 
-    def _check_failures(self) -> None:
-        self._check_ports()
+    def _handle_failed_machines(self) -> None:
+        self._fail_if_rank_unreachable()
         slots = self.run.slots
         running = {slot: m for slot, m in slots.items() if m.state is State.RUNNING}
         for slot, machine in running.items():
             # Silence is only announced. The timeouts of gloo decide when it ends the run.
-            for _ in self.run.check_silence(slot):
+            for _ in self.run.report_silent_peers(slot):
                 pass
             failure = machine.failure or machine.exit_cause
             is_recent = time.monotonic() < machine.since + CAUSE_WAIT_S
             if failure and not (failure.consequence and is_recent):
-                self._handle_loss(slot, failure, running)
+                self._handle_lost_machine(slot, failure, running)
 
-    def _check_ports(self) -> None:
+    def _fail_if_rank_unreachable(self) -> None:
         """End the run if a rank can't reach another one, for which gloo would wait in silence."""
         run = self.run
         ranks = run.live_ranks().values()
@@ -138,7 +138,7 @@ class NoRecovery(Policy):
                     f"{rank.card[1]}, or take thinwire start and join, which need one port",
                 )
 
-    def _handle_loss(
+    def _handle_lost_machine(
         self, slot: int, failure: Failure, running: Mapping[int, MachineRecord]
     ) -> None:
         run = self.run

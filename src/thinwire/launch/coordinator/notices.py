@@ -11,7 +11,7 @@ from thinwire.launch.protocol.conversation import SILENT_S
 from thinwire.utils.console.words import Detail, counted
 
 
-def find_waits(run: Coordinator, quorum: Quorum, nodes: int) -> Iterator[Wait]:
+def iter_wait_notices(run: Coordinator, quorum: Quorum, nodes: int) -> Iterator[Wait]:
     """Yield the waits for ``Policy.pending_waits`` in a run that begins with ``nodes`` machines."""
     machines = [r for r in run.records.values() if r.host and r.link.connection]
     for machine in machines:
@@ -30,10 +30,10 @@ def find_waits(run: Coordinator, quorum: Quorum, nodes: int) -> Iterator[Wait]:
     for replica in quorum.waiting_replicas():
         event = "the next exchange" if quorum.members else "the others to load the model"
         yield Wait(f"replica {replica} waits for {event}", quorum.generation)
-    yield from _find_rank_waits(run)
+    yield from _iter_rank_wait_notices(run)
 
 
-def _find_rank_waits(run: Coordinator) -> Iterator[Wait]:
+def _iter_rank_wait_notices(run: Coordinator) -> Iterator[Wait]:
     """Yield a line for each rank that has reported a long wait for another one."""
     ranks = run.live_ranks()
     by_name = {record.card[0]: record for record in ranks.values()}

@@ -49,7 +49,7 @@ class Quorum:
             if slot in self.members:
                 continue
             ranks = self._get_ranks(slot)
-            if ranks and all(_is_waiting(rank) for rank in ranks):
+            if ranks and all(_is_awaiting_admission(rank) for rank in ranks):
                 steps[slot] = ranks[0].join_step or 0
         return steps
 
@@ -111,6 +111,6 @@ class Quorum:
             rank.link.end("it was left out")
 
 
-def _is_waiting(rank: MachineRecord) -> bool:
+def _is_awaiting_admission(rank: MachineRecord) -> bool:
     """Return whether a rank has asked to be admitted, knows the others, and is connected."""
     return rank.join_step is not None and rank.is_introduced and bool(rank.link.connection)

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.messages import has_calm_screen, notify
-from thinwire.launch.protocol.conversation import Conversation, Order
+from thinwire.launch.protocol.conversation import FileRange, RpcEndpoint
 from thinwire.launch.transfer.sending import StageSender
 from thinwire.network.tls.sockets import is_loopback
 from thinwire.utils.console.bar import Bar
@@ -38,7 +38,7 @@ class State(enum.Enum):
     ENDED = enum.auto()  # Its ranks have ended, or it has been dismissed.
 
 
-class MachineRecord(Conversation):
+class MachineRecord(RpcEndpoint):
     """A machine, which has a ``host``, or a rank, which has a ``card``.
 
     Args:
@@ -119,7 +119,7 @@ class MachineRecord(Conversation):
         self.on_store: Callable[..., Any] = lambda **request: None
         self.remarks: list[tuple[str, bool]] = []
 
-    def files_to_send(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
+    def files_to_send(self, orders: Mapping[str, FileRange]) -> AsyncGenerator[Path, None]:
         served = self.sender.produce_files(orders) if self.sender else super().files_to_send(orders)
         sizes = self.sender.sizes if self.sender else {}
         remaining = (sizes.get(name, order.size) - order.offset for name, order in orders.items())
@@ -134,7 +134,7 @@ class MachineRecord(Conversation):
     def _file_kind(self, name: str) -> str:
         return "model" if self.sender else self.kinds.get(name, _COPIES)
 
-    def record_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
+    def count_transferred_bytes(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
         kind = _COPIES if is_received else self._file_kind(name)
         counts = self.transferred.setdefault(kind, [0, 0])
         counts[0] += sent

@@ -18,12 +18,12 @@ from typing import Any
 from thinwire.config import by_name
 from thinwire.config.requests import ArrangeRequest, from_json
 from thinwire.launch.coordinator import coordinator, notices
-from thinwire.launch.coordinator.collector import Collector
+from thinwire.launch.coordinator.collector import CheckpointCollector
 from thinwire.launch.coordinator.coordinator import LOG, Coordinator, Policy, RunState, Wait
 from thinwire.launch.coordinator.quorum import Quorum
 from thinwire.launch.coordinator.records import MachineRecord, State
-from thinwire.launch.coordinator.totals import Totals
-from thinwire.launch.job import Offer
+from thinwire.launch.coordinator.totals import TrafficTotals
+from thinwire.launch.job import RunOffer
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.conversation import SILENT_S, TICK_S
 from thinwire.launch.transfer import inputs
@@ -50,15 +50,15 @@ class Setup:
         stages: The result of ``packing.plan_stage_files``, if the machines are sent their stages.
     """
 
-    offer: Offer
+    offer: RunOffer
     nodes: int
     folder: Path | None
-    totals: Totals
+    totals: TrafficTotals
     resume_command: Callable[[int], str]
     stages: Mapping[str, Any] | None = None
 
 
-class Recovery(Policy):
+class RecoveryPolicy(Policy):
     """Starts killed ranks again, and waits for a lost machine or for one that replaces it."""
 
     def __init__(self, run: Coordinator, setup: Setup) -> None:
@@ -75,7 +75,7 @@ class Recovery(Policy):
             for source in sources
             for name in inputs.offered_files([source])
         }
-        self._collector = Collector(run, setup.folder)
+        self._collector = CheckpointCollector(run, setup.folder)
         self._vacated: dict[int, tuple[str, float]] = {}  # by whom, and when
         self._paths: dict[tuple[int, int], bool] = {}
         self._restarts = collections.Counter[tuple[str, int]]()
@@ -103,16 +103,16 @@ class Recovery(Policy):
         return vars(self._offer)
 
     def tick(self) -> None:
-        self._check_machines()
+        self._handle_lost_machines()
         self._admit_machines()
         self._start_ready_groups()
         if self.is_elastic:
-            self.check_replicas()
+            self.evict_and_regroup_replicas()
         notices.announce_routes(self.run, self._paths)
         self._collector.start_due_copy()
-        self._update_totals()
+        self._update_traffic_totals()
 
-    def _update_totals(self) -> None:
+    def _update_traffic_totals(self) -> None:
         """Record the bytes of all links, and only then drop the records of those that left."""
         for record in self.run.records.values():
             is_local = self.run.is_local(record) or record.rank in self.config.ranks_on(0)
@@ -120,7 +120,7 @@ class Recovery(Policy):
         self.run.prune_records()
 
     def pending_waits(self) -> Iterator[Wait]:
-        return notices.find_waits(self.run, self.quorum, self._setup.nodes)
+        return notices.iter_wait_notices(self.run, self.quorum, self._setup.nodes)
 
     def format_alert(self) -> str:
         run = self.run
@@ -134,7 +134,7 @@ class Recovery(Policy):
                 return f"a process on {machine.host} is silent; waiting up to {timeout}"
         return ""
 
-    def _announce_loss(self, line: str, cause: str) -> None:
+    def _announce_lost_machine(self, line: str, cause: str) -> None:
         """Log a loss. The ranks name its ``cause`` in one line, once they have recovered."""
         if self.run.attempt and self.alerts:
             self._interruption = cause
@@ -171,7 +171,7 @@ class Recovery(Policy):
 
     # Losses.
 
-    def _check_machines(self) -> None:
+    def _handle_lost_machines(self) -> None:
         run = self.run
         for record in run.records.values():
             if record.exit_cause and run.is_local(record):
@@ -182,23 +182,23 @@ class Recovery(Policy):
         holders = self._collector.unfetched_slots()
         for slot, machine in [*run.slots.items()]:
             if machine.state is not State.ENDED or slot in holders:
-                self.check_machine(slot, machine)
+                self.handle_machine_if_lost(slot, machine)
         timeout = self.config.pipeline.deadline
         for name, since in self._vacated.values():
             if time.monotonic() > since + timeout:
                 run.fail(1, f"{name} has not come back within {timeout:g} s")
 
-    def check_machine(self, slot: int, machine: MachineRecord) -> None:
+    def handle_machine_if_lost(self, slot: int, machine: MachineRecord) -> None:
         if machine.link.ended:
             cause = machine.exit_cause
             # A code from 128 on stands for a signal, which needs no explanation.
             reason = f" ({cause.reason})" if cause and cause.code < 128 else ""
             line = f"{self.run.slot_name(slot)} has left{reason}"
             self._vacate_slot(slot, line, is_detail=not reason)
-        elif silent := next(self.run.check_silence(slot), None):
+        elif silent := next(self.run.report_silent_peers(slot), None):
             message = f"{silent} has been silent for {self.config.pipeline.deadline:g} s"
             self.drop_or_fail(slot, 1, message)
-        elif machine.failure is not None and not is_awaiting_cause(machine):
+        elif machine.failure is not None and not is_awaiting_root_cause(machine):
             self.handle_failure(slot, machine, machine.failure)
 
     def handle_failure(self, slot: int, machine: MachineRecord, failure: Failure) -> None:
@@ -215,7 +215,7 @@ class Recovery(Policy):
             self._restarts[key] += 1
             restarts = self._restarts[key]
             count = f" ({restarts} of {_MAX_RESTARTS} times)" if restarts > 1 else ""
-            self._announce_loss(f"{reason}; it is started again{count}", reason)
+            self._announce_lost_machine(f"{reason}; it is started again{count}", reason)
             self.halt_group(slot)
         else:
             self.drop_or_fail(slot, failure.code, reason, failure.is_resumable)
@@ -229,8 +229,10 @@ class Recovery(Policy):
         step, overrides = self._newcomers.get(slot, (-1, {}))
         if changes:
             self._apply_overrides(self._overrides | changes)
-            cause = out_of_memory.format_interruption(self.run.slots[slot].host, self._overrides)
-            self._announce_loss(out_of_memory.format_oom_retry(shortage, changes), cause)
+            cause = out_of_memory.format_oom_interruption(
+                self.run.slots[slot].host, self._overrides
+            )
+            self._announce_lost_machine(out_of_memory.format_oom_retry(shortage, changes), cause)
             self.halt_group(slot)
         elif step == self._collector.saved_step():  # It has not trained up to a checkpoint.
             self._apply_overrides(overrides)
@@ -280,7 +282,7 @@ class Recovery(Policy):
 
     # Elastic training.
 
-    def check_replicas(self) -> None:
+    def evict_and_regroup_replicas(self) -> None:
         """Drop the replicas that hold up the others, and form a group if there is none."""
         run = self.run
         quorum = self.quorum
@@ -401,7 +403,7 @@ class Recovery(Policy):
         run = self.run
         if slot in run.slots:
             cause = f"{run.slots[slot].host} was lost"
-            self._announce_loss(f"{run.slot_name(slot)} is gone", cause)
+            self._announce_lost_machine(f"{run.slot_name(slot)} is gone", cause)
             self.halt_group(slot)
             run.dismiss(run.slots[slot], 1, f"{machine.host} has taken this machine's place")
         run.slots[slot] = machine
@@ -468,10 +470,12 @@ class Recovery(Policy):
             gets_copy = needs_copy and copies.step not in saved
             machine.offered = copies.slot_files(slot) if gets_copy else {}
             sizes = {name: path.stat().st_size for name, path in machine.offered.items()}
-            self.start_machine(slot, follows, copies=sizes, resumed=resumed, relief=self._overrides)
+            self.start_machine_ranks(
+                slot, follows, copies=sizes, resumed=resumed, relief=self._overrides
+            )
         self._interruption = ""
 
-    def start_machine(self, slot: int, follows: bool, **orders: Any) -> None:
+    def start_machine_ranks(self, slot: int, follows: bool, **orders: Any) -> None:
         self.run.start_ranks(slot, follows, interruption=self._interruption, **orders)
 
     # The end of a job.
@@ -513,7 +517,7 @@ class Recovery(Policy):
                 record.host = ""  # It no longer counts as a machine that has come.
         stages = chosen["stages"]
         setup = dataclasses.replace(self._setup, offer=offer, nodes=len(order), stages=stages)
-        training = Recovery(run, setup)
+        training = RecoveryPolicy(run, setup)
         for slot, machine in run.slots.items():
             machine.state = State.READY
             machine.attempt = -1
@@ -531,7 +535,7 @@ class Recovery(Policy):
         else:
             await self._collector.fetch_result(self._poll_machines)
             self.run.has_result = True
-        self._update_totals()
+        self._update_traffic_totals()
 
     def _report_remote_result(self, machine: MachineRecord) -> None:
         """Report where the model is, if this machine's replica was absent at the end."""
@@ -545,18 +549,18 @@ class Recovery(Policy):
         if self._setup.folder is not None:  # The checkpoints here must not pass for the result.
             run_folder.update_run_info(self._setup.folder, result_on=machine.host)
         if self.config.export_to is not None:
-            agent.on_end(1, f"error: not exported; the run is {self.completion_line(machine)}")
+            agent.on_end(1, f"error: not exported; the run is {self.completion_message(machine)}")
 
     async def _poll_machines(self) -> None:
         """Handle losses and arrivals for a moment, now that no ranks are left to start."""
         await asyncio.sleep(TICK_S)
-        self._check_machines()
+        self._handle_lost_machines()
         self._admit_machines()
-        self._update_totals()
+        self._update_traffic_totals()
         self.run.send_status()
 
 
-def is_awaiting_cause(machine: MachineRecord) -> bool:
+def is_awaiting_root_cause(machine: MachineRecord) -> bool:
     """Return whether a machine has only lost another one, which may still report the cause."""
     is_consequence = machine.failure is not None and machine.failure.consequence
     return is_consequence and time.monotonic() < machine.since + coordinator.CAUSE_WAIT_S

@@ -8,7 +8,7 @@ from typing import Any
 
 from thinwire.launch.coordinator.coordinator import Coordinator, RunOver
 from thinwire.launch.coordinator.records import MachineRecord, State
-from thinwire.launch.coordinator.recovery import Recovery, Setup, is_awaiting_cause
+from thinwire.launch.coordinator.recovery import RecoveryPolicy, Setup, is_awaiting_root_cause
 from thinwire.launch.messages import stop_reason
 from thinwire.launch.script.store import StoreServer
 from thinwire.utils.signals import SIGNALS
@@ -22,7 +22,7 @@ _RERUN_HINT = (
 _LATE_S = 30.0  # for machines that have joined late to end their scripts too
 
 
-class ScriptPolicy(Recovery):
+class ScriptPolicy(RecoveryPolicy):
     """Ends the run on all machines when one is lost, unless they take local steps.
 
     Attributes:
@@ -82,7 +82,7 @@ class ScriptPolicy(Recovery):
         self.run.slots[0].on_stopping(signum)
         return True
 
-    def check_machine(self, slot: int, machine: MachineRecord) -> None:
+    def handle_machine_if_lost(self, slot: int, machine: MachineRecord) -> None:
         run = self.run
         failure = machine.failure
         if run.attempt and not self.is_elastic:
@@ -90,19 +90,19 @@ class ScriptPolicy(Recovery):
                 run.fail(1, f"{run.slot_name(slot)} has left")
             if machine.link.down > _GONE_S:
                 run.fail(1, f"{run.slot_name(slot)} is gone")
-            if is_awaiting_cause(machine):
+            if is_awaiting_root_cause(machine):
                 return
         if failure and not (failure.killed or failure.consequence or (slot and self.is_elastic)):
             self._error = failure.reason
         # A mistake in the script's options would only repeat itself on the other machines.
         if failure and (not self.is_elastic or (failure.code == 2 and not slot)):
             run.fail(failure.code, f"{machine.host}: {failure.reason}")
-        super().check_machine(slot, machine)
+        super().handle_machine_if_lost(slot, machine)
 
-    def check_replicas(self) -> None:
+    def evict_and_regroup_replicas(self) -> None:
         if self.quorum.generation and not self.quorum.members:
             self.run.fail(1, "no machine that has the model is left")
-        super().check_replicas()
+        super().evict_and_regroup_replicas()
 
     def is_dispensable(self, slot: int) -> bool:
         if not self.run.attempt:
@@ -119,12 +119,12 @@ class ScriptPolicy(Recovery):
             return ""
         return _RERUN_HINT
 
-    def start_machine(self, slot: int, follows: bool, **orders: Any) -> None:
+    def start_machine_ranks(self, slot: int, follows: bool, **orders: Any) -> None:
         self.began = min(self.began, time.monotonic())
         is_late = self.quorum.generation > 0
         if is_late:
             self._late.add(slot)
-        super().start_machine(slot, is_late, **orders)
+        super().start_machine_ranks(slot, is_late, **orders)
 
     def result_machine(self) -> MachineRecord | None:
         if self._propagate_stop() or any(record.remarks for record in self.run.records.values()):
@@ -143,5 +143,5 @@ class ScriptPolicy(Recovery):
             return None
         return ended[0]
 
-    def completion_line(self, result: MachineRecord) -> str:
+    def completion_message(self, result: MachineRecord) -> str:
         return "the script has ended" if result is self.run.slots[0] else _WITHOUT_RANK_0

@@ -11,7 +11,7 @@ _ALL = "all"
 _RESENT = "sent again"
 
 
-class Totals:
+class TrafficTotals:
     """Sums the counters of all machines and ranks, those that have left included.
 
     Args:

@@ -133,7 +133,7 @@ def _run_job(
         config = preparing.resolve_plan(config, scratch, folder)
     is_new = folder is None and request is None
     if is_new:
-        folder = run_folder.create_new(config)
+        folder = run_folder.create_new_run_folder(config)
     if request is None and folder is not None and resumed_settings.read_command(folder) != command:
         run_folder.record_launch(folder, command=command)
     job = Job(
@@ -153,7 +153,7 @@ def _run_job(
             job,
             settings={**job.settings, **changes},
             resumed=True,
-            interruption=out_of_memory.format_interruption("this machine", overrides),
+            interruption=out_of_memory.format_oom_interruption("this machine", overrides),
             opens=workers.phase is None,
         )
         workers.restart(config, config.parallel.keep_going)

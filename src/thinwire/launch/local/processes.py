@@ -91,14 +91,14 @@ def can_fork() -> bool:
 
     It forks only on Linux, since the system libraries elsewhere don't support that.
     """
-    if sys.platform != "linux" or not _has_no_threads():
+    if sys.platform != "linux" or not _has_no_other_threads():
         return False
     import torch
 
     return not torch.accelerator.is_available()
 
 
-def _has_no_threads() -> bool:
+def _has_no_other_threads() -> bool:
     harmless = 1 if status_line.STATE.thread is None else 2  # The pulse rests during a fork.
     return len(list(_THREADS.iterdir())) <= harmless
 
@@ -207,7 +207,7 @@ def _release_sockets() -> None:
     signal.set_wakeup_fd(-1)
     with Path(os.devnull).open("rb") as devnull:
         for path in [*Path("/proc/self/fd").iterdir()]:
-            if int(path.name) not in (0, 1, 2, stdin.shared_fd()) and path.is_socket():
+            if int(path.name) not in (0, 1, 2, stdin.shared_stdin_fd()) and path.is_socket():
                 os.dup2(devnull.fileno(), int(path.name))
 
 
@@ -266,7 +266,7 @@ def start_worker(
     flags = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
     if stderr is None:
         # Python's own descriptors are not inherited in either case.
-        closes = stdin.shared_fd() is None
+        closes = stdin.shared_stdin_fd() is None
         return subprocess.Popen(
             command, stdin=subprocess.PIPE, creationflags=flags, close_fds=closes
         )

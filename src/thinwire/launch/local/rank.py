@@ -47,7 +47,7 @@ def run_rank(
         attach_stop: Lets the signals of the starting process reach a ``Stop``.
     """
     if local_rank == 0:
-        stdin.use_shared()
+        stdin.use_shared_stdin()
     if job.offer is not None and job.offer.script:
         rank = job.first_rank + local_rank
         report_failure = workers.make_failure_writer(worker_dir, rank)

@@ -11,7 +11,7 @@ _VARIABLE = "THINWIRE_STDIN"
 
 
 @contextlib.contextmanager
-def share_with_workers() -> Iterator[None]:
+def share_stdin_with_workers() -> Iterator[None]:
     """Let the workers that are started in this context inherit a copy of stdin."""
     with contextlib.ExitStack() as stack:
         is_closed = sys.__stdin__ is None
@@ -44,14 +44,14 @@ def _preserve_terminal() -> Iterator[None]:
                 termios.tcsetattr(0, termios.TCSANOW, modes)
 
 
-def shared_fd() -> int | None:
+def shared_stdin_fd() -> int | None:
     """Return the descriptor of the shared stdin, or its handle on Windows."""
     return int(os.environ[_VARIABLE]) if _VARIABLE in os.environ else None
 
 
-def use_shared() -> None:
+def use_shared_stdin() -> None:
     """Make the shared stdin this worker's stdin, if there is one."""
-    fd = shared_fd()
+    fd = shared_stdin_fd()
     if fd is None:
         return
     if sys.platform == "win32":

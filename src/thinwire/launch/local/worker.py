@@ -120,7 +120,7 @@ def make_failure(
     if memory_line is not None:
         expected = True
         text = memory_line
-    cause = out_of_memory.describe_cause(error)
+    cause = out_of_memory.oom_line_without_advice(error)
     if isinstance(error, ConfigError):
         is_resumable = not isinstance(error, RunCompleteError)
         return Failure(

@@ -42,7 +42,7 @@ class FileRequest(NamedTuple):
     earlier: Path | None = None
 
 
-class Order(NamedTuple):
+class FileRange(NamedTuple):
     """The part of a file to send, and the digests of the blocks that the other end has."""
 
     offset: int
@@ -50,7 +50,7 @@ class Order(NamedTuple):
     digests: list[str]
 
 
-class Conversation:
+class RpcEndpoint:
     """One end of a link, on which a message of the kind ``x`` calls ``on_x`` at the other end.
 
     Attributes:
@@ -108,7 +108,7 @@ class Conversation:
             orders[name] = [offset, size, digests]
 
         def count_block(name: str, nbytes: int, sent: int) -> None:
-            self.record_block(name, nbytes, sent, is_received=True)
+            self.count_transferred_bytes(name, nbytes, sent, is_received=True)
             advance(nbytes)
 
         with contextlib.closing(_write_received_blocks(files, count_block, resumes)) as download:
@@ -156,14 +156,14 @@ class Conversation:
 
     def on_fetch(self, number: int, orders: dict[str, list[Any]], yields: bool) -> None:
         checked = {
-            name: Order(max(0, int(offset)), int(size), [*map(str, digests)])
+            name: FileRange(max(0, int(offset)), int(size), [*map(str, digests)])
             for name, (offset, size, digests) in orders.items()
         }
         self.link.yielding = Yielding() if yields else None
         upload = self._upload_files(int(number), self.files_to_send(checked), checked)
         self._uploads[number] = spawn(upload)
 
-    def files_to_send(self, orders: Mapping[str, Order]) -> AsyncGenerator[Path, None]:
+    def files_to_send(self, orders: Mapping[str, FileRange]) -> AsyncGenerator[Path, None]:
         """Return the named files, each of which is sent before the next is asked for."""
         paths = [self.offered[name] for name in orders]
 
@@ -178,7 +178,7 @@ class Conversation:
         self.link.yielding = None
 
     async def _upload_files(
-        self, number: int, paths: AsyncGenerator[Path, None], orders: Mapping[str, Order]
+        self, number: int, paths: AsyncGenerator[Path, None], orders: Mapping[str, FileRange]
     ) -> None:
         try:
             for name, (offset, size, peer_digests) in orders.items():
@@ -191,7 +191,7 @@ class Conversation:
                         is_same = next(digests, None) == blocks.hash_block(block)
                         data = blocks.SAME if is_same else blocks.compress_block(block, path)
                         self.link.send(number, data)
-                        self.record_block(name, len(block), len(data), is_received=False)
+                        self.count_transferred_bytes(name, len(block), len(data), is_received=False)
                         if not await self._wait_for_window():
                             return
                 self.link.send(number, b"")
@@ -208,7 +208,7 @@ class Conversation:
             await asyncio.sleep(0.005)
         return not link.ended
 
-    def record_block(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
+    def count_transferred_bytes(self, name: str, nbytes: int, sent: int, is_received: bool) -> None:
         """Record that ``nbytes`` of a file have crossed the link as ``sent`` bytes."""
 
 
@@ -233,7 +233,7 @@ def _write_received_blocks(
             with temporary.open("ab" if resumes else "wb") as file:
                 while data := (yield):
                     if data == blocks.SAME:
-                        block = _read_block(earlier, file.tell())
+                        block = _read_earlier_block(earlier, file.tell())
                     else:
                         block = blocks.decompress_block(data)
                     if file.tell() + len(block) > size:
@@ -246,7 +246,7 @@ def _write_received_blocks(
                 temporary.unlink(missing_ok=True)
 
 
-def _read_block(earlier: Path | None, offset: int) -> bytes:
+def _read_earlier_block(earlier: Path | None, offset: int) -> bytes:
     if earlier is None:
         raise OSError("the other machine has left out a block")
     with earlier.open("rb") as file:

@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from thinwire.config.config import Config
 from thinwire.config.quantities import link_ports
-from thinwire.launch.protocol.conversation import TICK_S, Conversation
+from thinwire.launch.protocol.conversation import TICK_S, RpcEndpoint
 from thinwire.network import interfaces
 from thinwire.network.tls import dialling, group, sockets
 from thinwire.network.tls.key import Key
@@ -207,7 +207,7 @@ class RankClient:
         self.node.close()
 
 
-class _CoordinatorLink(Conversation):
+class _CoordinatorLink(RpcEndpoint):
     """Receives the coordinator's messages in the thread of ``node``.
 
     Attributes:

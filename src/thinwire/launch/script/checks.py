@@ -127,11 +127,11 @@ def check_script(script: Path, config: Config) -> list[str]:
             "as under torchrun"
         )
     if needs_ddp_hooks(config):
-        _check_averaging(script, {call.rpartition(".")[2] for call in calls})
+        _reject_custom_averaging(script, {call.rpartition(".")[2] for call in calls})
     return local_modules
 
 
-def _check_averaging(script: Path, calls: set[str]) -> None:
+def _reject_custom_averaging(script: Path, calls: set[str]) -> None:
     advice = "leave --gradients and --parallel.sync-every out"
     conflicts = calls & {*_OWN_AVERAGING, "register_comm_hook"}
     if conflicts:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from thinwire.config.config import Config
-from thinwire.launch.coordinator.totals import Totals, extend_traffic
+from thinwire.launch.coordinator.totals import TrafficTotals, extend_traffic
 from thinwire.launch.script.entry_point import display_name
 from thinwire.train.checkpoint import metrics
 from thinwire.train.report import overview
@@ -15,7 +15,7 @@ from thinwire.utils.console.screen import console, say
 
 
 def report_script_run(
-    config: Config, script: Sequence[str], totals: Totals, seconds: float
+    config: Config, script: Sequence[str], totals: TrafficTotals, seconds: float
 ) -> None:
     """Write the summary and the report of a complete run into a new folder, and show them."""
     traffic = extend_traffic({"kinds": []}, totals.bytes_by_kind, "overhead and lost machines")

@@ -37,7 +37,7 @@ def patch_ddp(
             steps.attach_model(ddp.module)
             tracked[ddp] = steps.weighting, steps.trainer
         elif checks.needs_ddp_hooks(config):
-            tracked[ddp] = _compress_gradients(ddp, config), TrainerView()
+            tracked[ddp] = _install_compression_hook(ddp, config), TrainerView()
 
     def before_forward(ddp: DistributedDataParallel, args: Any, kwargs: Any) -> None:
         if torch.is_grad_enabled() and ddp in tracked:
@@ -63,7 +63,7 @@ def patch_ddp(
         patch(DistributedDataParallel, "forward", forward)
 
 
-def _compress_gradients(ddp: DistributedDataParallel, config: Config) -> Weighting:
+def _install_compression_hook(ddp: DistributedDataParallel, config: Config) -> Weighting:
     """Let a model average its gradients by the run's exchange, with the timeout of its group."""
     if any(getattr(module, "sparse", False) is True for module in ddp.modules()):
         raise ConfigError(

@@ -93,7 +93,7 @@ def check_program(program: str, config: Config) -> list[str]:
     name = display_name(program)
     if program.startswith(_ENTRY) and not _entry_points(name):
         raise ConfigError(f"the command {name} is not installed here; install its package")
-    if program.startswith(MODULE) and not _is_runnable(name):
+    if program.startswith(MODULE) and not _is_runnable_module(name):
         raise ConfigError(
             f"there is no module {name} to run here; install it, or start with --send code if it "
             "is in the working folder"
@@ -101,7 +101,7 @@ def check_program(program: str, config: Config) -> list[str]:
     return []
 
 
-def _is_runnable(module: str) -> bool:
+def _is_runnable_module(module: str) -> bool:
     """Return whether ``python -m`` finds a module, without importing the packages above it."""
     top, *parts = module.split(".")
     if not all((top, *parts)):

@@ -53,7 +53,7 @@ class _Replica:
     first: list[float] = dataclasses.field(default_factory=list)
 
 
-class Guard:
+class ScriptGuard:
     """Watches one rank of the script ``name``, from its first optimizer step on."""
 
     def __init__(
@@ -192,11 +192,11 @@ class Guard:
                 self._reject_sharded(f"the script's {type(optimizer).__name__}")
         elif replica.steps == 1:
             replica.first = ours["weights"]
-            self._check_same_start(ours, theirs, may_differ)
+            self._check_same_initial_state(ours, theirs, may_differ)
         else:
             self._warn_on_drift(ours, theirs, replica.first)
 
-    def _check_same_start(self, ours: Any, theirs: Any, may_differ: bool) -> None:
+    def _check_same_initial_state(self, ours: Any, theirs: Any, may_differ: bool) -> None:
         if ours["state"] != theirs["state"]:
             cause = f"the optimizer of {ours['who']} {ours['state']}, but that of {theirs['who']} "
             cause += theirs["state"]

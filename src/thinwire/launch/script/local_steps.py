@@ -38,7 +38,7 @@ from thinwire.data_parallel.exchanges import Peers
 from thinwire.data_parallel.synchronize import broadcast
 from thinwire.launch.messages import notify
 from thinwire.launch.protocol.rank_client import RankClient
-from thinwire.launch.script.reads import WRITERS, ReadTracker
+from thinwire.launch.script.reads import WRITERS, WeightReadTracker
 from thinwire.launch.script.trainer import TrainerView
 from thinwire.launch.script.weighting import Weighting
 from thinwire.launch.script.wrapping import patch, skip_when_compiling
@@ -104,7 +104,7 @@ class ScriptSteps:
         self._optimizer: Optimizer | None = None
         self._trained: dict[int, nn.Parameter] = {}
         self.weighting = Weighting(config.parallel.weight_by_samples)
-        self._reads = ReadTracker(config.parallel.sync_every or 1)
+        self._reads = WeightReadTracker(config.parallel.sync_every or 1)
         self._has_warned = False
         self._made_schedulers: list[weakref.ref[LRScheduler]] = []
         self.ddp_bytes = 0
@@ -189,7 +189,7 @@ class ScriptSteps:
             nonlocal is_reading
             if is_reading or id(model) not in module_ids:
                 return original(model, *a, **k)
-            self._sync_unless_frequent()
+            self._sync_unless_read_often()
             is_reading = True  # The call goes on to all parts of the model.
             try:
                 return original(model, *a, **k)
@@ -237,7 +237,7 @@ class ScriptSteps:
         if self._unaveraged_steps >= (self._config.parallel.sync_every or 1):
             self._sync_ranks(_EXCHANGE)
 
-    def _sync_unless_frequent(self) -> None:
+    def _sync_unless_read_often(self) -> None:
         if not self._reads.record_read(self._step):
             self._sync_before_read()
         elif self._unaveraged_steps and self._world.rank == 0 and not self._has_warned:

@@ -27,7 +27,7 @@ from thinwire.launch.local import worker
 from thinwire.launch.local.workers import Failure
 from thinwire.launch.protocol.rank_client import RankClient
 from thinwire.launch.script import ddp, entry_point
-from thinwire.launch.script.guard import Guard
+from thinwire.launch.script.guard import ScriptGuard
 from thinwire.launch.script.local_steps import ScriptSteps
 from thinwire.launch.script.signals import ScriptStop
 from thinwire.launch.script.store import SharedStore
@@ -84,8 +84,8 @@ def _run_script(job: Job, rank: int, stop: ScriptStop) -> None:
         os.dup2(2, 1)
     world, roster = _join_world(config, rank, client)
     store = SharedStore(client.request)
-    guard = Guard(config, entry_point.display_name(program), world, store, client)
-    _redirect_groups(world, store, guard)
+    guard = ScriptGuard(config, entry_point.display_name(program), world, store, client)
+    _override_group_backend(world, store, guard)
     with collect_counters() as counters:
         steps = ScriptSteps(config, world, client, roster) if config.parallel.sync_every else None
         ddp.patch_ddp(config, steps, guard.watch_model)
@@ -153,7 +153,7 @@ def _set_environment(config: Config, rank: int, scratch: Path) -> None:
         "LOCAL_WORLD_SIZE": len(local_ranks),
         "GROUP_RANK": machine,
         "GROUP_WORLD_SIZE": config.machines or 1,
-        # Scripts may read these two, but the rendezvous of ``_redirect_groups`` ignores them.
+        # Scripts may read these two, but ``_override_group_backend`` ignores them.
         "MASTER_PORT": 29500,
         "MASTER_ADDR": "127.0.0.1",
         "OMP_NUM_THREADS": num_threads,
@@ -169,7 +169,7 @@ def _set_environment(config: Config, rank: int, scratch: Path) -> None:
     os.environ.update({name: str(value) for name, value in values.items()})
 
 
-def _redirect_groups(world: World, store: SharedStore, guard: Guard) -> None:
+def _override_group_backend(world: World, store: SharedStore, guard: ScriptGuard) -> None:
     """Give every process group our backend, whichever the script asks for."""
 
     def rendezvous(_: Any, url: str, *args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
@@ -244,7 +244,7 @@ def _translate_errors(program: str, world: World) -> Iterator[None]:
     except Exception as error:
         if isinstance(error, ConfigError | LinkError | TransportError):
             raise
-        link_error = _recover_link_error(error)
+        link_error = _extract_link_error(error)
         if link_error is not None:
             raise link_error from None
         # The frames of thinwire come before the script's, and are left out.
@@ -255,7 +255,7 @@ def _translate_errors(program: str, world: World) -> Iterator[None]:
         raise ScriptError(f"{type(error).__name__}: {error}") from None
 
 
-def _recover_link_error(error: Exception) -> LinkError | None:
+def _extract_link_error(error: Exception) -> LinkError | None:
     # An error that has passed through torch's C++ code keeps its class only in its text.
     lost = re.search(r"(?:ConnectionLost|LinkError|TransportError): (.*)", str(error))
     return LinkError(lost[1]) if lost else None

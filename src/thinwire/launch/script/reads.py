@@ -26,7 +26,7 @@ WRITERS = (
 )
 
 
-class ReadTracker:
+class WeightReadTracker:
     """Records when each call site has read the weights, with rounds of ``every`` steps."""
 
     def __init__(self, every: int) -> None:

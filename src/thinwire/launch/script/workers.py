@@ -25,7 +25,7 @@ class ScriptWorkers(Workers):
 
     def __init__(self, config: Config, machine: int) -> None:
         self._kill_at = math.inf
-        with stdin.share_with_workers():
+        with stdin.share_stdin_with_workers():
             super().__init__(config, machine=machine, is_script=True)
 
     @property

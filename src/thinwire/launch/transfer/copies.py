@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.config.config import Config
-from thinwire.launch.protocol.conversation import TICK_S, Conversation, FileRequest, safe_join
+from thinwire.launch.protocol.conversation import TICK_S, FileRequest, RpcEndpoint, safe_join
 from thinwire.launch.transfer.receiving import check_disk_space
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoint_part import Content
+from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import console
 from thinwire.utils.disk import patiently
@@ -27,7 +27,7 @@ _PAUSE_FACTOR = 19
 _REFERENCES_S = 60.0  # the longest that references may take under ``auto``
 _GRACE_S = 5.0  # for a transfer to get under way, before its pace is judged
 
-Sizes = Mapping[Conversation, Mapping[str, int]]  # of files, by machine and name
+Sizes = Mapping[RpcEndpoint, Mapping[str, int]]  # of files, by machine and name
 
 
 class CheckpointCopy:
@@ -51,7 +51,7 @@ class CheckpointCopy:
     async def refresh(
         self,
         step: int,
-        machines: Sequence[Conversation],
+        machines: Sequence[RpcEndpoint],
         foreground: bool = False,
         is_result: bool = False,
     ) -> None:
@@ -108,18 +108,18 @@ class CheckpointCopy:
                 path.hardlink_to(self._folder / name)
                 del sizes[name]
 
-    def _trim_shards(self, contents: Mapping[int, Content]) -> None:
+    def _trim_shards(self, contents: Mapping[int, CopyLevel]) -> None:
         """Reduce each rank's shard in the next copy to the content that was chosen for it."""
         for rank, content in contents.items():
             folder = checkpoint_part.rank_folder(self._staging, rank)
             for shard in checkpoint_part.step_folders(folder).values():
                 checkpoint_part.trim_copy(shard, content)
-            if content < Content.WHOLE:
+            if content < CopyLevel.WHOLE:
                 shutil.rmtree(folder / checkpoint_part.REFERENCES, ignore_errors=True)
 
     async def _choose_contents(
-        self, sizes: Sizes, local: Conversation, is_result: bool, foreground: bool
-    ) -> dict[int, Content]:
+        self, sizes: Sizes, local: RpcEndpoint, is_result: bool, foreground: bool
+    ) -> dict[int, CopyLevel]:
         """Decide how much of each rank's shard is copied.
 
         Under ``auto`` this fetches the other machines' references, since their transfer is the
@@ -127,14 +127,18 @@ class CheckpointCopy:
         """
         ranks = range(self._ranks(len(sizes) - 1).stop)
         if self._references == "always":
-            return dict.fromkeys(ranks, Content.WHOLE)
+            return dict.fromkeys(ranks, CopyLevel.WHOLE)
         if is_result:
             size = self._replica_size
-            return {rank: Content.WEIGHTS if rank < size else Content.COUNTERS for rank in ranks}
-        references = {m: _select_references(files) for m, files in sizes.items() if m is not local}
+            return {
+                rank: CopyLevel.WEIGHTS if rank < size else CopyLevel.COUNTERS for rank in ranks
+            }
+        references = {
+            m: _reference_file_sizes(files) for m, files in sizes.items() if m is not local
+        }
         is_auto = self._references == "auto"
         fetched = is_auto and await self._fetch_missing(references, foreground, timed=True)
-        return dict.fromkeys(ranks, Content.WHOLE if fetched else Content.TRAINING)
+        return dict.fromkeys(ranks, CopyLevel.WHOLE if fetched else CopyLevel.TRAINING)
 
     async def _fetch_missing(self, sizes: Sizes, foreground: bool, timed: bool = False) -> bool:
         """Fetch those files that are not here yet, and return whether all have come.
@@ -226,19 +230,21 @@ def _validate_sizes(sizes: Any) -> dict[str, int]:
     return sizes
 
 
-def _select_references(files: Mapping[str, int]) -> dict[str, int]:
+def _reference_file_sizes(files: Mapping[str, int]) -> dict[str, int]:
     """Return the sizes of those files that only a whole shard has."""
-    return {name: n for name, n in files.items() if Content.from_file_name(name) is Content.WHOLE}
+    return {
+        name: n for name, n in files.items() if CopyLevel.from_file_name(name) is CopyLevel.WHOLE
+    }
 
 
-def _select_files(sizes: Sizes, contents: Mapping[int, Content]) -> Sizes:
+def _select_files(sizes: Sizes, contents: Mapping[int, CopyLevel]) -> Sizes:
     """Return the files that belong to the ``contents`` of their ranks."""
     return {
         machine: {
             name: size
             for rank, content in contents.items()
             for name, size in files.items()
-            if name.startswith(f"rank-{rank}/") and Content.from_file_name(name) <= content
+            if name.startswith(f"rank-{rank}/") and CopyLevel.from_file_name(name) <= content
         }
         for machine, files in sizes.items()
     }

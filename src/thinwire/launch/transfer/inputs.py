@@ -20,9 +20,9 @@ from thinwire.data.files import Entry, data_files, entries, matching
 from thinwire.data.places import slashed
 from thinwire.data.rules import switches
 from thinwire.launch.local import processes
-from thinwire.launch.protocol.conversation import Conversation, safe_join
+from thinwire.launch.protocol.conversation import RpcEndpoint, safe_join
 from thinwire.launch.script import code, entry_point
-from thinwire.launch.transfer.receiving import Expected, receive_files
+from thinwire.launch.transfer.receiving import ExpectedFile, receive_files
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say_detail
 from thinwire.utils.console.words import counted, printable
@@ -365,7 +365,7 @@ def describe_sent_files(sources: list[Source], is_brief: bool = False) -> Iterat
 async def localize_inputs(
     sources: list[Source],
     overrides: Mapping[str, Any],
-    starter: Conversation,
+    starter: RpcEndpoint,
     screen: Console,
     settings: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
@@ -415,7 +415,7 @@ def _to_settings(sources: list[Source], places: list[tuple[str, str]]) -> dict[s
 
 
 async def _localize_source(
-    source: Source, overrides: Mapping[str, Any], starter: Conversation, screen: Console
+    source: Source, overrides: Mapping[str, Any], starter: RpcEndpoint, screen: Console
 ) -> tuple[str, str]:
     """Return the place that has the files of a source here, and the split that follows it."""
     text = overrides.get(source.setting, source.text)
@@ -443,7 +443,7 @@ async def _fetch_or_raise(
     source: Source,
     problem: str,
     overrides: Mapping[str, Any],
-    starter: Conversation,
+    starter: RpcEndpoint,
     screen: Console,
 ) -> tuple[str, str]:
     """Fetch a source whose files here have a ``problem``, or else raise ConfigError with that."""
@@ -552,7 +552,7 @@ def stage_folder(sources: list[Source], model: str | None) -> Path | None:
     return Path(model) if model and Path(model).parent in folders else None
 
 
-async def _fetch_source(source: Source, starter: Conversation, screen: Console) -> str:
+async def _fetch_source(source: Source, starter: RpcEndpoint, screen: Console) -> str:
     """Fetch the files of a source that are not here yet, and return the text that names them."""
     folder = _download_dir(source)
     places = []
@@ -563,7 +563,7 @@ async def _fetch_source(source: Source, starter: Conversation, screen: Console) 
         place = safe_join(folder, "/".join(parts[-1:] if is_plain else parts))
         places.append(place)
         for name in filter(source.can_send, files):
-            expected[f"{root}/{name}"] = Expected(safe_join(place, name), *files[name])
+            expected[f"{root}/{name}"] = ExpectedFile(safe_join(place, name), *files[name])
     await receive_files(Path(source.text).name, expected, folder, starter, screen)
     say_detail(screen, f"thinwire: {source.setting} {Path(source.text).name} is in {folder}")
     if source.patterns:  # A list of the matching names would break at a comma in one of them.

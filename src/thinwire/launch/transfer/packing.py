@@ -48,7 +48,7 @@ ERROR = "error.txt"
 _AHEAD = 1 << 26  # bytes that may wait on the disk to be sent, before the next tensor is written
 
 
-class Item(NamedTuple):
+class TensorEntry(NamedTuple):
     """The tensor ``name`` in a ``form`` of ``tensor_file``, with the ``size`` of its values."""
 
     name: str
@@ -76,7 +76,7 @@ def plan_stage_files(
     With the folder of a ``trained`` run, the model is built without the data.
     """
     files = Files(folder)
-    slots: list[dict[str, Item]] = [{} for _ in range(config.machines or 1)]
+    slots: list[dict[str, TensorEntry]] = [{} for _ in range(config.machines or 1)]
     # All weights of a kept model are in the run's checkpoint.
     if is_kept(folder) or not _has_weights(files):
         return {"folder": folder, "partial": Partial([], False), "slots": slots}
@@ -130,24 +130,24 @@ def _read_tensor_sizes(files: Files) -> dict[str, tuple[int, int]]:
 
 def _iter_held_tensors(
     holding: Holding, stored: StoredWeights, sizes: Mapping[str, tuple[int, int]], form: str
-) -> Iterator[Item]:
+) -> Iterator[TensorEntry]:
     """Yield an item for each stored tensor that a rank holds."""
     for name in holding.quantized:
         if name not in stored:
             continue
         size = sum(part.nbytes for part in empty_parts(holding.shape(name), form).values())
-        yield Item(plain_name(name), form, size, holding.quantized[name])
+        yield TensorEntry(plain_name(name), form, size, holding.quantized[name])
     others = [name for name in holding.tensors if name not in holding.quantized]
     for name, is_narrow in stored.sources(others, holding.narrow).items():
         count, bits = sizes[name]
         if is_narrow and bits > 16:
-            yield Item(name, "bfloat16", 2 * count)
+            yield TensorEntry(name, "bfloat16", 2 * count)
         else:
-            yield Item(name, "", count * bits // 8)
+            yield TensorEntry(name, "", count * bits // 8)
 
 
-def pack_tensors(
-    config: Config, folder: str, items: Mapping[str, Item]
+def read_tensors_by_file(
+    config: Config, folder: str, items: Mapping[str, TensorEntry]
 ) -> Iterator[tuple[str, dict[str, Tensor]]]:
     """Yield each file of ``items`` with its tensors, which are read from the model's ``folder``."""
     files = Files(folder)
@@ -184,11 +184,11 @@ def write_stage_files(spool: Path) -> int:
     threading.Thread(target=exit_with_parent, daemon=True).start()
     job = json.loads((spool / JOB).read_bytes())
     config = by_name.build(job["settings"])
-    items = {file: Item(*fields) for file, fields in job["items"].items()}
+    items = {file: TensorEntry(*fields) for file, fields in job["items"].items()}
     waiting: dict[Path, int] = {}  # the sizes of the files that have not been sent yet
     try:
         plugins.load_all(config.plugin, quiet=True)
-        for file, tensors in pack_tensors(config, job["folder"], items):
+        for file, tensors in read_tensors_by_file(config, job["folder"], items):
             while sum(waiting.values()) > _AHEAD:
                 time.sleep(0.01)
                 waiting = {path: size for path, size in waiting.items() if path.exists()}

@@ -16,7 +16,7 @@ import xxhash
 from rich.console import Console
 
 from thinwire.config.config import ConfigError
-from thinwire.launch.protocol.conversation import TICK_S, Conversation, FileRequest, partial_size
+from thinwire.launch.protocol.conversation import TICK_S, FileRequest, RpcEndpoint, partial_size
 from thinwire.utils.console.bar import Bar
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import counted
@@ -29,7 +29,7 @@ _HEADER = 1 << 16  # bytes that the file of a tensor may have beside its values
 _BLOCK = 1 << 22  # bytes that are hashed between two turns of the event loop
 
 
-class Expected(NamedTuple):
+class ExpectedFile(NamedTuple):
     """A file to receive. If ``digest`` is None, it is sent in a file of its own beside this one."""
 
     path: Path
@@ -38,7 +38,11 @@ class Expected(NamedTuple):
 
 
 async def receive_files(
-    label: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
+    label: str,
+    files: Mapping[str, ExpectedFile],
+    folder: Path,
+    starter: RpcEndpoint,
+    screen: Console,
 ) -> None:
     """Fetch those of the offered ``files`` that are not intact in ``folder``.
 
@@ -76,7 +80,11 @@ async def _lock_folder(folder: Path) -> AsyncIterator[None]:
 
 
 async def _fetch_files(
-    label: str, files: Mapping[str, Expected], folder: Path, starter: Conversation, screen: Console
+    label: str,
+    files: Mapping[str, ExpectedFile],
+    folder: Path,
+    starter: RpcEndpoint,
+    screen: Console,
 ) -> None:
     damaged = [file.path for file in files.values() if file.path.exists()]
     if damaged:
@@ -109,8 +117,8 @@ def _digest_path(path: Path) -> Path:
 
 
 async def _missing_or_damaged(
-    label: str, files: Mapping[str, Expected], screen: Console
-) -> dict[str, Expected]:
+    label: str, files: Mapping[str, ExpectedFile], screen: Console
+) -> dict[str, ExpectedFile]:
     """Return the files that are missing or damaged."""
     lacking = dict(files)
     present = {name: file for name, file in files.items() if file.path.is_file()}
@@ -137,7 +145,7 @@ async def receive_stages(
     sizes: Mapping[str, int],
     partial: list[Any],
     folder: Path,
-    starter: Conversation,
+    starter: RpcEndpoint,
     screen: Console,
 ) -> None:
     """Fetch the tensors' files of ``sizes``, and mark ``folder`` as a ``partial`` model."""
@@ -150,7 +158,7 @@ async def receive_stages(
         temporary = folder / f".part-{os.getpid()}"
         temporary.write_text(json.dumps(value), "utf-8")
         patiently(temporary.replace, folder / name)
-    files = {name: Expected(folder / name, size) for name, size in sizes.items()}
+    files = {name: ExpectedFile(folder / name, size) for name, size in sizes.items()}
     await receive_files("this machine's stages", files, folder, starter, screen)
 
 

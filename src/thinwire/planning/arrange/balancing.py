@@ -16,13 +16,13 @@ from thinwire.pipeline.engine import check_microbatches
 from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import Work
+from thinwire.planning.estimate.work import ModelWorkload
 from thinwire.planning.resolve.placement import V_SCHEDULE
 from thinwire.planning.resolve.replication import V_SHAPED
-from thinwire.planning.simulation import Compute
-from thinwire.tasks.base import Activations, Load
-from thinwire.tasks.cuts import split_evenly, stage_blocks
-from thinwire.tasks.microbatches import Microbatching, round_microbatches
+from thinwire.planning.simulation import StageTimes
+from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
+from thinwire.tasks.cuts import even_stage_ends, stage_blocks
+from thinwire.tasks.microbatches import Microbatching, round_up_microbatches
 
 _MAX_MICROBATCHES = 64  # unless no fewer fit
 _TOKENS = (128, 256, 512, 1024, 2048, 4096)
@@ -33,7 +33,7 @@ _rank_stages = functools.cache(tw.stages_of_rank)
 
 
 def _cumulative_times(site: Site, blocks: int) -> Sequence[Sequence[float]]:
-    """Return running sums over the blocks for each of the five numbers in a ``Timing``."""
+    """Return running sums over the blocks for each of the five numbers in a ``BlockTiming``."""
     if not site.times:  # Before they are timed, all blocks are alike.
         return [list(range(blocks + 1))] * 5
     rows = [(*timing.fixed, *timing.sample, timing.update) for timing in site.times]
@@ -46,7 +46,7 @@ def _cumulative_times(site: Site, blocks: int) -> Sequence[Sequence[float]]:
 class Balancer:
     """Makes the candidates for layouts of ``sites``, with their memory but without their times."""
 
-    def __init__(self, work: Work, sites: Sites, fixed: Constraints) -> None:
+    def __init__(self, work: ModelWorkload, sites: Sites, fixed: Constraints) -> None:
         self.work = work
         self.sites = sites.sites
         self.fixed = fixed
@@ -63,7 +63,9 @@ class Balancer:
         )
         self._sums = [_cumulative_times(site, len(work.blocks)) for site in self.sites]
 
-    def time_passes(self, site: int, rows: float, blocks: range, recompute: float) -> Compute:
+    def estimate_pass_times(
+        self, site: int, rows: float, blocks: range, recompute: float
+    ) -> StageTimes:
         """Return the seconds of some blocks for a micro-batch of ``rows`` samples.
 
         ``recompute`` is the share of the forward pass that the backward pass repeats.
@@ -72,7 +74,7 @@ class Balancer:
             sums[blocks.stop] - sums[blocks.start] for sums in self._sums[site]
         )
         forward = forward_fixed + rows * forward_sample
-        return Compute(forward, backward_fixed + rows * backward_sample + recompute * forward)
+        return StageTimes(forward, backward_fixed + rows * backward_sample + recompute * forward)
 
     def optimizer_time(self, site: int, blocks: range) -> float:
         """Return the seconds of the optimizer's step for some blocks."""
@@ -88,9 +90,9 @@ class Balancer:
     def _has_first_and_last_block(self, spans: Sequence[range]) -> bool:
         return spans[0].start == 0 and spans[-1].stop == len(self.work.blocks)
 
-    def _stage_activations(self, blocks: range, load: Load) -> Activations:
+    def _stage_activations(self, blocks: range, load: MicrobatchSpec) -> ActivationBytes:
         sizes = self._block_memory(load)[blocks.start : blocks.stop]
-        return Activations(
+        return ActivationBytes(
             sum(x.held for x in sizes), sizes[-1].boundary, max(x.transient for x in sizes)
         )
 
@@ -109,7 +111,7 @@ class Balancer:
             share = candidate.shares[replica]
             count = candidate.num_microbatches(replica)
             microbatching = self._build_microbatching(layout, share, count, candidate.tokens)
-            process = memory.Process(
+            process = memory.RankMemoryModel(
                 microbatching._replace(stages=len(candidate.stops)),
                 candidate.schedule,
                 candidate.ahead,
@@ -126,7 +128,7 @@ class Balancer:
         return needs
 
     def _estimate_need(
-        self, process: memory.Process, stages: Sequence[int], spans: Sequence[range]
+        self, process: memory.RankMemoryModel, stages: Sequence[int], spans: Sequence[range]
     ) -> memory.MemoryNeed:
         work = self.work
         weights = sum(self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans)
@@ -155,7 +157,7 @@ class Balancer:
             spans = (stage_blocks(candidate.stops, stage) for stage in stages)
             rows = candidate.mean_rows(replica)
             recomputed = candidate.recomputed_share(rank)
-            passes = (self.time_passes(site, rows, blocks, recomputed) for blocks in spans)
+            passes = (self.estimate_pass_times(site, rows, blocks, recomputed) for blocks in spans)
             seconds.append(count * sum(cost.forward + cost.backward for cost in passes))
         return seconds
 
@@ -189,7 +191,7 @@ class Balancer:
                 depths: Sequence[int | None] = [None]
                 if schedule == AHEAD and stages == layout.ranks:
                     depths = self._depths_to_try(number)
-                stops = split_evenly(len(work.blocks), stages)
+                stops = even_stage_ends(len(work.blocks), stages)
                 best = Candidate(
                     layout,
                     schedule,
@@ -293,9 +295,9 @@ class Balancer:
             yield tokens
             if tokens < _PREFIXES * extent.longest_prefix:
                 continue
-            idle = [self.time_passes(site, 0, whole, False) for site in layout.order]
+            idle = [self.estimate_pass_times(site, 0, whole, False) for site in layout.order]
             rows = tokens / extent.usual
-            full = [self.time_passes(site, rows, whole, False) for site in layout.order]
+            full = [self.estimate_pass_times(site, rows, whole, False) for site in layout.order]
             if all(
                 empty.forward + empty.backward <= _FIXED_SHARE * (busy.forward + busy.backward)
                 for empty, busy in zip(idle, full, strict=True)
@@ -330,7 +332,7 @@ class Balancer:
         rates = []
         for replica in range(layout.replicas):
             sites = layout.replica_sites(replica)
-            passes = [self.time_passes(site, rows, whole, False) for site in sites]
+            passes = [self.estimate_pass_times(site, rows, whole, False) for site in sites]
             rates.append(sum(1 / (cost.forward + cost.backward or 1e-9) for cost in passes))
         shares = [min_rows] * layout.replicas
         turns = [((min_rows + 1) / rate, replica) for replica, rate in enumerate(rates)]
@@ -367,7 +369,7 @@ class Balancer:
                 check_microbatches(name, stages, layout.ranks, count)
             except ValueError:
                 if can_pad:
-                    yield name, stages, round_microbatches(count, layout.ranks, stages)
+                    yield name, stages, round_up_microbatches(count, layout.ranks, stages)
             else:
                 yield name, stages, count
 

@@ -16,7 +16,7 @@ from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.storage import FreeSpace
 from thinwire.planning.measure import timing
-from thinwire.planning.measure.survey import USABLE_SHARE, unfused_dtypes, usable_memory
+from thinwire.planning.measure.survey import USABLE_SHARE, unfused_attention_dtypes, usable_memory
 from thinwire.planning.resolve.device import select_device
 from thinwire.planning.threads import count_idle_threads
 from thinwire.tasks.registry import task_of
@@ -45,7 +45,7 @@ def prepare_search(
     sites = sites.replace_all(
         device=str(device),
         has_bf16=devices.has_bf16(device),
-        math_attention=unfused_dtypes(config, device),
+        math_attention=unfused_attention_dtypes(config, device),
         has_fixed_segments=devices.has_fixed_segments(device),
     )
     fixed_settings = {name: explicit[name] for name in explicit.keys() & _FIXED_SETTINGS}
@@ -56,7 +56,7 @@ def prepare_search(
     else:
         times = timing.from_measurements(fit.work, fit.model, config.parallel.data, measured)
     sites = fitting.set_autocast(sites.replace_all(times=times), fit.config)
-    plans = fitting.list_plans(config, data, fit.work, math.inf)
+    plans = fitting.list_scheme_pairs(config, data, fit.work, math.inf)
     plans = fitting.add_caching_plans(plans, fit, data, sites, FreeSpace())
     gradients = None if config.plan.gradients == BY_REPLICAS else config.plan.gradients
     search = Search(fit.work, sites, plans, gradients, fixed)

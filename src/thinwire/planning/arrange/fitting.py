@@ -18,7 +18,7 @@ from thinwire.planning.arrange.search import EXACT, Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate import storage
 from thinwire.planning.estimate.memory import optimizer_bytes
-from thinwire.planning.estimate.work import Work, estimate_work, make_per_block_config
+from thinwire.planning.estimate.work import ModelWorkload, estimate_work, make_per_block_config
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.choosing import choose_defaults, should_cache
 from thinwire.tasks.base import Data, Model
@@ -34,19 +34,19 @@ _REFERENCE_SHARE = 0.2  # of the free RAM may go to references, which take up to
 _MIN_CONTEXT = 32  # tokens, below which no context is suggested
 
 
-class Fit(NamedTuple):
+class SizedRun(NamedTuple):
     """The settings with which a run fits, with a stage for each block, its workload and model."""
 
     config: Config
-    work: Work
+    work: ModelWorkload
     model: Model
 
 
-def estimate_at_dtype(config: Config, data: Data, dtype: str) -> Fit:
+def size_run_at_dtype(config: Config, data: Data, dtype: str) -> SizedRun:
     """Return the workload of a run whose weights have ``dtype``."""
     config = make_per_block_config(config)
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, dtype=dtype))
-    return Fit(config, *estimate_work(config, data))
+    return SizedRun(config, *estimate_work(config, data))
 
 
 def set_autocast(sites: Sites, config: Config) -> Sites:
@@ -68,7 +68,7 @@ def fit_to_memory(
     fixed: Constraints,
     can_narrow: bool,
     fewer_targets: str | None = None,
-) -> Fit:
+) -> SizedRun:
     """Return the run with its own dtype, or if ``can_narrow``, with the widest dtype that fits.
 
     If none does, the same is tried with adapters on ``fewer_targets``.
@@ -78,7 +78,7 @@ def fit_to_memory(
     """
     narrower = DTYPES[DTYPES.index(config.model.dtype) :]
     dtypes = narrower if can_narrow and config.lora.rank else narrower[:1]
-    variants = [config, replace_targets(config, fewer_targets)] if fewer_targets else [config]
+    variants = [config, replace_lora_targets(config, fewer_targets)] if fewer_targets else [config]
     *trials, last = itertools.product(variants, dtypes)
     if trials:
         # Describing a large model takes seconds, which a hopeless trial is not worth.
@@ -94,8 +94,8 @@ def fit_to_memory(
         ]
     tried = []
     for variant, dtype in (*trials, last):
-        fit = estimate_at_dtype(variant, data, dtype)
-        closest = _find_closest(fit, sites, fixed)
+        fit = size_run_at_dtype(variant, data, dtype)
+        closest = _find_closest_candidate(fit, sites, fixed)
         if closest is None:
             raise ConfigError(
                 f"these settings can't be arranged on {counted(len(sites.sites), 'device')}: "
@@ -129,7 +129,7 @@ def fit_to_memory(
     )
 
 
-def replace_targets(config: Config, targets: str) -> Config:
+def replace_lora_targets(config: Config, targets: str) -> Config:
     """Return the settings with adapters on other layers."""
     lora = dataclasses.replace(config.lora, targets=targets)
     return dataclasses.replace(config.draft(), lora=lora)
@@ -137,29 +137,31 @@ def replace_targets(config: Config, targets: str) -> Config:
 
 def _count_parameters(config: Config) -> tuple[int, int]:
     """Return a lower bound of a LoRA run's parameters, and those of the adapters on experts."""
-    from thinwire.tasks.pretrained.adapters import count_expert_lora
+    from thinwire.tasks.pretrained.adapters import count_expert_lora_params
     from thinwire.tasks.pretrained.model import build_meta_model
 
     model = build_meta_model(config)
     adapter = adapter_of(model)
     towers = adapter.towers(model) if isinstance(adapter, Watched) else []  # No stage has them.
     held = edited(model, dict.fromkeys(towers))
-    return sum(x.numel() for x in held.parameters()), count_expert_lora(held, config.lora.rank or 0)
+    return sum(x.numel() for x in held.parameters()), count_expert_lora_params(
+        held, config.lora.rank or 0
+    )
 
 
-def _find_closest(fit: Fit, sites: Sites, fixed: Constraints) -> Candidate | None:
+def _find_closest_candidate(fit: SizedRun, sites: Sites, fixed: Constraints) -> Candidate | None:
     return Search(fit.work, set_autocast(sites, fit.config), (), fixed=fixed).find_closest_fit()
 
 
 def _suggest_remedies(
-    fit: Fit, data: Data, sites: Sites, fixed: Constraints, closest: Candidate
+    fit: SizedRun, data: Data, sites: Sites, fixed: Constraints, closest: Candidate
 ) -> Iterator[str]:
     """Yield the changes with which a run fits, each of which has been checked."""
     config = fit.config
     work = fit.work
 
-    def can_fit(other: Fit = fit, limits: Constraints = fixed, devices: Sites = sites) -> bool:
-        best = _find_closest(other, devices, limits)
+    def can_fit(other: SizedRun = fit, limits: Constraints = fixed, devices: Sites = sites) -> bool:
+        best = _find_closest_candidate(other, devices, limits)
         return best is not None and not best.missing
 
     free = Constraints(offload=fixed.offload, starter=fixed.starter)
@@ -176,7 +178,7 @@ def _suggest_remedies(
             option = ""
             dtypes = dtypes[1:]
         for dtype in dtypes:
-            if can_fit(estimate_at_dtype(adapted, data, dtype)):
+            if can_fit(size_run_at_dtype(adapted, data, dtype)):
                 yield f"with {option}--model.dtype {dtype}"
                 break
     tokens = work.extent.longest // 2 if work.can_recompute else 0
@@ -189,8 +191,8 @@ def _suggest_remedies(
     yield f"with {bytes_text(closest.missing)} more memory there"
 
 
-def list_plans(
-    config: Config, data: Data, work: Work, ram: float, is_fixed: bool = False
+def list_scheme_pairs(
+    config: Config, data: Data, work: ModelWorkload, ram: float, is_fixed: bool = False
 ) -> list[tuple[str, str]]:
     """Return the pairs of schemes to try, from most to fewest bytes.
 
@@ -206,7 +208,7 @@ def list_plans(
     # torch's own operations would pad micro-batches that have their own widths.
     exact = EXACT[1:] if work.extent.lengths else EXACT
     forward = chosen.forward
-    if budgets.parse_budget(forward) is not None:
+    if budgets.parse_bit_budget(forward) is not None:
         return [(forward, chosen.backward)] if is_fixed else [*exact, *budgets.PAIRS]
     if forward == "off":
         forward = tw.default_forward(config.train.epochs)
@@ -221,7 +223,7 @@ def list_plans(
 
 
 def add_caching_plans(
-    plans: list[tuple[str, str]], fit: Fit, data: Data, sites: Sites, free: storage.FreeSpace
+    plans: list[tuple[str, str]], fit: SizedRun, data: Data, sites: Sites, free: storage.FreeSpace
 ) -> list[tuple[str, str]]:
     """Add the AQ-SGD budgets to ``plans`` if it has the other budgets and the references fit."""
     if not {*budgets.PAIRS} <= {*plans} or min(len(sites.sites), len(fit.work.blocks)) < 2:
@@ -235,7 +237,7 @@ def add_caching_plans(
     return [*plans, *budgets.CACHING_PAIRS[1:]]
 
 
-def changed_settings(config: Config, fit: Fit, explicit: Mapping[str, Any]) -> dict[str, Any]:
+def changed_settings(config: Config, fit: SizedRun, explicit: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that a run needs beside those of its candidate."""
     changes: dict[str, Any] = {}
     if fit.config.model.dtype != explicit.get("model.dtype", DTYPES[0]):

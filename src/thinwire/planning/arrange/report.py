@@ -12,8 +12,8 @@ from rich.table import Table
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints
 from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
-from thinwire.planning.estimate.work import Work
-from thinwire.planning.resolve.budgets import describe_budget
+from thinwire.planning.estimate.work import ModelWorkload
+from thinwire.planning.resolve.budgets import abbreviate_budget_spec
 from thinwire.tasks.cuts import stage_blocks
 from thinwire.utils.console.screen import say
 from thinwire.utils.console.words import format_microbatches, listed, typed
@@ -196,7 +196,7 @@ def _is_searched(kind: str, fixed: Constraints) -> bool:
     return fixed.replicas in (None, 1)
 
 
-def suggest_first_host(search: Search, best: Candidate) -> str | None:
+def faster_first_host_note(search: Search, best: Candidate) -> str | None:
     """Return a note if the run would be much faster with another machine as the first."""
     other = search.choose_simplest(search.find_candidates())
     if other.seconds * 1.15 > best.seconds or not other.layout.order[0]:
@@ -210,7 +210,7 @@ def _format_codecs(candidate: Candidate) -> str:
     """Name the schemes of activations, and of gradients between replicas."""
     schemes = []
     if candidate.layout.ranks > 1:
-        pair = " / ".join(map(describe_budget, candidate.plan))
+        pair = " / ".join(map(abbreviate_budget_spec, candidate.plan))
         schemes.append("torch's own" if candidate.plan == OFF else pair)
     if candidate.layout.replicas > 1:
         gradients = candidate.gradients.replace(":symmetric", "").replace(",round=stochastic", "")
@@ -275,7 +275,7 @@ def format_duration(seconds: float) -> str:
     return f"{seconds / 86400:,.1f} days"
 
 
-def compare_lora_layouts(work: Work, candidates: Sequence[Candidate], dtype: str) -> str:
+def compare_lora_layouts(work: ModelWorkload, candidates: Sequence[Candidate], dtype: str) -> str:
     """Compare data parallelism with pipeline parallelism for a run that trains only adapters."""
     size = (sum(b.weights for b in work.blocks) - work.shared - 4 * work.parameters) / 1e9
     seconds = {candidate.kind: candidate.seconds for candidate in reversed(candidates)}

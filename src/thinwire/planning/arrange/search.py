@@ -19,10 +19,10 @@ from thinwire.data_parallel.reducer import DEFAULT, FEEDBACK
 from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import OFF, Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
-from thinwire.planning.estimate.work import MachineCosts, Work
+from thinwire.planning.estimate.work import ModelWorkload, PlanCosts
 from thinwire.planning.resolve import budgets
 from thinwire.planning.resolve.replication import V_SHAPED
-from thinwire.planning.simulation import Job, simulate
+from thinwire.planning.simulation import StepSpec, simulate
 from thinwire.tasks.cuts import stage_blocks
 
 #: The schemes without a loss worth mentioning. torch's own operations need batches of one shape.
@@ -50,12 +50,12 @@ class Search:
 
     def __init__(
         self,
-        work: Work,
+        work: ModelWorkload,
         sites: Sites,
         plans: Sequence[tuple[str, str]],
         gradients: str | None = None,
         fixed: Constraints = Constraints(),  # noqa: B008  a tuple
-        costs: MachineCosts | None = None,
+        costs: PlanCosts | None = None,
     ) -> None:
         self.work = work
         self.sites = sites
@@ -64,7 +64,7 @@ class Search:
         self._exchanges = ["raw", "bf16", DEFAULT] if gradients is None else [gradients]
         self._local_exchange = gradients or FEEDBACK
         self.balancer = Balancer(work, sites, fixed)
-        self.costs = costs or MachineCosts(work)
+        self.costs = costs or PlanCosts(work)
 
     def find_closest_fit(self) -> Candidate | None:
         """Return a candidate that fits into memory, or else the one that lacks least."""
@@ -167,7 +167,7 @@ class Search:
         rows = max(candidate.shares) * (1 - candidate.saving)
         ends = self._stage_sites(candidate, 0)
         for cut, (upper, lower) in zip(candidate.cuts, itertools.pairwise(ends), strict=True):
-            edge = self.costs.build_edge(candidate.plan, cut, rows, first=False)
+            edge = self.costs.build_edge_cost(candidate.plan, cut, rows, first=False)
             for a, b, message in ((upper, lower, edge.forward), (lower, upper, edge.backward)):
                 if message and a != b:
                     link_s = 8 * message.nbytes / self._bandwidth(a, b)
@@ -200,7 +200,7 @@ class Search:
             deep = self._tune_depth(replace(candidate, plan=plan))
             for spec, every in exchanges:
                 variant = replace(deep, gradients=spec, every=every)
-                yield self._add_wait_shares(self._simulate_run(variant))
+                yield self._add_network_time_shares(self._simulate_run(variant))
 
     def _tune_cuts(self, candidate: Candidate) -> Candidate:
         """Move the cuts block by block, as long as that saves time in a simulation.
@@ -254,7 +254,7 @@ class Search:
             nbytes=early * first_bytes + (work.steps - early) * later_bytes,
         )
 
-    def _add_wait_shares(self, candidate: Candidate) -> Candidate:
+    def _add_network_time_shares(self, candidate: Candidate) -> Candidate:
         """Fill in the shares of a step that are due to bandwidth and to latency."""
         wide, _ = self._simulate_step(candidate, unlimited=True)
         near, _ = self._simulate_step(candidate, no_latency=True)
@@ -282,16 +282,16 @@ class Search:
             compute = []
             for site, blocks in stages:
                 recomputed = candidate.recomputed_share(layout.order.index(site))
-                compute.append(balancer.time_passes(site, rows, blocks, recomputed))
+                compute.append(balancer.estimate_pass_times(site, rows, blocks, recomputed))
             seconds = count * (compute[0].forward + compute[0].backward)
             if candidate.cuts:
-                job = Job(
+                job = StepSpec(
                     candidate.schedule,
                     layout.ranks,
                     count,
                     compute,
                     [
-                        self.costs.build_edge(candidate.plan, cut, rows, first, ends)
+                        self.costs.build_edge_cost(candidate.plan, cut, rows, first, ends)
                         for cut, ends in zip(candidate.cuts, itertools.pairwise(sites), strict=True)
                     ],
                     self.sites.to_network(layout.replica_sites(replica), unlimited, no_latency),

@@ -15,7 +15,7 @@ from typing import Any
 from thinwire.config.config import Config
 from thinwire.config.quantities import link_latency, link_rate, parse_size
 from thinwire.config.spelling import text_of
-from thinwire.planning.estimate.work import Timing
+from thinwire.planning.estimate.work import BlockTiming
 from thinwire.planning.simulation import Host, Network, Route
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
@@ -49,7 +49,7 @@ class Site:
     down: float = math.inf
     speed: float = 1.0
     memory: float = math.inf
-    times: Sequence[Timing] = ()
+    times: Sequence[BlockTiming] = ()
     device: str = "cpu"
     has_bf16: bool = False
     is_mixed: bool = False

@@ -18,9 +18,9 @@ from thinwire.config.config import Config
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.resolve.device import resolve_precision
 from thinwire.ranks import gather_json
-from thinwire.tasks.base import Activations, Load, Model
-from thinwire.tasks.batches import Extent, Samples
-from thinwire.tasks.microbatches import Microbatching, measure_run_extent
+from thinwire.tasks.base import ActivationBytes, MicrobatchSpec, Model
+from thinwire.tasks.batches import SampleLengths, Samples
+from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 from thinwire.utils.console.errors import DoesNotFitError
@@ -68,7 +68,7 @@ class MemoryNeed:
         return f"{bytes_text(self.total)} ({parts})"
 
 
-class Process(NamedTuple):
+class RankMemoryModel(NamedTuple):
     """How a rank computes, in a run or in an arrangement that the planner considers.
 
     Attributes:
@@ -90,14 +90,14 @@ class Process(NamedTuple):
         self,
         sizes: tuple[float, int],
         state: float,
-        extent: Extent,
-        stages: Mapping[int, Callable[[Load], Activations]],
+        extent: SampleLengths,
+        stages: Mapping[int, Callable[[MicrobatchSpec], ActivationBytes]],
     ) -> MemoryNeed:
         """Add up the memory, given a function for the activations of each of its ``stages``.
 
         ``sizes`` are the bytes of its weights and the number of its trainable parameters.
         """
-        load = Load(
+        load = MicrobatchSpec(
             1,
             extent.longest,
             self.is_mixed,
@@ -116,15 +116,17 @@ class Process(NamedTuple):
             ]
             estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
             held, boundary, transient = zip(*estimates, strict=True)
-            mean = Activations(sum(held) / len(loads), sum(boundary) / len(loads), max(transient))
+            mean = ActivationBytes(
+                sum(held) / len(loads), sum(boundary) / len(loads), max(transient)
+            )
             in_stages.append((mean, len(loads)))
         return sum_memory(
             *sizes, state, in_stages, self.device_type, self.offloads, self.has_fixed_segments
         )
 
     def _estimate_microbatch(
-        self, activations: Callable[[Load], Activations], load: Load
-    ) -> Activations:
+        self, activations: Callable[[MicrobatchSpec], ActivationBytes], load: MicrobatchSpec
+    ) -> ActivationBytes:
         if self.threshold == 0:
             return activations(load._replace(recomputes=True))
         plain = activations(load)
@@ -136,7 +138,7 @@ class Process(NamedTuple):
         held = share * plain.held + (1 - share) * checkpointed.held
         # The kept blocks are freed before the first of the others is recomputed.
         transient = max(plain.transient, checkpointed.transient - share * plain.held)
-        return Activations(held, plain.boundary, transient)
+        return ActivationBytes(held, plain.boundary, transient)
 
 
 def estimate_need(
@@ -144,16 +146,16 @@ def estimate_need(
     model: Model,
     position: int,
     device: torch.device,
-    extent: Extent,
+    extent: SampleLengths,
     replica: int = 0,
     math_attention: tuple[str, ...] = (),
 ) -> MemoryNeed | None:
     """Estimate the memory at a ``position`` in a replica; None if the model has no estimate."""
     stages = _stages_at(config, position)
-    sizes = model.estimate_weights(stages)
+    sizes = model.estimate_weight_size(stages)
     if sizes is None:
         return None
-    process = Process(
+    process = RankMemoryModel(
         Microbatching.from_config(config, model, replica),
         config.pipeline.schedule,
         config.pipeline.ahead,
@@ -181,7 +183,7 @@ def sum_memory(
     weights: float,
     trained: int,
     state: float,
-    stages: Sequence[tuple[Activations, int]],
+    stages: Sequence[tuple[ActivationBytes, int]],
     device_type: str,
     offloads: bool,
     has_fixed_segments: bool = False,
@@ -246,7 +248,7 @@ def _check_memory(
     config: Config,
     model: Model,
     ranks: Sequence[int],
-    extent: Extent,
+    extent: SampleLengths,
     math_attention: Mapping[torch.device, tuple[str, ...]] | None = None,
 ) -> dict[int, MemoryNeed]:
     """Return the needs of ``ranks``, the processes of this machine in their order.
@@ -275,7 +277,7 @@ def _check_memory(
         if config.train.check_memory and capacity and surely_needed > capacity:
             positions = (_pipeline_position(config, rank) for rank in members)
             stages = sorted(s for position in positions for s in _stages_at(config, position))
-            advice = _suggest_savings(config, need, capacity)
+            advice = _suggest_memory_savings(config, need, capacity)
             raise DoesNotFitError(
                 f"the run does not fit: {_format_stages(stages)} of {config.model.path} would take "
                 f"{'about' if extent.longest else 'at least'} {need} {_format_location(device)}, "
@@ -306,7 +308,7 @@ def _format_location(device: torch.device) -> str:
     return "in this machine's RAM" if device.type == "cpu" else f"on {device}"
 
 
-def _suggest_savings(config: Config, need: MemoryNeed, capacity: int) -> str:
+def _suggest_memory_savings(config: Config, need: MemoryNeed, capacity: int) -> str:
     """Name the settings that make the largest parts of ``need`` smaller."""
     train = config.train
     pipeline = config.pipeline
@@ -343,7 +345,7 @@ def precheck_memory(config: Config) -> str | None:
     if model is None:
         return None
     tokens = model.meta_input(1).shape[1] if config.data.pack else 0  # Packed samples are full.
-    needs = _check_memory(config, model, config.ranks_on(0), Extent(tokens))
+    needs = _check_memory(config, model, config.ranks_on(0), SampleLengths(tokens))
     return "; ".join(_describe_memory(config, rank, rank, need) for rank, need in needs.items())
 
 
@@ -355,11 +357,11 @@ def _describe_memory(config: Config, rank: int, local_rank: int, need: MemoryNee
     if capacity:
         line += f", which has {bytes_text(capacity)}"
     if capacity and need.total > capacity:
-        return f"{line} (it may not fit; {_suggest_savings(config, need, capacity)})"
+        return f"{line} (it may not fit; {_suggest_memory_savings(config, need, capacity)})"
     return Detail(line)
 
 
-def report_memory(
+def check_and_log_memory(
     config: Config,
     ranks: range,
     rank: int,
@@ -379,13 +381,13 @@ def report_memory(
         samples: The training samples.
         ref_bytes: The bytes of this rank's references in RAM.
     """
-    if model.estimate_weights([]) is None:
+    if model.estimate_weight_size([]) is None:
         return None
     # A process asks only its own device, since it would take memory for a context on the others.
     current = devices.indexed(torch.device(devices.kind_of(config.device)))
     device = devices.choose(config.device, ranks.index(rank))
     unfused = {device: model.math_attention_dtypes(current)}
-    extent = measure_run_extent(config, samples, model)
+    extent = estimate_run_lengths(config, samples, model)
     need = _check_memory(config, model, ranks, extent, unfused)[rank]
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])

@@ -16,13 +16,13 @@ from thinwire.config.plans import plan_of
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.planning.measure.compute import time_one_pass
 from thinwire.planning.simulation import (
-    Compute,
-    Edge,
+    EdgeCost,
+    ExchangeCost,
     Host,
-    Job,
-    Message,
+    MessageCost,
     Network,
-    ReplicaExchange,
+    StageTimes,
+    StepSpec,
     choose_depth,
     simulate,
 )
@@ -34,7 +34,7 @@ from thinwire.tasks.stage import BuiltInStage
 
 _REPEATS = 3  # of the forward that is timed; the fastest counts
 _TIMED_TOKENS = 128  # of a longer context, which might not fit into memory
-_EMPTY = Message(0.0)
+_EMPTY = MessageCost(0.0)
 
 
 class LinkRanks(NamedTuple):
@@ -69,21 +69,24 @@ def min_step_seconds(
     It is based on this rank's ``stages`` and the emulated link. ``cached`` is the share of samples
     with stored references.
     """
-    compute = [Compute(0.0, 0.0)] * config.num_stages
+    compute = [StageTimes(0.0, 0.0)] * config.num_stages
     for stage, cost in zip(stages, time_stages(config, model, stages, device), strict=True):
         compute[stage.stage_index] = cost
-    edges = [_build_edge(config, model, number, cached) for number in range(config.num_stages - 1)]
+    edges = [
+        _estimate_edge_cost(config, model, number, cached)
+        for number in range(config.num_stages - 1)
+    ]
     network = _build_network(config, link_rate(config.link) or math.inf, link_latency(config.link))
-    return simulate(build_job(config, compute, edges, network)).seconds
+    return simulate(build_step_spec(config, compute, edges, network)).seconds
 
 
-def count_latencies(config: Config) -> float:
+def count_critical_latencies(config: Config) -> float:
     """Return how many one-way latencies are on the critical path of a step."""
-    idle = [Compute(0.0, 0.0)] * config.num_stages
-    edges = [Edge(_EMPTY, _EMPTY)] * (config.num_stages - 1)
-    job = build_job(config, idle, edges, _build_network(config, math.inf, 1.0))
+    idle = [StageTimes(0.0, 0.0)] * config.num_stages
+    edges = [EdgeCost(_EMPTY, _EMPTY)] * (config.num_stages - 1)
+    job = build_step_spec(config, idle, edges, _build_network(config, math.inf, 1.0))
     if config.parallel.data > 1 and config.parallel.sync_every is None:
-        job = dataclasses.replace(job, replicas=2, exchange=ReplicaExchange(0.0))
+        job = dataclasses.replace(job, replicas=2, exchange=ExchangeCost(0.0))
     # a block sums twice in each pass, in one round between two ranks and in two between more
     sums = 4 * config.model.layers / config.ranks * config.pipeline.microbatches
     return simulate(job).seconds + sums * min(config.parallel.tensor - 1, 2)
@@ -95,30 +98,30 @@ def estimate_busy_share(config: Config, tokens: Sequence[int]) -> float:
     The step has micro-batches of so many ``tokens``.
     """
     stages = config.num_stages
-    edges = [Edge(_EMPTY, _EMPTY)] * (stages - 1)
+    edges = [EdgeCost(_EMPTY, _EMPTY)] * (stages - 1)
     network = _build_network(config, math.inf, 0.0)
-    job = build_job(config, [Compute(0.5, 0.5)] * stages, edges, network, tokens)
+    job = build_step_spec(config, [StageTimes(0.5, 0.5)] * stages, edges, network, tokens)
     if job.ahead is None:
         job = choose_depth(job)
     return job.microbatches * stages / config.ranks / simulate(job).seconds
 
 
-def build_job(
+def build_step_spec(
     config: Config,
-    compute: Sequence[Compute],
-    edges: Sequence[Edge],
+    compute: Sequence[StageTimes],
+    edges: Sequence[EdgeCost],
     network: Network,
     tokens: Sequence[int] = (),
-) -> Job:
+) -> StepSpec:
     """Build the simulated step of one replica.
 
     If its micro-batches differ in their ``tokens``, the costs are those of their mean.
     """
     microbatching = Microbatching.from_config(config)
-    job = Job(
+    job = StepSpec(
         config.pipeline.schedule,
         config.ranks,
-        microbatching.count_slots(len(tokens) or microbatching.num_microbatches),
+        microbatching.count_schedule_slots(len(tokens) or microbatching.num_microbatches),
         compute,
         edges,
         network,
@@ -134,7 +137,7 @@ def _build_network(config: Config, rate: float, latency: float) -> Network:
     return Network([Host(rate, rate)] * (2 * config.num_stages), latency)
 
 
-def _build_edge(config: Config, model: Model, number: int, cached: float) -> Edge:
+def _estimate_edge_cost(config: Config, model: Model, number: int, cached: float) -> EdgeCost:
     """Return the messages at an edge for a micro-batch of later visits."""
     rows = config.microbatch_rows
     values = model.boundary_numel(number)
@@ -143,13 +146,13 @@ def _build_edge(config: Config, model: Model, number: int, cached: float) -> Edg
         forward = back = 4.0 * values
     else:
         forward, back = (sample_bytes(values, scheme, cached) for scheme in schemes)
-    gradient = Message(rows * back) if model.has_gradients(number) else None
-    return Edge(Message(rows * forward), gradient, is_managed=schemes is not None)
+    gradient = MessageCost(rows * back) if model.has_gradients(number) else None
+    return EdgeCost(MessageCost(rows * forward), gradient, is_managed=schemes is not None)
 
 
 def time_stages(
     config: Config, model: Model, stages: Sequence[BuiltInStage], device: torch.device
-) -> list[Compute]:
+) -> list[StageTimes]:
     """Estimate the compute time of each stage per micro-batch, from a forward timed on zeros.
 
     These are the stages that will train, so they must not get gradients or draw random numbers, as
@@ -167,7 +170,7 @@ def time_stages(
             inputs = [torch.zeros_like(x, device=device) for x in examples]
             forward = factor * min(time_one_pass(stage, inputs)[0] for _ in range(_REPEATS))
             # a backward takes twice a forward, where there is something to learn
-            costs.append(Compute(forward, 2 * _trainable_share(stage) * forward))
+            costs.append(StageTimes(forward, 2 * _trainable_share(stage) * forward))
     for module, training in modes:  # one by one: those of frozen blocks may differ
         module.training = training
     return costs

@@ -28,7 +28,7 @@ from thinwire.store.slots import slot_size
 from thinwire.store.tier import STEPS_IN_RAM
 from thinwire.tasks.base import Model
 from thinwire.tasks.batches import Samples
-from thinwire.tasks.microbatches import Microbatching, measure_run_extent
+from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.stage import BuiltInStage
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted
@@ -85,7 +85,7 @@ class StorageNeed:
         return self.samples * self.sample_slots
 
 
-def estimate_storage(
+def estimate_ref_storage(
     config: Config, model: Model, rank: int, samples: int, variants: int = 1
 ) -> StorageNeed:
     """Return the storage that ``rank`` needs for ``samples`` samples with ``variants`` variants."""
@@ -105,20 +105,20 @@ def estimate_storage(
             ends += count
             total += count * row
             slots += count * slot_size(row)
-    step_bytes = _rows_per_step(config) * total
+    step_bytes = _reserved_rows_per_step(config) * total
     return StorageNeed(samples * variants, ends, total, slots, step_bytes, variants)
 
 
-def _rows_per_step(config: Config) -> int:
+def _reserved_rows_per_step(config: Config) -> int:
     """Return the number of rows that a pipeline reserves in a step."""
     microbatching = Microbatching.from_config(config)
-    return microbatching.count_slots() * microbatching.declared_rows
+    return microbatching.count_schedule_slots() * microbatching.declared_rows
 
 
 def estimate_default_storage(config: Config, model: Model, ends: int, samples: int) -> StorageNeed:
     """Return the storage for references in the default format at so many ends of links."""
     row = REFERENCE_FORMATS[Delta.ref].nbytes(model.boundary_numel(0))
-    step_bytes = _rows_per_step(config) * ends * row
+    step_bytes = _reserved_rows_per_step(config) * ends * row
     return StorageNeed(samples, ends, ends * row, ends * slot_size(row), step_bytes)
 
 
@@ -128,7 +128,7 @@ def subtract_padding(
     """Count texts by their mean length instead of the context, since no padding is stored."""
     if not (need.total and config.has_own_widths) or KINDS[config.model.kind] != CAUSAL:
         return need
-    extent = measure_run_extent(config, samples, model)
+    extent = estimate_run_lengths(config, samples, model)
     tokens: float = extent.usual
     if Microbatching.from_config(config, model).estimate_prefix_saving(extent):
         # A prefix is stored for each micro-batch that has it, and may be cut in several ways.
@@ -156,7 +156,7 @@ def _parse_limits(config: Config) -> tuple[int | None, int | None]:
     return ram, disk
 
 
-def has_space(config: Config, need: StorageNeed, free: FreeSpace | None) -> bool:
+def has_space_for_refs(config: Config, need: StorageNeed, free: FreeSpace | None) -> bool:
     """Return whether all references can be kept, with the copies that checkpoints hold."""
     budget, limit = _parse_limits(config)
     ram: float = _DEFAULT_RAM
@@ -198,7 +198,7 @@ def choose_storage(
     if disk == 0:
         return tw.Storage(ram)
     spills = ram is not None and ram < ram_needed + STEPS_IN_RAM * need.step_bytes
-    earlier = is_on_disk or list_row_files(folder)  # from before the run was resumed
+    earlier = is_on_disk or list_reference_files(folder)  # from before the run was resumed
     if not (spills or config.checkpoint.every or disk or earlier):
         return tw.Storage()
     if spills and ram is not None and ram < STEPS_IN_RAM * need.step_bytes:
@@ -233,7 +233,7 @@ def _check_ram(config: Config, need: StorageNeed, needed: int, local_ranks: int)
     )
 
 
-def check_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -> None:
+def check_refs_fit_device(need: StorageNeed, storage: tw.Storage, device: torch.device) -> None:
     """Raise ConfigError if references that are kept on an accelerator would crowd out the model."""
     memory = devices.memory(device)
     needed = _cached_share(need, storage) * need.total
@@ -402,7 +402,7 @@ def full_cache_warning(summary: Mapping[str, Any]) -> str | None:
     )
 
 
-def list_row_files(folder: Path) -> list[Path]:
+def list_reference_files(folder: Path) -> list[Path]:
     """List the files in ``folder`` that store references."""
     return sorted(folder.glob("*.rows"))
 

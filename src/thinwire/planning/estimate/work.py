@@ -18,17 +18,17 @@ from thinwire.models.metering import measure
 from thinwire.planning.estimate import memory
 from thinwire.planning.measure.coding import CodingCost, measure_coding
 from thinwire.planning.resolve.choosing import build_sampler
-from thinwire.planning.simulation import Edge, Message
+from thinwire.planning.simulation import EdgeCost, MessageCost
 from thinwire.schemes.base import LATER
-from thinwire.tasks.base import Activations, Data, Load, Model
-from thinwire.tasks.batches import Extent
-from thinwire.tasks.microbatches import measure_run_extent
+from thinwire.tasks.base import ActivationBytes, Data, MicrobatchSpec, Model
+from thinwire.tasks.batches import SampleLengths
+from thinwire.tasks.microbatches import estimate_run_lengths
 from thinwire.tasks.registry import task_of
 
 _TIMED_VALUES = 1 << 18  # values on which a codec is timed
 
 
-class Timing(NamedTuple):
+class BlockTiming(NamedTuple):
     """The seconds of a block on a device.
 
     Attributes:
@@ -41,9 +41,9 @@ class Timing(NamedTuple):
     sample: tuple[float, float]
     update: float = 0.0
 
-    def scale(self, factor: float) -> Timing:
+    def scale(self, factor: float) -> BlockTiming:
         """Return the times of a block that takes ``factor`` times as long."""
-        return Timing(
+        return BlockTiming(
             (self.fixed[0] * factor, self.fixed[1] * factor),
             (self.sample[0] * factor, self.sample[1] * factor),
             self.update * factor,
@@ -74,12 +74,12 @@ class BlockWork(NamedTuple):
     parameters: int
     weights: int
     shape: tuple[int, ...]
-    activations: Callable[[Load], Activations]
+    activations: Callable[[MicrobatchSpec], ActivationBytes]
     has_gradients: bool = True
 
 
 @dataclass(frozen=True)
-class Work:
+class ModelWorkload:
     """The workload of a run.
 
     Attributes:
@@ -100,7 +100,7 @@ class Work:
     first_steps: int
     ties: Sequence[tuple[int, ...]] = ()
     shared: int = 0
-    extent: Extent = Extent()  # noqa: RUF009  a tuple
+    extent: SampleLengths = SampleLengths()  # noqa: RUF009  a tuple
     state: float = 8.0
     least_rows: int = 1
     can_recompute: bool = False
@@ -125,18 +125,18 @@ def make_per_block_config(config: Config) -> Config:
     )
 
 
-def estimate_work(config: Config, data: Data) -> tuple[Work, Model]:
+def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
     """Return the workload of the settings of ``make_per_block_config``, and their model."""
     task = task_of(config)
     train = config.train
     samples = task.build_splits(config, data).training
     model = task.build_model(config, data)
     epoch = max(build_sampler(config, task, samples).steps_per_epoch, 1)
-    extent = measure_run_extent(config, samples, model)
+    extent = estimate_run_lengths(config, samples, model)
     blocks = [_estimate_block(config, model, index, extent) for index in range(config.num_stages)]
-    whole = model.estimate_weights(range(config.num_stages))
+    whole = model.estimate_weight_size(range(config.num_stages))
     ties = [tie.shape for tie in model.ties]
-    work = Work(
+    work = ModelWorkload(
         blocks,
         train.batch,
         train.steps or train.epochs * epoch,
@@ -167,14 +167,14 @@ def example_inputs(
     ]
 
 
-def _estimate_block(config: Config, model: Model, index: int, extent: Extent) -> BlockWork:
+def _estimate_block(config: Config, model: Model, index: int, extent: SampleLengths) -> BlockWork:
     usual = model.copy_for_length(extent.longest)
     is_last = index == config.num_stages - 1
     shape = () if is_last else tuple(usual.meta_boundary(index, 1).shape[1:])
     if shape[:1] == (extent.longest,):
         shape = (extent.usual, *shape[1:])
     has_gradients = is_last or usual.has_gradients(index)
-    sizes = model.estimate_weights([index])
+    sizes = model.estimate_weight_size([index])
     if sizes is not None:
         estimate = functools.partial(model.estimate_activations, index)
         return BlockWork(sizes[1], sizes[0], shape, estimate, has_gradients)
@@ -187,14 +187,14 @@ def _estimate_block(config: Config, model: Model, index: int, extent: Extent) ->
         sum(p.numel() for p in stage.parameters() if p.requires_grad),
         sum(x.nbytes for x in (*stage.parameters(), *stage.buffers())),
         shape,
-        lambda load: Activations(
+        lambda load: ActivationBytes(
             load.rows * saved, 4 * load.rows * math.prod(shape), load.rows * saved
         ),
         has_gradients,
     )
 
 
-class MachineCosts:
+class PlanCosts:
     """The coding costs of plans, each measured once.
 
     ``group`` is a process group of this rank alone, if torch.distributed is initialized.
@@ -204,7 +204,7 @@ class MachineCosts:
             everywhere as on this machine.
     """
 
-    def __init__(self, work: Work, group: Any = None) -> None:
+    def __init__(self, work: ModelWorkload, group: Any = None) -> None:
         self._work = work
         self._group = group
         self.site_times: dict[tuple[str, str], Sequence[CodingTimes]] = {}
@@ -218,7 +218,7 @@ class MachineCosts:
             self._costs[plan] = measure_coding(*plan, (1, *shape), 2, self._group), math.prod(shape)
         return self._costs[plan]
 
-    def local_times(self, plan: tuple[str, str]) -> CodingTimes:
+    def local_coding_times(self, plan: tuple[str, str]) -> CodingTimes:
         """Return the times of a plan on this machine."""
         cost, _ = self._measure_plan(plan)
         forward = cost.edge.forward
@@ -229,16 +229,20 @@ class MachineCosts:
         )
 
     def _times_at_site(self, plan: tuple[str, str], site: int) -> CodingTimes:
-        return self.site_times[plan][site] if plan in self.site_times else self.local_times(plan)
+        return (
+            self.site_times[plan][site]
+            if plan in self.site_times
+            else self.local_coding_times(plan)
+        )
 
-    def build_edge(
+    def build_edge_cost(
         self,
         plan: tuple[str, str],
         cut: int,
         rows: float,
         first: bool,
         ends: Sequence[int] = (0, 0),
-    ) -> Edge:
+    ) -> EdgeCost:
         """Return the messages after ``cut`` blocks, for micro-batches of ``rows`` samples.
 
         The samples are new if ``first`` is true. ``ends`` are the sites before and after the cut.
@@ -246,13 +250,15 @@ class MachineCosts:
         block = self._work.blocks[cut - 1]
         values = rows * math.prod(block.shape)
         if plan[0] == "off":
-            gradient = Message(4 * values) if block.has_gradients else None
-            return Edge(Message(4 * values), gradient, is_managed=False)
+            gradient = MessageCost(4 * values) if block.has_gradients else None
+            return EdgeCost(MessageCost(4 * values), gradient, is_managed=False)
         cost, measured = self._measure_plan(plan)
         assert cost.edge.backward is not None
         upper, lower = (self._times_at_site(plan, site) for site in ends)
-        forward = Message(cost.edge.forward.nbytes, upper.encode_forward, lower.decode_forward)
-        backward = Message(cost.edge.backward.nbytes, lower.encode_backward, upper.decode_backward)
+        forward = MessageCost(cost.edge.forward.nbytes, upper.encode_forward, lower.decode_forward)
+        backward = MessageCost(
+            cost.edge.backward.nbytes, lower.encode_backward, upper.decode_backward
+        )
         scheme = tw.scheme(plan[0])
         if first and scheme.has_first:
             forward = dataclasses.replace(forward, nbytes=float(scheme.nbytes_at(0, measured)))
@@ -262,7 +268,9 @@ class MachineCosts:
             forward = dataclasses.replace(forward, nbytes=forward.nbytes + extra / epochs)
         share = values * self._work.extent.valid / measured
         backward_share = share if block.has_gradients else 0.0
-        return Edge(_scale_message(forward, share), _scale_message(backward, backward_share))
+        return EdgeCost(
+            _scale_message_cost(forward, share), _scale_message_cost(backward, backward_share)
+        )
 
     def step_overhead(self, plan: tuple[str, str], sites: Sequence[int]) -> float:
         """Return the other seconds that a plan adds to a step of a pipeline on these sites."""
@@ -271,5 +279,5 @@ class MachineCosts:
         return max(self._times_at_site(plan, site).overhead for site in sites)
 
 
-def _scale_message(message: Message, factor: float) -> Message:
-    return Message(message.nbytes * factor, message.encode * factor, message.decode * factor)
+def _scale_message_cost(message: MessageCost, factor: float) -> MessageCost:
+    return MessageCost(message.nbytes * factor, message.encode * factor, message.decode * factor)

@@ -2,7 +2,8 @@
 ``auto`` alike.
 
 * ``compute`` times a stage, in ``time_stage``.
-* ``link`` times a link, in ``measure_link`` or ``measure_route``, or briefly in ``probe_link``.
+* ``link`` times a link, in ``measure_link`` or ``measure_sustained_link``, or briefly in
+  ``probe_link``.
 * ``coding`` times the codecs of an edge, in ``measure_coding``.
 * ``timing`` times each block of a model whose weights are not loaded.
 * ``survey`` measures all machines of a run that is being arranged.

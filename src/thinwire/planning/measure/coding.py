@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from thinwire.network import MemoryTransport
 from thinwire.pipeline import Pipeline, PipelineStage, Plan, build_schedule
 from thinwire.pipeline.single_process import process_group
-from thinwire.planning.simulation import Edge, Message
+from thinwire.planning.simulation import EdgeCost, MessageCost
 
 #: The visits of each sample before the timed steps, since first visits are coded differently.
 _WARMUP_VISITS = 2
@@ -28,7 +28,7 @@ class CodingCost:
     """The messages of an edge under a plan, and the remaining overhead of a rank in seconds per
     step, beside compute, codecs and links."""
 
-    edge: Edge
+    edge: EdgeCost
     overhead: float
 
 
@@ -103,14 +103,14 @@ def measure_coding(
     timed_s = sum(timers[name] for name in ("compute_s", "encode_s", "decode_s"))
     messages = _STEPS * microbatches
 
-    def mean_message(direction: str) -> Message:
+    def mean_message(direction: str) -> MessageCost:
         nbytes = after[direction] - before[direction]
         encode_s, decode_s = coding_s[direction]
-        return Message(nbytes / messages, encode_s / messages, decode_s / messages)
+        return MessageCost(nbytes / messages, encode_s / messages, decode_s / messages)
 
     # This process has done the work of both ranks.
     overhead = max(cpu_s - timed_s, 0.0) / _STEPS / 2
-    return CodingCost(Edge(mean_message("forward"), mean_message("backward")), overhead)
+    return CodingCost(EdgeCost(mean_message("forward"), mean_message("backward")), overhead)
 
 
 def _build_bias_stage(

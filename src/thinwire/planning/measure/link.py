@@ -5,8 +5,8 @@ message. Streams of large messages, whose receives are posted ahead, measure the
 direction and in both at once. With a high latency, TCP's window may limit a stream but not a single
 message, so single messages are timed as well.
 
-That takes seconds. For runs that are being arranged, ``measure_route`` makes only the round trips
-and the streams in one direction, until their rate settles. For runs that are already training,
+That takes seconds. For runs that are being arranged, ``measure_sustained_link`` makes only the
+round trips and the streams in one direction, until their rate settles. During training,
 ``probe_link`` makes only the round trips and the single messages.
 """
 
@@ -143,7 +143,7 @@ def measure_link(transports: Sequence[Transport], peer: int) -> MeasuredLink:
     )
 
 
-def measure_route(transport: Transport, peer: int) -> list[float]:
+def measure_sustained_link(transport: Transport, peer: int) -> list[float]:
     """Keep a link busy until its rate settles; ``peer`` has to call this too.
 
     A few messages do not show what a line with packet loss carries: one lost packet holds them up,

@@ -31,7 +31,7 @@ def describe_machine(folder: Path) -> dict[str, Any]:
     return {
         "host": socket.gethostname(),
         "named": host_address,
-        **_describe_interface(host_address),
+        **_read_gloo_interface(host_address),
         "addresses": [
             f"{address} ({name}), {interfaces.kind_of(name, address)}"
             for name, address in interfaces.addresses()
@@ -70,7 +70,7 @@ def _resolve_hostname() -> str | None:
     return None
 
 
-def _describe_interface(host_address: str | None) -> dict[str, Any]:
+def _read_gloo_interface(host_address: str | None) -> dict[str, Any]:
     """Return the address and interface at which gloo listens, and its MTU."""
     name = os.environ.get(interfaces.GLOO)
     address = interfaces.address_of(name) if name else host_address

@@ -18,11 +18,11 @@ from thinwire.config.config import KINDS, PRETRAINED, Config
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.network.tls.group import transport_of
 from thinwire.planning.arrange.candidates import Constraints
-from thinwire.planning.arrange.fitting import Fit
+from thinwire.planning.arrange.fitting import SizedRun
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import storage
-from thinwire.planning.estimate.work import CodingTimes, MachineCosts, Timing, Work
-from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_route
+from thinwire.planning.estimate.work import BlockTiming, CodingTimes, ModelWorkload, PlanCosts
+from thinwire.planning.measure.link import SETTLING_S, is_measurement_list, measure_sustained_link
 from thinwire.planning.measure.timing import time_blocks
 from thinwire.planning.simulation import Network, Route
 from thinwire.utils import devices
@@ -52,7 +52,7 @@ def usable_memory(device: torch.device) -> float:
     return USABLE_SHARE * (memory.free if memory else available_memory() or 2**62)
 
 
-def unfused_dtypes(config: Config, device: torch.device) -> tuple[str, ...]:
+def unfused_attention_dtypes(config: Config, device: torch.device) -> tuple[str, ...]:
     """Return the dtypes in which a device has no fused attention kernel for the run's model."""
     if device.type == "cpu" or KINDS[config.model.kind] not in PRETRAINED:
         return ()
@@ -63,15 +63,15 @@ def unfused_dtypes(config: Config, device: torch.device) -> tuple[str, ...]:
     return footprint.math_attention_dtypes(hf_config, config, devices.activate(device))
 
 
-def _describe_device(config: Config, device: torch.device) -> list[Any]:
+def _collect_device_facts(config: Config, device: torch.device) -> list[Any]:
     """Return the facts about a device that the other machines are sent."""
-    unfused = unfused_dtypes(config, device)  # It comes first, since kernels take memory.
+    unfused = unfused_attention_dtypes(config, device)  # It comes first, since kernels take memory.
     free = usable_memory(device)
     has_fixed_segments = devices.has_fixed_segments(device)
     return [str(device), free, devices.has_bf16(device), unfused, has_fixed_segments]
 
 
-def gather_min_disk(config: Config, rank: int) -> float:
+def gather_min_free_disk(config: Config, rank: int) -> float:
     """Return the least free space that any machine has for its checkpoints (collective)."""
     run_folder = None if rank else config.out  # Other machines keep theirs where they are started.
     folder = Path(config.checkpoint.dir or run_folder or ".").absolute()
@@ -83,7 +83,7 @@ def gather_min_disk(config: Config, rank: int) -> float:
 
 def gather_devices(config: Config) -> tuple[Sites, float]:
     """Return all devices without links and times, and the least free RAM (collective)."""
-    local = [_describe_device(config, device) for device in local_devices(config)]
+    local = [_collect_device_facts(config, device) for device in local_devices(config)]
     replies = ranks.gather_json([socket.gethostname(), available_memory() or 2**62, local])
     hosts = [printable(str(host))[:64] for host, _, _ in replies]
     sites = []
@@ -105,7 +105,7 @@ def gather_devices(config: Config) -> tuple[Sites, float]:
     return Sites(sites, [[0.0] * len(sites)] * len(sites)), min(ram for _, ram, _ in replies)
 
 
-def time_devices(sites: Sites, fit: Fit, rank: int) -> Sites:
+def time_devices(sites: Sites, fit: SizedRun, rank: int) -> Sites:
     """Time the model on all devices; the machines compute at once, as in training (collective).
 
     A single device is not timed, since there is nothing to share or to choose by its speed.
@@ -126,17 +126,17 @@ def time_devices(sites: Sites, fit: Fit, rank: int) -> Sites:
     return dataclasses.replace(sites, sites=timed)
 
 
-def _set_nominal_times(site: Site, fit: Fit) -> Site:
+def _set_nominal_times(site: Site, fit: SizedRun) -> Site:
     """Return a device with nominal times, under which memory alone limits the usual micro-batch."""
     sample = 1e-6 * (fit.work.extent.usual or 2 * _FIXED_TOKENS)
     fixed = 1e-6 * _FIXED_TOKENS
-    timing = Timing((fixed, 2 * fixed), (sample, 2 * sample))
+    timing = BlockTiming((fixed, 2 * fixed), (sample, 2 * sample))
     return dataclasses.replace(site, times=[timing] * len(fit.work.blocks))
 
 
-def _parse_timing(values: Sequence[Any]) -> Timing:
+def _parse_timing(values: Sequence[Any]) -> BlockTiming:
     (a, b), (c, d), update = values
-    return Timing((float(a), float(b)), (float(c), float(d)), float(update))
+    return BlockTiming((float(a), float(b)), (float(c), float(d)), float(update))
 
 
 def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
@@ -153,7 +153,7 @@ def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
         for first, second in pairs:
             ranks.barrier()
             if rank in (first, second):
-                route = measure_route(transport, first + second - rank)
+                route = measure_sustained_link(transport, first + second - rank)
                 if rank == first:
                     measured.append([first, second, route])
     transport.close()
@@ -179,8 +179,12 @@ def measure_links(sites: Sites, config: Config, rank: int) -> Sites:
 
 
 def measure_codecs(
-    work: Work, sites: Sites, plans: Sequence[tuple[str, str]], fixed: Constraints, group: Any
-) -> MachineCosts:
+    work: ModelWorkload,
+    sites: Sites,
+    plans: Sequence[tuple[str, str]],
+    fixed: Constraints,
+    group: Any,
+) -> PlanCosts:
     """Time the first rank's ``plans`` on every machine, since one may lack kernels (collective).
 
     ``group`` is a process group of this rank alone.
@@ -188,7 +192,7 @@ def measure_codecs(
     Raises:
         LinkError: A rank is gone, or has sent invalid plans or times.
     """
-    costs = MachineCosts(work, group)
+    costs = PlanCosts(work, group)
     if len(sites.machines) == 1:  # The search times the plans that it needs, if any.
         return costs
     # Only a pipeline uses the plans, and it needs two devices in each replica.
@@ -197,7 +201,7 @@ def measure_codecs(
     coded = [plan for plan in plans if may_cut and plan[0] != "off"]
     coded = _parse_plans(ranks.gather_json(coded)[0])
     for plan in tracked("timing the codecs", coded, len(coded)):
-        replies = ranks.gather_json([float(seconds) for seconds in costs.local_times(plan)])
+        replies = ranks.gather_json([float(seconds) for seconds in costs.local_coding_times(plan)])
         for rank, times in enumerate(replies):
             if not is_measurement_list(times, len(CodingTimes._fields)):
                 raise LinkError(f"rank {rank} has sent invalid times of its codecs: {times!r:.80}")

@@ -19,11 +19,11 @@ import torch
 from thinwire.config.config import Config
 from thinwire.planning import precision
 from thinwire.planning.estimate import memory
-from thinwire.planning.estimate.work import Timing, Work, example_inputs
+from thinwire.planning.estimate.work import BlockTiming, ModelWorkload, example_inputs
 from thinwire.planning.measure.compute import average_timings, time_stage
 from thinwire.planning.widening import upcast_if_slow
 from thinwire.tasks import cuts
-from thinwire.tasks.base import Load, Model
+from thinwire.tasks.base import MicrobatchSpec, Model
 from thinwire.utils import devices
 from thinwire.utils.console.errors import ConfigError
 from thinwire.utils.console.words import one_line
@@ -32,12 +32,12 @@ _WINDOW_S = 0.8  # for one size of micro-batch in all blocks; several periods of
 _MAX_PASS_S = 0.12  # for a pass of a block, beyond which no larger micro-batch is tried
 _LARGE_BYTES = 300e6  # bytes of weights, beyond which a CPU times only the smallest block
 _SHORT_TOKENS = 16  # tokens, with which a large block is tried first
-_UNFIT = Timing((1e3, 1e3), (1e3, 1e3))
+_UNFIT = BlockTiming((1e3, 1e3), (1e3, 1e3))
 
 
 def time_blocks(
-    config: Config, model: Model, work: Work, device: torch.device, free: float
-) -> list[Timing]:
+    config: Config, model: Model, work: ModelWorkload, device: torch.device, free: float
+) -> list[BlockTiming]:
     """Return the times of each block on ``device``, which has ``free`` bytes for that.
 
     The other arguments are those of ``estimate_work`` and its results.
@@ -53,7 +53,7 @@ def time_blocks(
     limit = min(free / 2, _LARGE_BYTES if device.type == "cpu" else math.inf)
     if sizes[smallest] > free:
         return [_UNFIT] * len(blocks)
-    times: dict[int, Timing] = {}
+    times: dict[int, BlockTiming] = {}
     with upcast_if_slow(config) if device.type == "cpu" else contextlib.nullcontext():
         # The smallest block comes first, since the times of large ones are scaled from it.
         for first, *others in sorted(kinds.values(), key=lambda alike: smallest not in alike):
@@ -81,12 +81,12 @@ def _block_bits_ratio(config: Config) -> float:
 def _time_block(
     config: Config,
     model: Model,
-    work: Work,
+    work: ModelWorkload,
     index: int,
     device: torch.device,
     free: float,
     window: float,
-) -> Timing:
+) -> BlockTiming:
     """Time a block on a small and a large micro-batch, and fit a line through both times."""
     stage = model.build_dummy_stage(index, device)
     model.reduce_memory([stage])
@@ -101,7 +101,7 @@ def _time_block(
     is_large = block.weights > _LARGE_BYTES / 8 and device.type == "cpu"
     begins_short = is_large and model.copy_for_length(_SHORT_TOKENS) is not model
     for rows, width in _iter_trial_shapes(work, begins_short):
-        load = Load(
+        load = MicrobatchSpec(
             rows,
             work.extent.longest,
             memory.is_mixed_precision(device, config),
@@ -122,7 +122,7 @@ def _time_block(
     forward_fixed, forward_sample = _fit_linear_cost(few, small[0], many, large[0])
     backward_fixed, backward_sample = _fit_linear_cost(few, small[1], many, large[1])
     learned = [p for p in stage.parameters() if p.grad is not None]
-    return Timing(
+    return BlockTiming(
         (forward_fixed, backward_fixed),
         (forward_sample, backward_sample),
         _time_optimizer_step(learned, device, window / 4),
@@ -140,7 +140,7 @@ def _fit_linear_cost(few: float, few_s: float, many: float, many_s: float) -> tu
     return many_s - many * sample_s, sample_s
 
 
-def _iter_trial_shapes(work: Work, begins_short: bool) -> Iterator[tuple[int, int]]:
+def _iter_trial_shapes(work: ModelWorkload, begins_short: bool) -> Iterator[tuple[int, int]]:
     """Yield the rows and the width of ever larger micro-batches."""
     rows = work.least_rows
     width = _SHORT_TOKENS if begins_short else work.extent.usual
@@ -172,8 +172,8 @@ def _time_optimizer_step(
 
 
 def from_measurements(
-    work: Work, model: Model, replicas: int, measured: Mapping[str, Any]
-) -> list[Timing]:
+    work: ModelWorkload, model: Model, replicas: int, measured: Mapping[str, Any]
+) -> list[BlockTiming]:
     """Return the times of each block on the machine of rank 0, from those of the stages that
     ``thinwire doctor`` has measured. Raises ConfigError."""
     stages: dict[int, list[float]] = {}
@@ -201,10 +201,10 @@ def from_measurements(
             f"--links: {parameters:,} parameters were measured, but this run has "
             f"{model.num_parameters:,}: measure it with the same settings"
         )
-    ends = cuts.split_evenly(len(work.blocks), len(stages))  # The blocks of a stage count alike.
-    timings: list[Timing] = []
+    ends = cuts.even_stage_ends(len(work.blocks), len(stages))  # The blocks of a stage count alike.
+    timings: list[BlockTiming] = []
     for number, stage_index in enumerate(sorted(stages)):
         forward, backward, _ = stages[stage_index]
         count = len(cuts.stage_blocks(ends, number))
-        timings += [Timing((0.0, 0.0), (forward, backward)).scale(1 / count)] * count
+        timings += [BlockTiming((0.0, 0.0), (forward, backward)).scale(1 / count)] * count
     return timings

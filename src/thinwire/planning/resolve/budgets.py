@@ -18,7 +18,7 @@ _BUDGETS = ((6, 6, math.inf), (4.2, 2.5, math.inf), (3.2, 1.9, 4))
 _SAVED_BITS = (1.2, 1.8)
 
 
-def _format_pair(forward: float, backward: float, caches: bool) -> Pair:
+def _build_budget_schemes(forward: float, backward: float, caches: bool) -> Pair:
     scheme = f"predicted(entropy:{forward}"
     if caches:
         second, later = (f"entropy:{forward - saved:g}" for saved in _SAVED_BITS)
@@ -27,7 +27,7 @@ def _format_pair(forward: float, backward: float, caches: bool) -> Pair:
 
 
 _MAX_STAGES = {
-    _format_pair(forward, backward, caches): stages
+    _build_budget_schemes(forward, backward, caches): stages
     for caches in (False, True)
     for forward, backward, stages in _BUDGETS
 }
@@ -36,7 +36,7 @@ PAIRS = tuple(_MAX_STAGES)[: len(_BUDGETS)]
 CACHING_PAIRS = tuple(_MAX_STAGES)[len(_BUDGETS) :]
 
 
-def can_use_budgets(config: Config) -> bool:
+def can_use_bit_budgets(config: Config) -> bool:
     """Return whether a run is of the kind for which the budgets were measured."""
     return KINDS[config.model.kind] == CAUSAL and config.lora.rank is not None
 
@@ -51,16 +51,16 @@ def schemes_with_enough_bits(stages: int, caches: bool = False) -> list[Pair]:
     return [pair for pair in (CACHING_PAIRS if caches else PAIRS) if has_enough_bits(pair, stages)]
 
 
-def parse_budget(spec: str) -> float | None:
+def parse_bit_budget(spec: str) -> float | None:
     """Return the budget of a scheme's first visits or else of its first codec, or None."""
     match = re.search(r"first=entropy:([0-9.]+).*weighted", spec)
     match = match or re.search(r"(?:entropy|tokenwise):(?:bits=)?([0-9.]+)", spec)
     return float(match[1]) if match else None
 
 
-def describe_budget(spec: str) -> str:
+def abbreviate_budget_spec(spec: str) -> str:
     """Name a default budget by its bits, since its spec is long. Other specs stay as they are."""
-    bits = parse_budget(spec)
+    bits = parse_bit_budget(spec)
     if bits is None or not any(spec in pair for pair in _MAX_STAGES):
         return spec
     if spec not in dict(CACHING_PAIRS):

@@ -58,15 +58,15 @@ def choose_defaults(
     config = place_tied_stages(config, data, log)
     if min_bytes(config):
         config = skip_small_link_codecs(config, task_of(config).build_model(config, data), log)
-    return ResolvedConfig.of(_choose_backward(_choose_forward(config, data, log)))
+    return ResolvedConfig.of(_choose_backward_scheme(_choose_forward_scheme(config, data, log)))
 
 
-def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> Config:
+def _choose_forward_scheme(config: Config, data: Data, log: Callable[[str], None]) -> Config:
     if config.plan.forward != BY_EPOCHS:
         return config
     task = task_of(config)
     training = task.build_splits(config, data).training
-    epochs, visits = _count_visits(config, training)
+    epochs, visits = _count_epochs_and_visits(config, training)
     model = task.build_model(config, data)
     tokens = task.predicts and "token" in task.context
     one_epoch = tw.default_forward(1, tokens=tokens)
@@ -79,7 +79,7 @@ def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> C
         reason += " and frozen stages can be skipped"
     caching = dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
     largest = max(
-        storage.estimate_storage(caching, model, rank, len(training), training.variants).total
+        storage.estimate_ref_storage(caching, model, rank, len(training), training.variants).total
         for rank in range(config.ranks)
     )
     if largest > _MAX_CACHED_BYTES:
@@ -89,11 +89,11 @@ def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> C
         forward = TILE_ON_A_V
         reason += f" and {V_SCHEDULE} crosses each link twice"
     caches = forward == if_skipped and forward != one_epoch
-    if budgets.can_use_budgets(config) and not (caches and can_skip_frozen(config, model)):
+    if budgets.can_use_bit_budgets(config) and not (caches and can_skip_frozen(config, model)):
         ends = [rank for link in step_time.list_links(config) for rank in (link.upper, link.lower)]
         caches = should_cache(config, model, training, max(map(ends.count, ends), default=0))
         forward = budgets.schemes_with_enough_bits(config.num_stages, caches)[-1][0]
-        bits = budgets.describe_budget(forward)
+        bits = budgets.abbreviate_budget_spec(forward)
         reason = f"{bits} suffice for LoRA in {config.num_stages} stages"
         if visits >= _MIN_VISITS and not (caches or model.is_stochastic):
             reason += "; AQ-SGD would send less with a larger --ref.disk and --ref.budget"
@@ -103,7 +103,7 @@ def _choose_forward(config: Config, data: Data, log: Callable[[str], None]) -> C
     return dataclasses.replace(config, plan=dataclasses.replace(config.plan, forward=forward))
 
 
-def _count_visits(config: Config, training: Samples) -> tuple[float, float]:
+def _count_epochs_and_visits(config: Config, training: Samples) -> tuple[float, float]:
     """Return the epochs of a run, and how often a replica sees the same sample in them."""
     epoch = max(1, build_sampler(config, task_of(config), training).steps_per_epoch)
     epochs = config.train.epochs if config.train.steps is None else config.train.steps / epoch
@@ -125,10 +125,16 @@ def should_cache(
     ``ends`` link ends share the ``free`` space, which is None if it has not been measured.
     """
     # With dropout, a change is mostly noise, for which the budgets of later visits are too small.
-    if not ends or model.is_stochastic or _count_visits(config, training)[1] < _MIN_VISITS:
+    if (
+        not ends
+        or model.is_stochastic
+        or _count_epochs_and_visits(config, training)[1] < _MIN_VISITS
+    ):
         return False
     need = storage.estimate_default_storage(config, model, ends, len(training))
-    return storage.has_space(config, storage.subtract_padding(need, config, model, training), free)
+    return storage.has_space_for_refs(
+        config, storage.subtract_padding(need, config, model, training), free
+    )
 
 
 def _explain_visits(config: Config, epochs: float, variants: int) -> str:
@@ -143,12 +149,12 @@ def _explain_visits(config: Config, epochs: float, variants: int) -> str:
     return reason
 
 
-def _choose_backward(config: Config) -> Config:
+def _choose_backward_scheme(config: Config) -> Config:
     plan = config.plan
     if plan.backward != BY_FORWARD:
         return config
     backward = PlanConfig.backward
-    if budgets.parse_budget(plan.forward) is not None:
+    if budgets.parse_bit_budget(plan.forward) is not None:
         backward = budgets.schemes_with_enough_bits(config.num_stages)[-1][1]
     return dataclasses.replace(config, plan=dataclasses.replace(plan, backward=backward))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from thinwire.config.config import BY_REPLICAS, Config, ConfigError
-from thinwire.planning.resolve.traffic import is_codec
+from thinwire.planning.resolve.traffic import is_per_tensor_codec
 
 _OWN_AVERAGING = (
     "an optimizer such as 1-bit Adam averages over all replicas by itself, in every step"
@@ -78,7 +78,7 @@ def _list_used_features(config: Config) -> dict[str, str]:
         "gradients": has_replicas and is_named and gradients,
         "auto gradients": "gradients" in plan.auto.split() and gradients,
         "sparse gradients": averaged.averages != "parameters"
-        and not is_codec(plan.gradients)
+        and not is_per_tensor_codec(plan.gradients)
         and gradients,
         "liec": not suits_local_steps(averaged) and gradients,
         "optimizer": optimizer(train.optimizer).exchanges

@@ -51,7 +51,7 @@ def complete_config(config: Config, world_size: int | None = None) -> Config:
             link=dataclasses.replace(config.link, transport="memory"),
         )
     task = task_of(config)
-    _check_numbers(config, task)
+    _check_numeric_settings(config, task)
     _check_paths(config, task)
     config = _fill_in_machines(config, world_size)
     _check_task_settings(config)
@@ -174,7 +174,7 @@ def _ranks_per_replica(config: Config, world_size: int | None, default: int) -> 
     )
 
 
-def _check_numbers(config: Config, task: Task) -> None:
+def _check_numeric_settings(config: Config, task: Task) -> None:
     for entry in settings():
         value = entry.of(config)
         if isinstance(value, bool) or not isinstance(value, int | float):

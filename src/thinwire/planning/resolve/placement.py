@@ -16,7 +16,13 @@ from thinwire.config.config import BY_EPOCHS, Config, ConfigError
 from thinwire.config.plans import plan_of
 from thinwire.planning.estimate import step_time
 from thinwire.planning.resolve.replication import check_replicas
-from thinwire.tasks.base import Data, Model, Tie, is_averaging_weights, ties_across_ranks
+from thinwire.tasks.base import (
+    Data,
+    Model,
+    TiedParameter,
+    filter_cross_rank_ties,
+    is_averaging_weights,
+)
 from thinwire.tasks.registry import task_of
 from thinwire.utils.console.words import Detail
 from thinwire.utils.units import bytes_text
@@ -65,7 +71,8 @@ def place_tied_stages(config: Config, data: Data, log: Callable[[str], None]) ->
     if not model.ties:
         return config
     remaining = [
-        _tied_gradient_bytes(option, ties_across_ranks(option, model.ties)) for option in options
+        _tied_gradient_bytes(option, filter_cross_rank_ties(option, model.ties))
+        for option in options
     ]
     option = options[remaining.index(min(remaining))]
     gradient = _tied_gradient_bytes(config, model.ties) - min(remaining)
@@ -96,7 +103,7 @@ def _use_two_stages(config: Config, schedule: str) -> Config:
     return dataclasses.replace(config, pipeline=pipeline)
 
 
-def _tied_gradient_bytes(config: Config, ties: Sequence[Tie]) -> int:
+def _tied_gradient_bytes(config: Config, ties: Sequence[TiedParameter]) -> int:
     """Return the bytes of the gradients of ``ties`` that cross links per step."""
     exchange = _provisional_plan(config).tied_exchange
     return 2 * sum(exchange.nbytes(tie.shape) for tie in ties)

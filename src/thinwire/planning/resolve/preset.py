@@ -21,7 +21,7 @@ from thinwire.planning.resolve import device
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import continued_adapter, texts
-from thinwire.tasks.pretrained.adapters import attention_targets, count_expert_lora
+from thinwire.tasks.pretrained.adapters import attention_targets, count_expert_lora_params
 from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.task import CausalTask
@@ -73,7 +73,7 @@ def choose_preset(
     config = resolve(by_name.build(defaults | relevant | {"nproc": 1}))
     if rank and not is_arranged and devices.has_bf16(device.select_device(config.device)):
         defaults["model.dtype"] = "bfloat16"
-    method = _describe_method(config)
+    method = _describe_tuning_method(config)
     if rank and not explicit.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
         method += _choose_moe_targets(config, is_arranged, defaults)
     token_lines = []
@@ -85,7 +85,7 @@ def choose_preset(
             config, tokenizer, explicit, defaults, scratch
         )
         if rank and explicit.get("lora.tokens", "") is not None:
-            token_lines = _add_untrained_tokens(config, tokenizer, tokens, defaults)
+            token_lines = _unfreeze_untrained_tokens(config, tokenizer, tokens, defaults)
         if scratch is not None:
             # The run reports an error itself, with what it knows of the machines by then.
             with contextlib.suppress(ConfigError):
@@ -108,11 +108,11 @@ def choose_preset(
         f"{Reason.DATA} {data_line}",
         *token_lines,
         f"{Reason.STEPS} {steps_line}",
-        f"{Reason.RESULT} {_describe_result({**defaults, **explicit})}",
+        f"{Reason.RESULT} {_describe_final_model({**defaults, **explicit})}",
     ]
 
 
-def _describe_method(config: Config) -> str:
+def _describe_tuning_method(config: Config) -> str:
     lora = config.lora
     rate = f"learning rate {config.train.lr:g}"
     if lora.rank is None:
@@ -142,14 +142,14 @@ def _choose_moe_targets(config: Config, is_arranged: bool, defaults: Values) -> 
     if is_arranged:
         defaults[FEWER_TARGETS] = targets
         return ""
-    count = count_expert_lora(model, config.lora.rank or 0)
+    count = count_expert_lora_params(model, config.lora.rank or 0)
     if count <= _MAX_EXPERT_VALUES:
         return ""
     defaults["lora.targets"] = targets
     return f"\nadapters: only on {targets}, since those of the experts would have {count:,} values"
 
 
-def _describe_result(settings: Mapping[str, Any]) -> str:
+def _describe_final_model(settings: Mapping[str, Any]) -> str:
     subject = "the last model"
     if settings.get("train.load_best_model_at_end"):
         subject = "the checkpoint with the lowest validation loss, against overfitting,"
@@ -243,7 +243,7 @@ def _choose_chat_loss(config: Config, tokenizer: Tokenizer, records: Sequence[Re
     return "assistant" if has_plain_rows else "completion"
 
 
-def _add_untrained_tokens(
+def _unfreeze_untrained_tokens(
     config: Config, tokenizer: Tokenizer, tokens: Tokens, defaults: Values
 ) -> list[str]:
     """Make the rows of tokens trainable that the model can't learn otherwise, and describe them."""

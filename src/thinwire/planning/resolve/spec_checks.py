@@ -47,7 +47,7 @@ def check_plan(config: Config) -> None:
     replication.check_optimizer(config)
     replication.check_sync_seconds(config)
     _check_link_schemes(config)
-    traffic.tensor_codecs(config)
+    traffic.tensor_parallel_codecs(config)
     combinations.check_features(config)
     if config.train.compile is not None:  # the list takes long to import
         backends = torch.compiler.list_backends(exclude_tags=())

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from thinwire.tasks.base import Model
 
 
-def tensor_codecs(config: Config) -> list[tw.Codec]:
+def tensor_parallel_codecs(config: Config) -> list[tw.Codec]:
     """Return the codecs of partial sums and of their gradients; raises ConfigError."""
     from thinwire.model_parallel.collective import stateless
     from thinwire.pipeline.plan import exact_or
@@ -32,19 +32,22 @@ def tensor_codecs(config: Config) -> list[tw.Codec]:
     return codecs
 
 
-def is_codec(gradients: str) -> bool:
+def is_per_tensor_codec(gradients: str) -> bool:
     """Whether replicas average all values by a codec, each tensor by itself."""
     from thinwire.data_parallel.exchanges import Requantized, exchange
 
     return gradients == BY_REPLICAS or type(exchange(gradients)) is Requantized
 
 
-def has_equal_shards(config: Config) -> bool:
+def keeps_shards_in_sync(config: Config) -> bool:
     """Return whether the replicas' exchange gives all tensor-parallel shards of a stage the same
     values for the tensors that are not sharded."""
     from thinwire.optim import optimizer
 
-    is_plain = is_codec(config.plan.gradients) and not optimizer(config.train.optimizer).exchanges
+    is_plain = (
+        is_per_tensor_codec(config.plan.gradients)
+        and not optimizer(config.train.optimizer).exchanges
+    )
     return is_plain and not config.parallel.is_tolerant
 
 
@@ -61,7 +64,11 @@ def skip_small_link_codecs(config: Config, model: Model, log: Callable[[str], No
     plan = dataclasses.replace(plan, edges=write_edges(edges))
     averages = config.parallel.data > 1 and plan.gradients != BY_REPLICAS
     # a rank sends each replica an equal part of its gradients
-    if averages and is_codec(plan.gradients) and model.num_parameters / config.processes < values:
+    if (
+        averages
+        and is_per_tensor_codec(plan.gradients)
+        and model.num_parameters / config.processes < values
+    ):
         plan = dataclasses.replace(plan, gradients="raw")
         small.append("gradients")
     if model.ties and all(math.prod(tie.shape) < values for tie in model.ties):

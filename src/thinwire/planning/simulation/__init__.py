@@ -9,28 +9,28 @@
 """
 
 from thinwire.planning.simulation.costs import (
-    Compute,
-    Edge,
+    EdgeCost,
+    ExchangeCost,
     Host,
-    Job,
-    Message,
+    MessageCost,
     Network,
-    ReplicaExchange,
     Route,
+    StageTimes,
+    StepSpec,
 )
 from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.run import SimulatedStep, simulate
 
 __all__ = [
-    "Compute",
-    "Edge",
+    "EdgeCost",
+    "ExchangeCost",
     "Host",
-    "Job",
-    "Message",
+    "MessageCost",
     "Network",
-    "ReplicaExchange",
     "Route",
     "SimulatedStep",
+    "StageTimes",
+    "StepSpec",
     "choose_depth",
     "simulate",
 ]

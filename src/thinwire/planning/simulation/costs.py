@@ -12,19 +12,19 @@ _SLOWED_SHARE = 0.7  # a rate counts as reduced below this share; above, it is n
 
 
 @dataclass(frozen=True)
-class Compute:
+class StageTimes:
     """The seconds that a stage takes for one micro-batch."""
 
     forward: float
     backward: float
 
-    def scale(self, factor: float) -> Compute:
+    def scale(self, factor: float) -> StageTimes:
         """Return the times on a machine that takes ``factor`` times as long."""
-        return Compute(self.forward * factor, self.backward * factor)
+        return StageTimes(self.forward * factor, self.backward * factor)
 
 
 @dataclass(frozen=True)
-class Message:
+class MessageCost:
     """One micro-batch's message in one direction: its size, and the seconds for coding at each
     end."""
 
@@ -34,7 +34,7 @@ class Message:
 
 
 @dataclass(frozen=True)
-class Edge:
+class EdgeCost:
     """The messages on an edge for each micro-batch.
 
     Attributes:
@@ -43,11 +43,11 @@ class Edge:
             operations do, which the schedule starts and waits for.
     """
 
-    forward: Message
-    backward: Message | None
+    forward: MessageCost
+    backward: MessageCost | None
     is_managed: bool = True
 
-    def get_message(self, direction: int) -> Message | None:
+    def get_message_cost(self, direction: int) -> MessageCost | None:
         """Return the message in a direction, ``order.FORWARD`` or ``order.BACKWARD``."""
         return self.backward if direction else self.forward
 
@@ -121,7 +121,7 @@ class Network:
 
 
 @dataclass(frozen=True)
-class ReplicaExchange:
+class ExchangeCost:
     """The exchange of replicas after a step.
 
     ``nbytes``: sent and received by each in total, in ``rounds`` that wait for each other.
@@ -134,7 +134,7 @@ class ReplicaExchange:
 
 
 @dataclass(frozen=True)
-class Job:
+class StepSpec:
     """A step to simulate: ``replicas`` pipelines of ``ranks`` processes under one schedule.
 
     Process k of replica r runs on host ``r * ranks + k``.
@@ -154,12 +154,12 @@ class Job:
     schedule: str
     ranks: int
     microbatches: int
-    compute: Sequence[Compute]
-    edges: Sequence[Edge]
+    compute: Sequence[StageTimes]
+    edges: Sequence[EdgeCost]
     network: Network
     replicas: int = 1
     slowness: Sequence[float] | None = None
-    exchange: ReplicaExchange | None = None
+    exchange: ExchangeCost | None = None
     overhead: float = 0.0
     window: int = 8
     syncs_result: bool = True
@@ -171,7 +171,7 @@ class Job:
     def relative_size(self, microbatch: int) -> float:
         return self.sizes[microbatch] if self.sizes else 1.0
 
-    def resize_microbatches(self, tokens: Sequence[int]) -> Job:
+    def resize_microbatches(self, tokens: Sequence[int]) -> StepSpec:
         """Return the same work in micro-batches of so many tokens; further ones stay empty."""
         mean = sum(tokens) / self.microbatches
         sizes = [count / mean for count in tokens]

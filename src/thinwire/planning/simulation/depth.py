@@ -10,14 +10,14 @@ import math
 from collections.abc import Sequence
 
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH
-from thinwire.planning.simulation.costs import Job
+from thinwire.planning.simulation.costs import StepSpec
 from thinwire.planning.simulation.run import simulate
 
 _TOLERANCE = 1.005  # a depth that takes less memory is preferred within this
 _DEPTHS = (USUAL_DEPTH, 3, 4, 5, 6, 8, 12, 16, 24, 32, 64)
 
 
-def choose_depth(job: Job, capacity: Sequence[float] | None = None) -> Job:
+def choose_depth(job: StepSpec, capacity: Sequence[float] | None = None) -> StepSpec:
     """Return ``job`` at the smallest depth that is about as fast as the best one.
 
     A job without a depth to choose is returned unchanged. ``capacity`` is the number of

@@ -15,7 +15,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from thinwire.planning.simulation.costs import Edge, Job
+from thinwire.planning.simulation.costs import EdgeCost, StepSpec
 from thinwire.planning.simulation.order import (
     FORWARD,
     Action,
@@ -42,7 +42,7 @@ class SimulatedStep:
     exchange: float = 0.0
 
 
-def simulate(job: Job) -> SimulatedStep:
+def simulate(job: StepSpec) -> SimulatedStep:
     """Simulate a step of ``job`` in the middle of training.
 
     Raises ValueError if the schedule does not support these numbers.
@@ -67,7 +67,7 @@ Operation = tuple[int, float, int]
 
 
 def _iter_operations(
-    actions: Sequence[Action], job: Job, indices: dict[Transfer, int]
+    actions: Sequence[Action], job: StepSpec, indices: dict[Transfer, int]
 ) -> Iterator[Operation]:
     """Yield the operations for a rank's actions that take time or transfer data."""
     edges = job.edges
@@ -83,7 +83,7 @@ def _iter_operations(
             direction = FORWARD if action.kind is ActionKind.FORWARD else 1
             arriving = needed.get((direction, action.stage, action.microbatch))
             if arriving is not None and action.kind is not ActionKind.BACKWARD_WEIGHT:
-                message = edges[arriving.edge].get_message(direction)
+                message = edges[arriving.edge].get_message_cost(direction)
                 if message is not None:
                     yield _RECEIVE, message.decode * size, indices[arriving]
                     ahead = arriving._replace(microbatch=action.microbatch + job.window)
@@ -91,7 +91,7 @@ def _iter_operations(
                         yield _POST, 0.0, indices[ahead]
             yield _RUN, _compute_seconds(action, job) * size, 0
             continue
-        message = edges[transfer.edge].get_message(transfer.direction)
+        message = edges[transfer.edge].get_message_cost(transfer.direction)
         if message is None:
             continue
         index = indices[transfer]
@@ -108,7 +108,7 @@ def _iter_operations(
             yield _SENT, 0.0, index
 
 
-def _compute_seconds(action: Action, job: Job) -> float:
+def _compute_seconds(action: Action, job: StepSpec) -> float:
     compute = job.compute[action.stage]
     match action.kind:
         case ActionKind.FORWARD:
@@ -122,7 +122,7 @@ def _compute_seconds(action: Action, job: Job) -> float:
 class _Simulator:
     """The state of all ranks and links, across steps."""
 
-    def __init__(self, job: Job, actions: Sequence[Sequence[Action]]) -> None:
+    def __init__(self, job: StepSpec, actions: Sequence[Sequence[Action]]) -> None:
         self.job = job
         self.size = job.ranks * job.replicas
         self.slowness = list(job.slowness or [1.0] * self.size)
@@ -202,9 +202,9 @@ class _Simulator:
                     self.now[rank] = max(self.now[rank], times[transfer])
                     self._advance_rank(rank)
         if self.job.exchange is not None:
-            self._average_replicas()
+            self._simulate_replica_sync()
         if self.job.tied:
-            self._sum_tied_gradients()
+            self._simulate_tied_grad_sum()
         if self.job.syncs_result:
             self._share_loss_and_norm()
         return max(self.now)
@@ -294,7 +294,7 @@ class _Simulator:
         end = max(end + latency, start + bits / network.hosts[target].down)
         self.arrived[transfer] = self.down_free[target] = end
 
-    def _average_replicas(self) -> None:
+    def _simulate_replica_sync(self) -> None:
         """Average over replicas: each round waits for the slowest of those with the same stages."""
         job = self.job
         assert job.exchange is not None
@@ -313,7 +313,7 @@ class _Simulator:
             longest = max(longest, seconds)
         self.exchange_s = longest
 
-    def _sum_tied_gradients(self) -> None:
+    def _simulate_tied_grad_sum(self) -> None:
         """Sum the gradients of tied parameters at both ends of each replica, in two rounds."""
         job = self.job
         network = self.job.network
@@ -350,6 +350,6 @@ def _send_seconds(bits: float, rate: float, busy_rate: float | None, busy_s: flo
     return busy_s + (bits - busy_s * busy_rate) / rate
 
 
-def _transfer_bytes(edges: Sequence[Edge], transfer: Transfer) -> float:
-    message = edges[transfer.edge].get_message(transfer.direction)
+def _transfer_bytes(edges: Sequence[EdgeCost], transfer: Transfer) -> float:
+    message = edges[transfer.edge].get_message_cost(transfer.direction)
     return 0.0 if message is None else message.nbytes

@@ -22,7 +22,7 @@ from thinwire.codecs import codec
 from thinwire.data_parallel.exchanges.knapsack import fewest_bytes
 from thinwire.pipeline import OFF
 from thinwire.planning.resolve import budgets
-from thinwire.planning.simulation.costs import Edge, Job, Message
+from thinwire.planning.simulation.costs import EdgeCost, MessageCost, StepSpec
 from thinwire.planning.simulation.depth import choose_depth
 from thinwire.planning.simulation.run import simulate
 from thinwire.schemes import scheme
@@ -85,10 +85,10 @@ class CodecChooser:
         first_errors: The same for first visits, by edge.
     """
 
-    job: Job
+    job: StepSpec
     ladders: tuple[Sequence[str], Sequence[str]]
-    coded: Mapping[str, Sequence[Message]]
-    raw: Sequence[Message]
+    coded: Mapping[str, Sequence[MessageCost]]
+    raw: Sequence[MessageCost]
     overhead: float = 0.0
     errors: dict[tuple[int, int], tuple[str, float]] = dataclasses.field(default_factory=dict)
     first_errors: dict[int, tuple[str, float]] = dataclasses.field(default_factory=dict)
@@ -96,25 +96,27 @@ class CodecChooser:
 
     def step_seconds(self, pairs: Mapping[int, Pair], first: bool = False) -> float:
         """Return the duration of a step under these pairs. With ``first``, all samples are new."""
-        return simulate(self.build_job(pairs, first)).seconds
+        return simulate(self.build_step_spec(pairs, first)).seconds
 
-    def build_job(self, pairs: Mapping[int, Pair], first: bool = False) -> Job:
+    def build_step_spec(self, pairs: Mapping[int, Pair], first: bool = False) -> StepSpec:
         """Return a step under these pairs."""
-        edges = [Edge(Message(0.0), Message(0.0))] * len(self.raw)
+        edges = [EdgeCost(MessageCost(0.0), MessageCost(0.0))] * len(self.raw)
         for number, pair in pairs.items():
-            edges[number] = self.build_edge(number, pair, first)
+            edges[number] = self.build_edge_cost(number, pair, first)
         compressed = any(pair != OFF_PAIR for pair in pairs.values())
         overhead = self.overhead if compressed else 0.0
         return dataclasses.replace(self.job, edges=edges, overhead=overhead)
 
-    def build_edge(self, number: int, pair: Pair, first: bool = False) -> Edge:
+    def build_edge_cost(self, number: int, pair: Pair, first: bool = False) -> EdgeCost:
         """Return the messages on an edge under a pair of schemes."""
         if pair == OFF_PAIR:
-            return Edge(self.raw[number], self.raw[number], is_managed=False)
-        return Edge(self._forward_message(number, pair[0], first), self.coded[pair[1]][number])
+            return EdgeCost(self.raw[number], self.raw[number], is_managed=False)
+        return EdgeCost(
+            self._forward_message_cost(number, pair[0], first), self.coded[pair[1]][number]
+        )
 
-    def _forward_message(self, edge: int, spec: str, first: bool) -> Message:
-        usual, new = _split_first_codec(spec)
+    def _forward_message_cost(self, edge: int, spec: str, first: bool) -> MessageCost:
+        usual, new = _split_first_visit_codec(spec)
         message = self.coded[spec if spec in self.coded else usual][edge]
         if first and new is not None:
             nbytes = codec(new).row_nbytes(int(self.raw[edge].nbytes / 4), torch.float32)
@@ -130,10 +132,10 @@ class CodecChooser:
         ``is_first`` says that samples are new, the codec of their first visits is kept.
         """
         # A budget comes with the bits of its first visits, which are not chosen apart.
-        self._counts_first = is_first and all(map(budgets.parse_budget, self.ladders[0]))
+        self._counts_first = is_first and all(map(budgets.parse_bit_budget, self.ladders[0]))
         edges = [edge for edge, pair in pairs.items() if can_disable or pair != OFF_PAIR]
         if self.job.ahead is None:  # until a run has chosen it
-            coarsest = self.build_job({**pairs, **self._finest_schemes_within(edges, 0.0)})
+            coarsest = self.build_step_spec({**pairs, **self._finest_schemes_within(edges, 0.0)})
             self.job = dataclasses.replace(self.job, ahead=choose_depth(coarsest).ahead)
         deadline = time.monotonic() + _TIMEOUT_S
         limits = self._list_send_times(edges)
@@ -160,9 +162,9 @@ class CodecChooser:
         if is_first:
             return self._add_first_visit_codecs(best)
         for edge, pair in best.items():
-            first_codec = _split_first_codec(pairs[edge][0])[1]
+            first_codec = _split_first_visit_codec(pairs[edge][0])[1]
             if first_codec is not None and pair != OFF_PAIR:
-                best[edge] = _replace_first_codec(pair, first_codec)
+                best[edge] = _set_first_visit_codec(pair, first_codec)
         return best
 
     def _list_send_times(self, edges: Sequence[int]) -> list[float]:
@@ -259,18 +261,18 @@ class CodecChooser:
             return chosen
         loads: dict[int, dict[str, float]] = {}
         for edge, (forward, _) in chosen.items():
-            if _split_first_codec(forward)[1] is not None:
+            if _split_first_visit_codec(forward)[1] is not None:
                 fine = _filter_by_error(_FIRST_CODECS, *self.first_errors.get(edge, ("", 0.0)))
                 loads[edge] = {}
                 for spec in fine:
-                    pair = _replace_first_codec(chosen[edge], spec)
-                    message = self.build_edge(edge, pair, first=True).forward
+                    pair = _set_first_visit_codec(chosen[edge], spec)
+                    message = self.build_edge_cost(edge, pair, first=True).forward
                     loads[edge][spec] = self._link_seconds(edge, 0, message.nbytes)
         hidden = max(compute.forward + compute.backward for compute in self.job.compute)
         limit = max([hidden, *(min(by_codec.values()) for by_codec in loads.values())])
         for edge, by_codec in loads.items():
             spec = next(spec for spec, load in by_codec.items() if load <= limit)
-            chosen[edge] = _replace_first_codec(chosen[edge], spec)
+            chosen[edge] = _set_first_visit_codec(chosen[edge], spec)
         return chosen
 
     def _penalized_time(self, pairs: Mapping[int, Pair]) -> float:
@@ -285,13 +287,13 @@ class CodecChooser:
 
     def _coding_error(self, edge: int, direction: int, spec: str) -> float:
         """Return a scheme's relative error, measured or estimated."""
-        bits = budgets.parse_budget(spec)
+        bits = budgets.parse_bit_budget(spec)
         if bits is not None:
             return _BUDGET_ERROR * math.pow(2, -bits)
         used, error = self.errors.get((edge, direction), ("", 0.0))
         if used:
             return _extrapolate_error(error, used, spec)
-        is_stateless = _split_first_codec(spec)[1] is None
+        is_stateless = _split_first_visit_codec(spec)[1] is None
         estimate = _INT4_ERROR if is_stateless else _INT4_ERROR * _CHANGE_RATIO
         return _extrapolate_error(estimate, "int4", spec)
 
@@ -315,7 +317,7 @@ def _filter_by_error(specs: Sequence[str], used: str, error: float) -> list[str]
     ``error``."""
 
     def is_tolerable(spec: str) -> bool:
-        if budgets.parse_budget(spec) is not None:
+        if budgets.parse_bit_budget(spec) is not None:
             return True
         if used:
             return _extrapolate_error(error, used, spec) <= _MAX_ERROR
@@ -329,15 +331,15 @@ def _extrapolate_error(error: float, used: str, spec: str) -> float:
     return error * math.pow(2, _effective_bits(used) - _effective_bits(spec))
 
 
-def _replace_first_codec(pair: Pair, spec: str) -> Pair:
+def _set_first_visit_codec(pair: Pair, spec: str) -> Pair:
     """Return the pair with another codec for first visits."""
-    if budgets.parse_budget(pair[0]) is not None:  # It has its own.
+    if budgets.parse_bit_budget(pair[0]) is not None:  # It has its own.
         return pair
     return str(scheme(pair[0]).with_first(codec(spec))), pair[1]
 
 
 @functools.cache
-def _split_first_codec(spec: str) -> tuple[str, str | None]:
+def _split_first_visit_codec(spec: str) -> tuple[str, str | None]:
     """Split a scheme into itself with the default first-visit codec, and its first-visit codec.
 
     The second result is None for a stateless scheme.

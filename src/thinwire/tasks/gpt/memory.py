@@ -23,7 +23,7 @@ def check_size(config: Config, local_processes: int) -> None:
     if memory is None:
         return
     on_cpu, parameters = config.is_on_cpu, _count_parameters(config)
-    trained = parameters - _count_frozen(config)
+    trained = parameters - _count_frozen_params(config)
     weights = _FROZEN_BYTES * parameters
     weights += (_TRAINED_BYTES - _FROZEN_BYTES) * trained if on_cpu else 0
     activations = _activation_bytes(config) if on_cpu else 0
@@ -42,18 +42,18 @@ def check_size(config: Config, local_processes: int) -> None:
 def _count_parameters(config: Config) -> int:
     model = config.model
     embeddings = (_VOCABULARY * (1 if model.tied else 2) + model.context) * model.dim
-    return embeddings + model.layers * _count_per_block(config) + 2 * model.dim
+    return embeddings + model.layers * _count_block_params(config) + 2 * model.dim
 
 
-def _count_per_block(config: Config) -> int:
+def _count_block_params(config: Config) -> int:
     return 12 * config.model.dim**2 + 13 * config.model.dim
 
 
-def _count_frozen(config: Config) -> int:
+def _count_frozen_params(config: Config) -> int:
     frozen, model = config.train.frozen, config.model
     if not frozen:
         return 0
-    return (_VOCABULARY + model.context) * model.dim + frozen * _count_per_block(config)
+    return (_VOCABULARY + model.context) * model.dim + frozen * _count_block_params(config)
 
 
 def _activation_bytes(config: Config) -> int:

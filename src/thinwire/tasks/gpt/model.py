@@ -16,7 +16,7 @@ from torch.nn import functional
 from thinwire.config.config import Config, ModelConfig
 from thinwire.models.initial_weights import draw
 from thinwire.tasks import cuts
-from thinwire.tasks.base import Model, ShardedLayer, Tie
+from thinwire.tasks.base import Model, ShardedLayer, TiedParameter
 from thinwire.tasks.gpt.text import VOCABULARY
 from thinwire.tasks.stage import BuiltInStage
 
@@ -113,7 +113,9 @@ def build_stage(
 
     ``layers`` are its blocks. By default, the blocks are divided evenly.
     """
-    layers = layers or cuts.stage_blocks(cuts.split_evenly(config.layers, num_stages), stage_index)
+    layers = layers or cuts.stage_blocks(
+        cuts.even_stage_ends(config.layers, num_stages), stage_index
+    )
     with torch.device("meta"):
         stage = GptStage(config, stage_index, num_stages, layers)
     stage.to_empty(device="cpu")
@@ -221,10 +223,10 @@ class Gpt(Model):
         return tensors
 
     @property
-    def ties(self) -> Sequence[Tie]:
+    def ties(self) -> Sequence[TiedParameter]:
         model, last = self.config.model, self.config.num_stages - 1
         learns = model.tied and not self.config.train.frozen and last > 0
-        return [Tie((VOCABULARY, model.dim), (0, last))] if learns else []
+        return [TiedParameter((VOCABULARY, model.dim), (0, last))] if learns else []
 
     def tied_parameters(self, stages: Sequence[BuiltInStage]) -> dict[str, nn.Parameter]:
         if self.config.model.tied:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config, ConfigError, shortened
 from thinwire.tasks import cuts
-from thinwire.tasks.base import Data, Generation, Model, Task, sample_limits
+from thinwire.tasks.base import Data, GenerationSetup, Model, Task, sample_limits
 from thinwire.tasks.gpt.memory import check_size
 from thinwire.utils.console.words import counted
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from thinwire.tasks.batches import Splits
 
 
-class _GptGeneration(Generation):
+class _GptGeneration(GenerationSetup):
     """Text generation with the built-in GPT, whose tokens are bytes."""
 
     eos_token = None
@@ -99,7 +99,7 @@ class GptTask(Task):
 
         return text.load_text(config.data, config.model.context, cache_dir)
 
-    def check_samples(self, config: Config, data: Data, count: int) -> None:
+    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
         if count < config.pipeline.microbatches:
             raise ConfigError(
                 f"{data.source}: {counted(count, 'sample')} of training text, fewer than the "
@@ -122,7 +122,7 @@ class GptTask(Task):
 
         return Gpt(config)
 
-    def build_generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         return _GptGeneration(config)
 
     def export(

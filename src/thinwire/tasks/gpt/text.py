@@ -198,7 +198,9 @@ def _read_corpus(config: DataConfig, cache_dir: Path | None) -> _Corpus:
     try:
         if not switches(config.rules).weighs_texts_against_tables:
             return _read_legacy_corpus(config, config.path, cache_dir)
-        return _corpus_from_records(large.load(reading.make_gpt_request(config), cache_dir), config)
+        return _corpus_from_records(
+            large.load(reading.make_gpt_data_request(config), cache_dir), config
+        )
     except DataError as error:
         raise ConfigError(f"--data.path: {error}") from None
 
@@ -215,7 +217,7 @@ def _read_legacy_corpus(config: DataConfig, path: str, cache_dir: Path | None) -
         if 0 < len(texts) < len(all_texts):
             return _Corpus(texts, skipped | {"tables beside texts": len(all_texts) - len(texts)})
         return _Corpus(all_texts, skipped)
-    request = reading.make_gpt_request(config)
+    request = reading.make_gpt_data_request(config)
     rows = large.stored(request, cache_dir) or records.made_of(contents, path, request.wanted)
     return _corpus_from_records(rows, config)
 

@@ -45,7 +45,7 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     if lora.rank is None:
         return model
     if lora.layout is not None:
-        return _add_stored_lora_layout(model, config, adapter_config.layout(lora.layout))
+        return _add_lora_from_layout(model, config, adapter_config.layout(lora.layout))
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
     new = find_new_layers(model, config) if trains_new else ()
     layers = [name for name, _ in model.named_modules()]
@@ -72,7 +72,7 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
     return peft_model
 
 
-def _add_stored_lora_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
+def _add_lora_from_layout(model: Any, config: Config, layout: dict[str, Any]) -> Any:
     """Adapt the layers that PEFT's own arguments name, so that a stored adapter fits."""
     frozen = [*_frozen_modules(model)]
     default_targets = _resolve_targets(model, config.lora.targets, config.data.rules)
@@ -118,13 +118,13 @@ def attention_targets(model: nn.Module) -> str:
     return ",".join(name for name in inside if name not in outside and not name.isdecimal())
 
 
-def count_expert_lora(model: nn.Module, rank: int) -> int:
+def count_expert_lora_params(model: nn.Module, rank: int) -> int:
     """Return a lower bound on the number of LoRA parameters on a model's fused experts."""
     stacks = (x for name, x in model.named_parameters() if x.dim() == 3 and "experts" in name)
     return rank * sum(len(x) * sum(x.shape[1:]) for x in stacks)
 
 
-def is_within(name: str, layers: Iterable[str]) -> bool:
+def is_within_layers(name: str, layers: Iterable[str]) -> bool:
     """Return whether ``name`` is one of ``layers`` or a part of one; PEFT matches endings."""
     return any(f".{layer}." in f".{name}." for layer in layers)
 
@@ -192,7 +192,7 @@ def _modules_to_save(
     for name in _split_names(lora.modules_to_save):
         if not (matches := _match_suffix(name, layers)):
             raise _unknown_layer_error("modules-to-save", name, layers)
-        trainable = [layer for layer in matches if not is_within(layer, frozen)]
+        trainable = [layer for layer in matches if not is_within_layers(layer, frozen)]
         if not trainable:
             raise ConfigError(f"--lora.modules-to-save: '{name}' is frozen; name other layers")
         saved += [name] if trainable == matches else trainable
@@ -202,7 +202,9 @@ def _modules_to_save(
         saved += [name for name in _USUAL_HEADS if _match_suffix(name, layers)]
     outermost = {*saved}
     for name in sorted(outermost, key=lambda name: (-len(name), name)):
-        if all(is_within(layer, outermost - {name}) for layer in _match_suffix(name, layers)):
+        if all(
+            is_within_layers(layer, outermost - {name}) for layer in _match_suffix(name, layers)
+        ):
             outermost.remove(name)
     return sorted(outermost)
 
@@ -217,7 +219,7 @@ def _lora_kwargs(model: Any, lora: LoraConfig, saved: list[str]) -> dict[str, An
         "task_type": _peft_task_type(model),
     }
     for shared in tied_names(model):
-        if any(is_within(name, saved) for name in shared):
+        if any(is_within_layers(name, saved) for name in shared):
             head = model.get_output_embeddings()
             # PEFT knows the embedding by this name, and rebuilds the head without a bias.
             is_known = len(shared) == 2 and _match_suffix("embed_tokens.weight", shared[:1])

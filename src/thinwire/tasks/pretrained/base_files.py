@@ -95,17 +95,17 @@ def copy_config(source: str, trained: Any, out: Path, dtype: torch.dtype | None 
         dtype: The type of the weights beside it, unless they are the base's own.
     """
     settings = json.loads(Files(source).need("config.json").read_bytes())
-    _apply_changes(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
+    _apply_config_diff(settings, configuration(source).to_dict(), trained.to_dict(), dtype)
     _write_json(out / "config.json", settings)
 
 
-def _apply_changes(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
+def _apply_config_diff(settings: Any, before: Any, after: Any, dtype: torch.dtype | None) -> None:
     """Change the stored ``settings`` where the parsed ones have changed, in nested ones too."""
     for key, value in after.items():
         if key in _MUTABLE_KEYS and value != before.get(key):
             settings[key] = value
         elif all(isinstance(level.get(key), dict) for level in (settings, before, after)):
-            _apply_changes(settings[key], before[key], value, dtype)
+            _apply_config_diff(settings[key], before[key], value, dtype)
     for key in settings.keys() & {"num_labels", "_num_labels"}:
         settings[key] = len(after.get("id2label") or ()) or settings[key]
     if dtype is not None:
@@ -114,7 +114,7 @@ def _apply_changes(settings: Any, before: Any, after: Any, dtype: torch.dtype | 
         settings.update(dict.fromkeys(keys, str(dtype).removeprefix("torch.")))
 
 
-def write_template(template: str, folder: Path) -> None:
+def write_chat_template(template: str, folder: Path) -> None:
     """Replace the chat templates in ``folder`` wherever its tokenizer and processor have one."""
     for name in ("tokenizer_config.json", "processor_config.json", "chat_template.json"):
         if (path := folder / name).is_file():

@@ -42,7 +42,7 @@ class TemplateError(ValueError):
     """The chat template can't write a conversation, or its answers can't be found."""
 
 
-class Answer(NamedTuple):
+class AnswerSpan(NamedTuple):
     """The characters of an assistant's message: its header from ``header_start``, then its own
     text from ``start`` to ``stop``."""
 
@@ -52,7 +52,7 @@ class Answer(NamedTuple):
     is_learned: bool
 
 
-class _Prompt(NamedTuple):
+class _AnswerPrefix(NamedTuple):
     """The text between a message and the answer to it: the ``header`` that every answer has, and
     the ``thought`` that only the generation prompt may open or close."""
 
@@ -60,7 +60,7 @@ class _Prompt(NamedTuple):
     thought: str
 
 
-class _Ending(NamedTuple):
+class _AnswerSuffix(NamedTuple):
     """The text after an answer: its ``closing`` and the next message's ``heading``, or ``final``
     at the end of the chat."""
 
@@ -92,7 +92,7 @@ class ChatTemplate:
         self._keep_format, self._alias_reasoning = keep_format, alias_reasoning
         self._day = day
         self._tools = [{"type": "function", "function": _FUNCTION}] if with_tools else None
-        self._prompt = functools.cache(self._probe_prompt)
+        self._prompt = functools.cache(self._probe_answer_prefix)
         self._ending = functools.cache(self._probe_answer_suffix)
 
     def render(self, messages: Sequence[Message], prompt: bool = False) -> str:
@@ -124,13 +124,13 @@ class ChatTemplate:
 
     def tokenize_with_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
         """Return the tokens of a chat, and which of them are in answers that are to be learned."""
-        if not self._has_marks:
+        if not self._has_generation_tags:
             text, answers = self._locate_answers(messages, edits=True)
             ids, offsets = self._encode_with_offsets(text)
             return ids, _overlap_mask(offsets, [(a.start, a.stop) for a in answers if a.is_learned])
         if any("tool_calls" in message for message in messages):
             self.render_checked(messages)
-        ids, mask = self._tokenize_marked(messages)
+        ids, mask = self._tokenize_with_hf_mask(messages)
         if all(is_learned(message) for message in messages if message["role"] == ASSISTANT):
             return ids, mask
         text, answers = self._locate_answers(messages, edits=False)
@@ -163,7 +163,7 @@ class ChatTemplate:
         except Exception as error:
             raise TemplateError(f"the chat template refuses it: {one_line(error)}") from error
 
-    def _tokenize_marked(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
+    def _tokenize_with_hf_mask(self, messages: Sequence[Message]) -> tuple[list[int], list[bool]]:
         encoded = self._apply_template(
             messages,
             return_dict=True,
@@ -208,7 +208,7 @@ class ChatTemplate:
         return dict
 
     @functools.cached_property
-    def _has_marks(self) -> bool:
+    def _has_generation_tags(self) -> bool:
         """Whether the template marks its answers. Marks around the thought tag that its generation
         prompt writes are not used: a model never generates this tag, and TRL replaces them too."""
         template = self._tokenizer.chat_template
@@ -217,23 +217,25 @@ class ChatTemplate:
         if not _GENERATION_MARK.search(template):
             return False
         thought = self._prompt(USER).thought.strip()
-        marked = itertools.compress(*self._tokenize_marked([_ASKED, _ANSWERED]))
+        marked = itertools.compress(*self._tokenize_with_hf_mask([_ASKED, _ANSWERED]))
         return not thought or thought not in self._tokenizer.decode(list(marked))
 
-    def _probe_prompt(self, role: str | None) -> _Prompt:
+    def _probe_answer_prefix(self, role: str | None) -> _AnswerPrefix:
         """Return what precedes an answer to a message of ``role``, None for any other place."""
         if role is None:
             header, thought = self._prompt(USER)
             closed = _text_after(self.render([_ASKED]), _QUESTION)
-            return _Prompt(header.removeprefix(_common_prefix(header, closed)), thought)
+            return _AnswerPrefix(header.removeprefix(_common_prefix(header, closed)), thought)
         chat = [_ASKED] if role == USER else [_ASKED, _CALLED, _make_message(TOOL, _QUESTION)]
         prompt = _text_after(self.render(chat, prompt=True), _QUESTION, _NAME, _ID)
         written = self.render([*chat, _ANSWERED]).rpartition(_ANSWER)[0]
         tag = _THOUGHT.search(prompt)
         header, thought = (prompt[: tag.start()], prompt[tag.start() :]) if tag else (prompt, "")
-        return _Prompt(_common_prefix(header, _text_after(written, _QUESTION, _NAME, _ID)), thought)
+        return _AnswerPrefix(
+            _common_prefix(header, _text_after(written, _QUESTION, _NAME, _ID)), thought
+        )
 
-    def _probe_answer_suffix(self, role: str) -> _Ending:
+    def _probe_answer_suffix(self, role: str) -> _AnswerSuffix:
         """Return what follows an answer before a message of ``role``."""
         chat = [_ASKED, _CALLED if role == TOOL else _ANSWERED]
         final = _text_after(self.render(chat), _ANSWER)
@@ -249,10 +251,12 @@ class ChatTemplate:
         else:  # the last answer has another closing than this one
             first = re.match(rf"\s*({_TAG.pattern})\s*", gap)
             closing = first[0] if first else _common_prefix(gap, final)
-        return _Ending(closing, re.split(f"{_NAME}|{_ID}", gap.removeprefix(closing))[0], final)
+        return _AnswerSuffix(
+            closing, re.split(f"{_NAME}|{_ID}", gap.removeprefix(closing))[0], final
+        )
 
     @functools.cached_property
-    def _drops_thoughts(self) -> bool:
+    def _drops_past_thoughts(self) -> bool:
         """Whether only the last answer has a thought block, even an empty one, as with Qwen3."""
         last, earlier = (
             _text_after(self.render([_ASKED, _ANSWERED, *more]).partition(_ANSWER)[0], _QUESTION)
@@ -278,7 +282,9 @@ class ChatTemplate:
 
     # Finding the answers.
 
-    def _locate_answers(self, messages: Sequence[Message], edits: bool) -> tuple[str, list[Answer]]:
+    def _locate_answers(
+        self, messages: Sequence[Message], edits: bool
+    ) -> tuple[str, list[AnswerSpan]]:
         """Return the text of a chat and its answers.
 
         With ``edits``, each answer is written as a model has to generate it: with its thought block
@@ -308,7 +314,7 @@ class ChatTemplate:
                 start = len(header) + _prefilled_length(body, prompt.thought)
                 stop = len(header + body)
                 learned = is_learned(messages[index])
-                answers.append(Answer(length, length + start, length + stop, learned))
+                answers.append(AnswerSpan(length, length + start, length + stop, learned))
                 text = header + body + rest
             parts.append(text)
             length += len(text)
@@ -326,14 +332,16 @@ class ChatTemplate:
         first, *others = _PLACEHOLDER.split(self.render(chat))
         pieces, numbers = [first, *others[1::2]], [0, *map(int, others[::2]), len(chat)]
         if "".join(pieces) != self.render_checked(messages):
-            raise _no_answers_error("it changes with the contents of the messages")
+            raise _answers_not_found_error("it changes with the contents of the messages")
         for piece, (begin, end) in zip(pieces, itertools.pairwise(numbers), strict=True):
             if begin in runs and end == runs[begin].stop:
                 yield from self._separate_answers(piece, runs.pop(begin), messages)
             else:
                 yield piece, range(0)
         if runs:
-            raise _no_answers_error(f"it leaves out a message next to message {min(runs) + 1}")
+            raise _answers_not_found_error(
+                f"it leaves out a message next to message {min(runs) + 1}"
+            )
 
     def _separate_answers(
         self, text: str, indices: range, messages: Sequence[Message]
@@ -348,7 +356,9 @@ class ChatTemplate:
         elif len({is_learned(messages[index]) for index in indices}) == 1:
             yield text, indices
         else:
-            raise _no_answers_error(f"it joins message {indices[0] + 1} with one of another weight")
+            raise _answers_not_found_error(
+                f"it joins message {indices[0] + 1} with one of another weight"
+            )
 
     def _split_at_answer_end(self, text: str, next_role: str | None) -> tuple[str, str]:
         """Split ``text`` where its answer ends; ``next_role`` is None at the chat's end."""
@@ -387,9 +397,11 @@ class ChatTemplate:
             return body
         return body + (self._role_tag(TOOL if "tool_calls" in message else USER) or self._eos)
 
-    def _restore_thought(self, body: str, message: Message, prompt: _Prompt, is_last: bool) -> str:
+    def _restore_thought(
+        self, body: str, message: Message, prompt: _AnswerPrefix, is_last: bool
+    ) -> str:
         """Return an answer with the thought block that it has while it is generated."""
-        if self._drops_thoughts and not _THOUGHT.match(body.lstrip()):
+        if self._drops_past_thoughts and not _THOUGHT.match(body.lstrip()):
             alone = _text_after(self.render([_ASKED, message]), _QUESTION)
             closing, _, final = self._ending(USER)
             return _split_after(alone, self._prompt(USER).header)[1].removesuffix(final) + closing
@@ -444,7 +456,7 @@ def _overlap_mask(
     return mask
 
 
-def _no_answers_error(reason: str) -> TemplateError:
+def _answers_not_found_error(reason: str) -> TemplateError:
     return TemplateError(
         f"the answers can't be found in the text of the chat template, since {reason}; leave out "
         "--data.loss assistant, or give another template with --data.chat-template"

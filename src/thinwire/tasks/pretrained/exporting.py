@@ -24,7 +24,7 @@ from thinwire.models.loading import classifies
 from thinwire.models.shrinking.layers import LAYOUT
 from thinwire.models.tensor_files import check_space, write_tensors
 from thinwire.tasks.pretrained import base_files, gguf
-from thinwire.tasks.pretrained.adapters import find_new_layers, is_within
+from thinwire.tasks.pretrained.adapters import find_new_layers, is_within_layers
 from thinwire.tasks.pretrained.gguf import llama_quantize
 from thinwire.tasks.pretrained.model import (
     Pretrained,
@@ -74,7 +74,9 @@ def export_run(
         _write_model(config, weights, folder, out, dtype)
 
 
-def check_gguf(config: Config, form: str, folder: Path, dtype: str | None = None) -> None:
+def check_gguf_exportable(
+    config: Config, form: str, folder: Path, dtype: str | None = None
+) -> None:
     """Raise ConfigError if a run's settings or family, or a missing program, rule out GGUF."""
     if KINDS[config.model.kind] != CAUSAL:
         raise ConfigError(
@@ -105,26 +107,30 @@ def check_gguf(config: Config, form: str, folder: Path, dtype: str | None = None
     if importlib.util.find_spec("gguf") is None:
         raise ConfigError(f"--to {form} needs the gguf package; pip install 'thinwire[models]'")
     if dtype is not None and dtype in gguf.MIXED_TYPES:
-        llama_quantize.find_program(dtype)
+        llama_quantize.find_llama_quantize(dtype)
 
 
 def export_gguf(
     config: Config, weights: Mapping[str, Tensor], form: str, folder: Path, out: Path, dtype: str
 ) -> None:
-    """Write the run in ``folder``, which has passed ``check_gguf``, to ``out`` for llama.cpp.
+    """Write the run in ``folder`` to ``out`` for llama.cpp, after ``check_gguf_exportable``.
 
     Raises:
         ConfigError: llama.cpp can't run the model, or the base that it is merged into is gone.
     """
-    from thinwire.tasks.pretrained.gguf.folder import write_folder
+    from thinwire.tasks.pretrained.gguf.folder import write_gguf_folder
 
-    config, source, data = _drop_quantization(config), _export_source(config, folder), config.data
+    config, source, data = (
+        _drop_quantization(config),
+        _export_config_source(config, folder),
+        config.data,
+    )
     if config.lora.rank is not None:  # A run that goes on may delete its checkpoint during a merge.
         weights = dict(weights)
     trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     tokenizer = Tokenizer(source, data.chat_template, data.rules, data.date)
     alpha = float(config.lora.alpha) if form == gguf.ADAPTER else None
-    for note in write_folder(trained, tokenizer, source, out, dtype, alpha):
+    for note in write_gguf_folder(trained, tokenizer, source, out, dtype, alpha):
         _print_note(note)
 
 
@@ -142,7 +148,7 @@ def _write_model(
     out: Path,
     dtype: torch.dtype | None,
 ) -> None:
-    source = _export_source(config, folder)
+    source = _export_config_source(config, folder)
     trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     model, original = trained.skeleton, load_hf_config(config, source=source)
     if getattr(model.config, LAYOUT, None):
@@ -163,7 +169,7 @@ def _write_model(
 
 
 def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, out: Path) -> None:
-    source, base = _export_source(config, folder), Files(config.model.source)
+    source, base = _export_config_source(config, folder), Files(config.model.source)
     model = build_meta_model(config, source=config_source(config, folder))
     name = str(Path(base.source).absolute()) if Path(base.source).is_dir() else base.source
     revision = base.revision
@@ -173,7 +179,7 @@ def _write_adapter(config: Config, weights: Mapping[str, Tensor], folder: Path, 
         base_files.copy_config(source, model.config, out, dtype)
     elif classifies(model):
         new_layers = find_new_layers(model, config)
-        weights = {**weights, **_untrained_weights(config, weights, folder, new_layers)}
+        weights = {**weights, **_untrained_new_weights(config, weights, folder, new_layers)}
         if _needs_own_base(model.config, load_hf_config(config, source=config.model.source)):
             # PEFT and transformers take the classes from the base alone, so the folder holds one.
             model.config.architectures = [type(model).__name__]
@@ -212,15 +218,15 @@ def is_base_readable(base: Files) -> bool:
     return False
 
 
-def _untrained_weights(
+def _untrained_new_weights(
     config: Config, weights: Mapping[str, Tensor], folder: Path, new_layers: Sequence[str]
 ) -> dict[str, Tensor]:
     """Return the weights of new layers that a run under older rules initialized but did not train.
 
     They are named like layers that were trained whole, and adapters on them are merged.
     """
-    saved = _saved_layer_names(weights)
-    if not (layers := [layer for layer in new_layers if not is_within(layer, saved)]):
+    saved = _modules_to_save_names(weights)
+    if not (layers := [layer for layer in new_layers if not is_within_layers(layer, saved)]):
         return {}
     trained = TrainedModel(_rebuild_for_export(config, weights, folder), weights)
     names = {
@@ -231,13 +237,13 @@ def _untrained_weights(
     return {names[name]: tensor for name, tensor in trained.iter_tensors(names)}
 
 
-def _saved_layer_names(weights: Mapping[str, Tensor]) -> list[str]:
+def _modules_to_save_names(weights: Mapping[str, Tensor]) -> list[str]:
     return sorted({name.partition(SAVED_INFIX)[0] for name in weights if SAVED_INFIX in name})
 
 
 def _rebuild_for_export(config: Config, weights: Mapping[str, Tensor], folder: Path) -> Pretrained:
     """Return the run's model in one stage, with the layers that ``weights`` has trained whole."""
-    saved = ",".join([config.lora.modules_to_save or "", *_saved_layer_names(weights)])
+    saved = ",".join([config.lora.modules_to_save or "", *_modules_to_save_names(weights)])
     lora = dataclasses.replace(config.lora, modules_to_save=saved)
     return rebuild_model(dataclasses.replace(config.draft(), lora=lora), folder, 1)
 
@@ -266,7 +272,7 @@ def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> Non
             base_files.write_pad_token(Tokenizer.from_config(config).hf, pad, staging)
         if config.data.chat_template is not None:
             tokenizer = Tokenizer.from_config(config)
-            base_files.write_template(tokenizer.hf.chat_template, staging)
+            base_files.write_chat_template(tokenizer.hf.chat_template, staging)
             if tokenizer.end_of_turn is not None:
                 base_files.add_stop_token(tokenizer.end_of_turn, trained, staging)
         try:
@@ -276,7 +282,7 @@ def save_base_files(config: Config, classes: Sequence[str], folder: Path) -> Non
                 raise
 
 
-def _export_source(config: Config, folder: Path) -> str:
+def _export_config_source(config: Config, folder: Path) -> str:
     """Return where an export takes its configuration and tokenizer files from.
 
     Runs of earlier rules have kept them in transformers' own layout, so their base is preferred as

@@ -23,7 +23,7 @@ from thinwire.models.narrow import vocabulary_matrices
 from thinwire.models.quantized import empty_parts, quantizable
 from thinwire.models.widening_memory import widening_bytes
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
-from thinwire.tasks.base import Activations, Load
+from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.tasks.pretrained.adapters import block_prefix
 
 #: A block keeps about as many values as enter and leave its matrices. These are the bytes for each,
@@ -77,7 +77,7 @@ def attention_dtype(config: Config, is_mixed: bool) -> str:
     return "bfloat16" if config.model.dtype == "bfloat16" else "float32"
 
 
-class Footprint:
+class ActivationEstimator:
     """The activation memory of a stage, which grows with the rows of a micro-batch.
 
     Args:
@@ -101,7 +101,7 @@ class Footprint:
         self._stage, self._config = stage, config
         text = stage.model_config.get_text_config()
         is_half = is_mixed or config.model.dtype == "bfloat16"
-        values = _values_per_block(stage, text, positions)
+        values = _activations_per_block(stage, text, positions)
         trainable = {block_prefix(name) for name, p in stage.named_parameters() if p.requires_grad}
         saving = [n for block, n in values.items() if block in trainable or not config.train.frozen]
         twin = stage.meta_stages[stage.stage_index]
@@ -123,7 +123,7 @@ class Footprint:
         self._attending = len(saving)
         self._positions = positions[0]
 
-    def estimate(self, load: Load) -> Activations:
+    def estimate(self, load: MicrobatchSpec) -> ActivationBytes:
         """Return the memory of a micro-batch."""
         rows, stage, config = load.rows, self._stage, self._config
         held, transient = rows * self._saved + self._copies, rows * self._backward
@@ -137,12 +137,14 @@ class Footprint:
         if not load.is_on_cpu:
             transient += self._widening
         if stage.stage_index == stage.num_stages - 1:
-            transient = max(transient, _head_bytes(stage, rows * self._logits, load, config))
+            transient = max(
+                transient, _logits_memory_bytes(stage, rows * self._logits, load, config)
+            )
         if load.is_on_cpu and config.model.dtype in QUANTIZED:
             transient += _SCRATCH
-        return Activations(held, rows * self._boundary, transient + rows * self._boundary)
+        return ActivationBytes(held, rows * self._boundary, transient + rows * self._boundary)
 
-    def _math_attention_bytes(self, load: Load) -> tuple[float, float]:
+    def _math_attention_bytes(self, load: MicrobatchSpec) -> tuple[float, float]:
         """Return the bytes that a block keeps beyond those of a fused kernel: of scores, and of
         wider queries, keys and values. The math kernel computes in float32."""
         heads = self._heads
@@ -150,12 +152,12 @@ class Footprint:
         if heads is None or dtype not in load.math_attention:
             return 0, 0
         tokens = load.rows * self._positions
-        scores = 4 * heads.queries * tokens * min(tokens, self._max_row_width())
+        scores = 4 * heads.queries * tokens * min(tokens, self._max_positions_per_row())
         if dtype == "float32":
             return scores, 0
         return scores, 2 * heads.queries * tokens * (2 * heads.key_size + heads.value_size)
 
-    def _max_row_width(self) -> float:
+    def _max_positions_per_row(self) -> float:
         """Return the most positions of a row, which short texts may share."""
         config = self._config
         if config.data.pack or not (self._stage.model_part.packs and config.has_own_widths):
@@ -250,7 +252,7 @@ def _is_experts(name: str, weight: Tensor) -> bool:
     return weight.dim() == 3 and "experts" in name
 
 
-def _values_per_block(
+def _activations_per_block(
     stage: nn.Module, text_config: Any, positions: tuple[int, int]
 ) -> dict[str, int]:
     """Return, for each block, how many values of a sample enter and leave its matrices."""
@@ -266,7 +268,9 @@ def _values_per_block(
     return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
 
 
-def _head_bytes(stage: Any, num_logits: float, load: Load, config: Config) -> float:
+def _logits_memory_bytes(
+    stage: Any, num_logits: float, load: MicrobatchSpec, config: Config
+) -> float:
     if KINDS[config.model.kind] not in (CAUSAL, SEQ2SEQ):
         return 0
     if KINDS[config.model.kind] == SEQ2SEQ or not switches(config.data.rules).chunks_head:

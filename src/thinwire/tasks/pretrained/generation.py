@@ -16,7 +16,7 @@ from thinwire.data.conversations import USER
 from thinwire.models.cutting import base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
-from thinwire.tasks.base import Generation
+from thinwire.tasks.base import GenerationSetup
 from thinwire.tasks.pretrained.chats import TemplateError
 from thinwire.tasks.pretrained.exporting import config_source, rebuild_model
 from thinwire.tasks.pretrained.tokens import Tokenizer
@@ -33,7 +33,7 @@ _IGNORED = {
 }
 
 
-class PretrainedGeneration(Generation):
+class PretrainedGeneration(GenerationSetup):
     """A causal language model with its tokenizer and its generation_config.json."""
 
     def __init__(self, config: Config, folder: Path, limit: int) -> None:

@@ -18,7 +18,7 @@ from thinwire.tasks import batches
 from thinwire.tasks.batches import IGNORED, Batch
 from thinwire.tasks.gpt.text import ChunkSamples
 from thinwire.tasks.pretrained.parts import SplitBuilder
-from thinwire.tasks.pretrained.samples import TextSamples, separate_texts
+from thinwire.tasks.pretrained.samples import TextSamples, mask_across_texts
 from thinwire.tasks.pretrained.tokens import Tokens, concat_tokens
 
 _NUM_PROBES = 64  # places
@@ -80,9 +80,9 @@ class StoredSplit:
         return f"these data are tokenized as training needs them, and {effect}"
 
     @functools.cached_property
-    def packs(self) -> Packs:
+    def packs(self) -> ChatPacking:
         """The conversations in groups that share a sample."""
-        return Packs(self.records, self.builder)
+        return ChatPacking(self.records, self.builder)
 
     def build_samples(self, pad: int, limit: int | None) -> batches.Samples:
         """Return the samples of the split, at most ``limit`` of them."""
@@ -170,7 +170,7 @@ class WindowSamples(ChunkSamples):
     def get_batch(self, indices: Tensor, epoch: int = 0) -> Batch:
         rows = torch.tensor([self.stream.tokens(number) for number in indices.tolist()])
         batch = Batch(rows[:, :-1], rows[:, 1:].clone(), indices, self.valid_lengths(indices))
-        return batch if self._end is None else separate_texts(batch, batch.inputs == self._end)
+        return batch if self._end is None else mask_across_texts(batch, batch.inputs == self._end)
 
     def find_texts(self, index: int) -> range:
         """Return the numbers of the stored texts that make up a sample."""
@@ -189,7 +189,7 @@ class WindowSamples(ChunkSamples):
         if self._end is None:
             return padded
         padded = dataclasses.replace(padded, lengths=torch.full((rows,), self.context))
-        return separate_texts(padded, padded.inputs == self._end)
+        return mask_across_texts(padded, padded.inputs == self._end)
 
 
 class RecordSamples(TextSamples):
@@ -234,7 +234,7 @@ class RecordSamples(TextSamples):
         return range(row, row + 1)
 
 
-class Packs:
+class ChatPacking:
     """Groups stored conversations into samples by their estimated number of tokens.
 
     Consecutive conversations share a sample, and a long one gets several.
@@ -297,7 +297,7 @@ class Packs:
 class PackedSamples(TextSamples):
     """The samples of ``packs``, or the first ``limit``."""
 
-    def __init__(self, packs: Packs, pad: int, limit: int | None) -> None:
+    def __init__(self, packs: ChatPacking, pad: int, limit: int | None) -> None:
         self.context, self.pad, self.labels, self.packs = packs.context, pad, None, packs
         self.selected = torch.arange(min(len(packs), limit or len(packs)))
 

@@ -40,13 +40,13 @@ from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tracing.watched import Watched
 from thinwire.tasks import cuts
 from thinwire.tasks.base import (
-    Activations,
-    Load,
+    ActivationBytes,
+    MicrobatchSpec,
     Model,
-    Tie,
+    TiedParameter,
     Undivided,
+    filter_cross_rank_ties,
     is_averaging_weights,
-    ties_across_ranks,
 )
 from thinwire.tasks.pretrained import footprint
 from thinwire.tasks.pretrained.adapters import add_adapters
@@ -281,7 +281,7 @@ class Pretrained(Model):
         self._is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
         self.can_pack = self._is_by_position and all(s.model_part.packs for s in self.stages)
         self._shorter: dict[int, Pretrained] = {}
-        self._footprints: dict[tuple[Hashable, int, bool], footprint.Footprint] = {}
+        self._footprints: dict[tuple[Hashable, int, bool], footprint.ActivationEstimator] = {}
         self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         # Each copy of a prefix would draw its own noise, and count in the load of the experts.
         is_exact = self.can_pack and not self.is_stochastic and self.stages[0].routers is None
@@ -298,7 +298,7 @@ class Pretrained(Model):
     def _check_ties(self) -> None:
         """Refuse local steps if a weight that is trained has copies on several ranks."""
         config = self.config
-        if not (is_averaging_weights(config) and ties_across_ranks(config, self.ties)):
+        if not (is_averaging_weights(config) and filter_cross_rank_ties(config, self.ties)):
             return
         setting = "--gradients" if config.parallel.sync_every is None else "--parallel.sync-every"
         which = ""
@@ -434,7 +434,7 @@ class Pretrained(Model):
             self._shorter[positions].context = positions
         return self._shorter[positions]
 
-    def estimate_weights(self, indices: Sequence[int]) -> tuple[int, int]:
+    def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int]:
         tensors = {n: t for i in indices for n, t in self.stages[i].named_tensors().items()}
         trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
         return round(sum(self._weight_sizes[name] for name in tensors)), trained
@@ -443,7 +443,7 @@ class Pretrained(Model):
     def _weight_sizes(self) -> dict[str, float]:
         return footprint.bytes_per_weight(base_of(self.module), self.config)
 
-    def estimate_activations(self, index: int, load: Load) -> Activations:
+    def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         key = index, load.positions, load.is_mixed
         if key not in self._footprints:
             model = self.copy_for_length(load.positions)
@@ -452,7 +452,7 @@ class Pretrained(Model):
             positions = model.context, model.all_meta_inputs(1)[-1].shape[1]
             stage = self.stages[index]
             alike = stage.shape_key(inputs), load.positions, load.is_mixed
-            self._footprints[key] = self._footprints.get(alike) or footprint.Footprint(
+            self._footprints[key] = self._footprints.get(alike) or footprint.ActivationEstimator(
                 stage, inputs, positions, self.config, load.is_mixed, self._is_traceable
             )
             self._footprints[alike] = self._footprints[key]
@@ -559,14 +559,14 @@ class Pretrained(Model):
         return StoredWeights(base_of(self.module), Files(self.config.model.source))
 
     @property
-    def ties(self) -> Sequence[Tie]:
+    def ties(self) -> Sequence[TiedParameter]:
         owners: dict[str, list[int]] = {}
         shapes: dict[str, tuple[int, ...]] = {}
         for stage in self.stages:
             for name, parameter in stage.tied.items():
                 owners.setdefault(name, []).append(stage.stage_index)
                 shapes[name] = tuple(parameter.shape)
-        return [Tie(shapes[name], tuple(stages)) for name, stages in owners.items()]
+        return [TiedParameter(shapes[name], tuple(stages)) for name, stages in owners.items()]
 
     def tied_parameters(self, stages: Sequence[Any]) -> dict[str, nn.Parameter]:
         return {name: p for stage in stages for name, p in stage.tied.items()}

@@ -19,7 +19,7 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.batches import Batch
 from thinwire.tasks.pretrained.mix import split_validation
 from thinwire.tasks.pretrained.parts import count_truncated
-from thinwire.tasks.pretrained.places import pack_places
+from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.samples import TextSamples, round_to_bucket
 from thinwire.tasks.pretrained.texts import list_left_out, read_records
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens, tokens_from_lists
@@ -170,7 +170,7 @@ class PairBuilder:
         shifted = [self._shift_right(ids) for ids in targets]
         flat = torch.tensor([token for ids in targets for token in ids], dtype=torch.int32)
         outputs = tokens_from_lists(shifted, targets=flat)
-        return PairSplit(tokens_from_lists(inputs), outputs, pack_places(records))
+        return PairSplit(tokens_from_lists(inputs), outputs, compress_locations(records))
 
     def _tokenize_side(self, records: Sequence[Record], **texts: list[str]) -> list[list[int]]:
         """Tokenize source or target texts, and truncate long ones before their end token."""

@@ -14,7 +14,7 @@ from thinwire.config.config import KINDS, TOKEN_CLASSIFIER, Config, ConfigError
 from thinwire.data.record import Record
 from thinwire.data.rules import switches
 from thinwire.tasks.batches import IGNORED
-from thinwire.tasks.pretrained.places import pack_places
+from thinwire.tasks.pretrained.places import compress_locations
 from thinwire.tasks.pretrained.tags import tokenize_tagged
 from thinwire.tasks.pretrained.tokens import Tokenizer, Tokens
 from thinwire.utils.console.words import counted
@@ -24,7 +24,7 @@ from thinwire.utils.console.words import counted
 class TextSplit:
     """A split of tokenized texts, with one int64 label for each if they have labels.
 
-    ``places`` holds the locations of the texts in their files; see ``pack_places``.
+    ``places`` holds the locations of the texts in their files; see ``compress_locations``.
     """
 
     tokens: Tokens
@@ -87,7 +87,7 @@ class SplitBuilder:
         if KINDS[self.config.model.kind] == TOKEN_CLASSIFIER:
             tokens, sizes = tokenize_tagged(self.tokenizer, records, self.classes, self.context)
             self.num_truncated += count_truncated(self.config, records, sizes, self.context)
-            return TextSplit(tokens, places=pack_places(records))
+            return TextSplit(tokens, places=compress_locations(records))
         if not self.classes:
             tokens = self.tokenizer.encode_for_lm(records, self.config.data.loss)
             return self._fit_to_context(records, tokens)
@@ -96,7 +96,7 @@ class SplitBuilder:
         if self.pad_id is not None:
             tokens = _strip_padding(tokens, self.pad_id)
         labels = torch.tensor(list(map(self.class_index, records)))
-        return TextSplit(tokens, labels, pack_places(records))
+        return TextSplit(tokens, labels, compress_locations(records))
 
     def drop_long(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that fit into a sample, and count the others as dropped."""
@@ -113,17 +113,17 @@ class SplitBuilder:
             self.unlearned += int((totals[tokens.starts].diff() == 0).sum())
         if policy is None and self.packed:
             self.num_chunked += int((sizes > context + 1).sum())
-            return TextSplit(tokens, places=pack_places(records))
+            return TextSplit(tokens, places=compress_locations(records))
         if policy is None:
             self.num_truncated += count_truncated(self.config, records, sizes.tolist(), context)
             if not switches(self.config.data.rules).cuts_to_context:
                 # The samples of these runs keep one more token, as a target.
-                return TextSplit(tokens, places=pack_places(records))
+                return TextSplit(tokens, places=compress_locations(records))
         spans = [*itertools.pairwise(tokens.starts.tolist())]
         if policy == "split":
             self.num_chunked += int((sizes > context + 1).sum())
             if self.packed:
-                return TextSplit(tokens, places=pack_places(records))
+                return TextSplit(tokens, places=compress_locations(records))
             # The last target of a piece is the first input of the next, so that no token is lost.
             spans = [
                 (at, min(at + context + 1, end))
@@ -142,8 +142,8 @@ class SplitBuilder:
             self.masked += before - len(spans)
         firsts = torch.tensor([first for first, _ in spans], dtype=torch.int64)
         owners = torch.searchsorted(tokens.starts[:-1], firsts, right=True) - 1
-        places = pack_places(records[k] for k in owners.tolist())
-        return TextSplit(_select_spans(tokens, spans), places=places)
+        places = compress_locations(records[k] for k in owners.tolist())
+        return TextSplit(_spans_to_texts(tokens, spans), places=places)
 
     def class_index(self, record: Record) -> int:
         """Return the index of a record's class. Raises ConfigError for an unknown label."""
@@ -156,7 +156,7 @@ class SplitBuilder:
         )
 
 
-def _select_spans(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
+def _spans_to_texts(tokens: Tokens, spans: Sequence[tuple[int, int]]) -> Tokens:
     """Return the tokens of each ``(start, end)`` span as a separate text."""
 
     def gather_spans(values: Tensor) -> Tensor:
@@ -173,7 +173,7 @@ def _strip_padding(tokens: Tokens, pad: int) -> Tokens:
     for first, end in itertools.pairwise(tokens.starts.tolist()):
         stops = (at + 1 for at in range(end - 1, first, -1) if ids[at] != pad)
         spans.append((first, next(stops, min(first + 1, end))))
-    return _select_spans(tokens, spans)
+    return _spans_to_texts(tokens, spans)
 
 
 def count_truncated(

@@ -15,13 +15,13 @@ from thinwire.data.record import Record
 Place = tuple[str, str]
 
 
-def pack_places(records: Iterable[Record]) -> Tensor:
+def compress_locations(records: Iterable[Record]) -> Tensor:
     """Return the places of ``records`` as compressed JSON, 1-D uint8."""
     text = json.dumps([(record.path, record.place) for record in records])
     return torch.frombuffer(bytearray(zlib.compress(text.encode(), level=1)), dtype=torch.uint8)
 
 
-def unpack_places(places: Tensor, indices: Iterable[int]) -> list[Place]:
-    """Return the places of the texts at ``indices`` from the result of ``pack_places``."""
+def decompress_locations(places: Tensor, indices: Iterable[int]) -> list[Place]:
+    """Return the places of the texts at ``indices`` from the result of ``compress_locations``."""
     pairs = json.loads(zlib.decompress(places.numpy().tobytes()))
     return [(pairs[index][0], pairs[index][1]) for index in indices]

@@ -20,7 +20,7 @@ def round_to_bucket(length: int) -> int:
     return -(-length // _BUCKET) * _BUCKET
 
 
-def pack_texts(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
+def pack_sample_bounds(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
     """Return the starts and ends of packed samples with at most ``context`` tokens.
 
     Consecutive texts share a sample as long as they fit. A longer text is cut into samples of its
@@ -51,7 +51,7 @@ def pack_texts(tokens: Tokens, context: int) -> tuple[Tensor, Tensor]:
     return starts[has_targets], stops[has_targets]
 
 
-def separate_texts(batch: Batch, ends: Tensor) -> Batch:
+def mask_across_texts(batch: Batch, ends: Tensor) -> Batch:
     """Return a packed batch whose texts neither see nor predict each other.
 
     Args:
@@ -77,7 +77,7 @@ class TextSamples(batches.Samples):
         labels: One int64 target for each text. By default, the target is the next token.
         limit: The maximum number of texts. They are evenly spread, since the texts may be sorted by
             class.
-        spans: The result of ``pack_texts``, whose spans are the samples instead of the texts.
+        spans: The result of ``pack_sample_bounds``, whose spans replace the texts as samples.
         separate: Whether the texts of a span do not attend to each other. The last token of each is
             then an input too, as in transformers, where the routers of a mixture of experts count
             it.
@@ -135,7 +135,7 @@ class TextSamples(batches.Samples):
         if not self._separate:
             return batch
         texts = (torch.searchsorted(self.tokens.starts, x, right=True) for x in (at, at + 1))
-        return separate_texts(batch, torch.ne(*texts))
+        return mask_across_texts(batch, torch.ne(*texts))
 
     def find_texts(self, index: int) -> range:
         """Return the numbers of the texts that make up a sample."""

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.config.config import Config
-from thinwire.tasks.base import Data, Generation, Model, sample_limits
+from thinwire.tasks.base import Data, GenerationSetup, Model, sample_limits
 from thinwire.tasks.pretrained.task import CausalTask
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class Seq2Seq(CausalTask):
         assert isinstance(data, Pairs)
         return PretrainedSeq2Seq(config, data.widths)
 
-    def build_generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         from thinwire.tasks.pretrained.model import build_meta_model
         from thinwire.tasks.pretrained.seq2seq_model import Seq2SeqGeneration
 

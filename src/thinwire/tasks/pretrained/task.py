@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from thinwire.config.config import CAUSAL, KINDS, Config, ConfigError
 from thinwire.data.rules import switches
-from thinwire.tasks.base import Data, Generation, Model, Task, sample_limits
+from thinwire.tasks.base import Data, GenerationSetup, Model, Task, sample_limits
 from thinwire.utils.console.words import counted
 
 if TYPE_CHECKING:
@@ -139,19 +139,19 @@ class CausalTask(Task):
         """Return the classes that the model has already."""
         return None
 
-    def encode_outline(self, data: Data) -> bytes:
+    def serialize_data_outline(self, data: Data) -> bytes:
         from thinwire.tasks.pretrained import outline
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
         return outline.to_bytes(data)
 
-    def decode_outline(self, message: bytes) -> Data:
+    def parse_data_outline(self, message: bytes) -> Data:
         from thinwire.tasks.pretrained import outline
 
         return outline.from_bytes(message)
 
-    def check_samples(self, config: Config, data: Data, count: int) -> None:
+    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
         keeps_last = switches(config.data.rules).keeps_last_samples
         if keeps_last and not count:
             raise ConfigError(
@@ -170,7 +170,7 @@ class CausalTask(Task):
         from thinwire.tasks.gpt.text import ChunkSamples
         from thinwire.tasks.pretrained.large import StoredSplit
         from thinwire.tasks.pretrained.parts import TextSplit
-        from thinwire.tasks.pretrained.samples import TextSamples, pack_texts
+        from thinwire.tasks.pretrained.samples import TextSamples, pack_sample_bounds
         from thinwire.tasks.pretrained.texts import Texts
 
         assert isinstance(data, Texts)
@@ -183,7 +183,7 @@ class CausalTask(Task):
                 return split.build_samples(data.pad, limit)
             tokens = split.tokens
             if data.whole or (packs and separate):
-                spans = pack_texts(tokens, data.context)
+                spans = pack_sample_bounds(tokens, data.context)
                 return TextSamples(tokens, data.context, data.pad, None, limit, spans, separate)
             if packs:
                 return ChunkSamples(tokens.ids, data.context, limit, tokens.loss_mask)
@@ -217,7 +217,7 @@ class CausalTask(Task):
                 return Pretrained(config, resolve_context(config, limit, config.data.pack), ())
         return None
 
-    def build_generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         from thinwire.tasks.pretrained.generation import PretrainedGeneration
         from thinwire.tasks.pretrained.model import build_meta_model
 
@@ -261,7 +261,7 @@ class TextClassifier(CausalTask):
         names = [str(hf_config.id2label.get(int(index), index)) for index in numbers]
         return numbers if names == [f"LABEL_{index}" for index in numbers] else names
 
-    def build_generation(self, config: Config, folder: Path) -> Generation:
+    def build_generation(self, config: Config, folder: Path) -> GenerationSetup:
         return Task.build_generation(self, config, folder)
 
     def build_loss(self, model: Model) -> tw.TokenLoss:

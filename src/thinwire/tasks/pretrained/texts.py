@@ -145,8 +145,8 @@ def load_texts(
         within = f" in the first {context:,} tokens of its texts" if builder.num_truncated else ""
         raise ConfigError(
             f"--data.path: {data.path} has nothing to {empty[0]} on: no token that is to be "
-            f"predicted{_describe_roles(config, train)}{within}; give more, or another {advice} or "
-            "--data.validation"
+            f"predicted{_missing_assistant_hint(config, train)}{within}; give more, or another "
+            f"{advice} or --data.validation"
         )
     return Texts(
         training,
@@ -161,7 +161,7 @@ def load_texts(
         dataset.skipped,
         whole,
         (
-            *_length_notes(builder),
+            *_long_text_notes(builder),
             *([training.note] if isinstance(training, StoredSplit) else []),
             *loss_notes(config, dataset),
             *_template_notes(config, dataset, tokenizer),
@@ -235,7 +235,7 @@ def _template_notes(config: Config, dataset: Records, tokenizer: Tokenizer) -> l
     return [f"no chat template is used, {reason}"]
 
 
-def _length_notes(builder: SplitBuilder) -> list[str]:
+def _long_text_notes(builder: SplitBuilder) -> list[str]:
     """Return a note on the texts that were split or left out, if there are any."""
     longer = f"of more than {builder.context:,} tokens"
     counts = [
@@ -270,7 +270,7 @@ def read_records(
     config: Config, model_classes: Sequence[str] | None = None, cache_dir: Path | None = None
 ) -> Records:
     """Return the records of a run, read by the rules that it began with. Raises ConfigError."""
-    data, request = config.data, reading.make_pretrained_request(config, model_classes)
+    data, request = config.data, reading.make_hf_data_request(config, model_classes)
     try:
         if data.mix:
             packed = KINDS[config.model.kind] == CAUSAL and data.pack
@@ -305,7 +305,7 @@ def list_left_out(config: Config, dataset: Records, tokenizer: Tokenizer) -> tup
     return dataset.account(lambda field: tokenizer.why_unused(field, config.data.loss))
 
 
-def _describe_roles(config: Config, records: Sequence[Record]) -> str:
+def _missing_assistant_hint(config: Config, records: Sequence[Record]) -> str:
     """Return a phrase that names the roles in the data if no message is the assistant's."""
     roles = {m["role"] for r in records[:1000] if not isinstance(r.content, str) for m in r.content}
     if config.data.loss == "all" or ASSISTANT in roles or not roles:

@@ -334,7 +334,7 @@ class Tokenizer:
         return ids
 
     @contextlib.contextmanager
-    def _use_template(self, record: Record) -> Iterator[ChatTemplate]:
+    def _template_for_record(self, record: Record) -> Iterator[ChatTemplate]:
         """Yield the template for a conversation; its errors name the record."""
         if not self.hf.chat_template:
             raise ConfigError(
@@ -349,12 +349,12 @@ class Tokenizer:
 
     def _render_chat(self, record: Record, messages: Any, prompt: bool = False) -> str:
         """Render messages with the model's chat template."""
-        with self._use_template(record) as template:
+        with self._template_for_record(record) as template:
             return template.render(messages, prompt)
 
     def _encode_chat(self, record: Record, loss: str) -> tuple[list[int], list[bool]]:
         """Return the tokens of a conversation and their loss mask."""
-        with self._use_template(record) as template:
+        with self._template_for_record(record) as template:
             if loss == ASSISTANT and not self._is_legacy:
                 return template.tokenize_with_mask(record.content)
             text = template.render_checked(record.content)

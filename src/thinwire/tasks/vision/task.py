@@ -110,7 +110,7 @@ class VisionTask(Task):
                 "--pipeline.microbatches"
             )
 
-    def check_samples(self, config: Config, data: Data, count: int) -> None:
+    def check_sample_count(self, config: Config, data: Data, count: int) -> None:
         microbatches = config.pipeline.microbatches
         minimum = self.min_rows * microbatches
         if count < minimum:

@@ -21,7 +21,7 @@ from thinwire.planning.measure.compute import time_stage
 from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve import consistency, preset
 from thinwire.planning.widening import upcast_if_slow
-from thinwire.tasks.base import Load
+from thinwire.tasks.base import MicrobatchSpec
 from thinwire.tasks.pretrained.footprint import attention_dtype
 from thinwire.tasks.pretrained.model import Pretrained, load_hf_config
 from thinwire.tools.selftest.finding import Finding, difference
@@ -159,9 +159,11 @@ def _estimate(model: Pretrained, tokens: int, device: torch.device) -> int:
     """Return the bytes that a run would plan for the block, apart from its optimizer."""
     is_mixed = memory.is_mixed_precision(device, model.config)
     math_dtypes = model.math_attention_dtypes(device)
-    load = Load(1, tokens, is_mixed, is_on_cpu=False, math_attention=math_dtypes)
+    load = MicrobatchSpec(1, tokens, is_mixed, is_on_cpu=False, math_attention=math_dtypes)
     held = [(model.estimate_activations(_STAGE, load), 1)]
-    return memory.sum_memory(*model.estimate_weights([_STAGE]), 0, held, device.type, False).total
+    return memory.sum_memory(
+        *model.estimate_weight_size([_STAGE]), 0, held, device.type, False
+    ).total
 
 
 def _compared(model: Pretrained, device: torch.device) -> tuple[Any, float]:

@@ -41,7 +41,7 @@ from thinwire.planning.simulation.widths import (
     Pairs,
 )
 from thinwire.tasks.base import Data
-from thinwire.tasks.microbatches import make_timing_setup, measure_run_extent
+from thinwire.tasks.microbatches import estimate_run_lengths, make_timing_setup
 from thinwire.tasks.registry import task_of
 from thinwire.train.auto import measurements
 from thinwire.train.auto.measurements import Routes
@@ -241,7 +241,7 @@ def candidate_schemes(config: Config) -> tuple[Sequence[str], Sequence[str]]:
     caches = tw.scheme(plan.forward).has_first
     forward: Sequence[str] = CHANGES if caches else VALUES
     backward: Sequence[str] = GRADIENTS if config.num_stages == 2 else GRADIENTS_FAR
-    if budgets.parse_budget(plan.forward) is not None:
+    if budgets.parse_bit_budget(plan.forward) is not None:
         forward, backward = zip(
             *budgets.schemes_with_enough_bits(config.num_stages, caches), strict=True
         )
@@ -271,13 +271,13 @@ def choose_initial_plan(
     if not automatic:
         return config, None
     task = task_of(config)
-    extent = measure_run_extent(config, task.build_splits(config, data).training)
+    extent = estimate_run_lengths(config, task.build_splits(config, data).training)
     timed, model = make_timing_setup(config, task.build_model(config, data), extent)
     links = list_links(config)
     if "gradients" in automatic:
         specs = _EXCHANGE_BITS
         if LAYERS in automatic:
-            specs = _filter_compatible(config, _ADAPTIVE_BITS)
+            specs = _filter_compatible_specs(config, _ADAPTIVE_BITS)
         saved_spec = _find_saved_spec(config, specs, saved_spec)
         spec = measurements.choose_exchange(timed, model, place, specs, saved_spec)
         config = _replace_exchange(config, spec)
@@ -294,7 +294,7 @@ def choose_initial_plan(
     initial = config.plan.forward, config.plan.backward
     pairs = dict.fromkeys((link.edge for link in links), initial)
     may_leave = not config.has_own_widths  # torch's own operations would pad every micro-batch.
-    pairs = _broadcast_pairs(widths.choose(pairs, may_leave) if place.rank == 0 else None)
+    pairs = _broadcast_scheme_pairs(widths.choose(pairs, may_leave) if place.rank == 0 else None)
     planner = AutoPlanner(config, widths, routes, pairs, restarts)
     config = ResolvedConfig.of(config, plan=planner.plan)
     planner.config = config
@@ -317,7 +317,7 @@ def _find_saved_spec(config: Config, specs: Iterable[str], saved_spec: str | Non
     return None
 
 
-def _filter_compatible(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
+def _filter_compatible_specs(config: Config, specs: Mapping[str, float]) -> dict[str, float]:
     """Return those of ``specs`` that are compatible with the other settings."""
     compatible = {}
     for spec, bits in specs.items():
@@ -344,7 +344,7 @@ def describe_plan(plan: PlanConfig) -> str:
     return f"forward {plan.forward}, backward {plan.backward}{exceptions}"
 
 
-def _broadcast_pairs(pairs: Pairs | None) -> Pairs:
+def _broadcast_scheme_pairs(pairs: Pairs | None) -> Pairs:
     """Return the choice of rank 0 on all ranks, since their sums may differ in the last digits."""
     items = ranks.gather_json(None if pairs is None else list(pairs.items()))[0]
     return {int(edge): (forward, backward) for edge, (forward, backward) in items}

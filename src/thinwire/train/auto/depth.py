@@ -16,10 +16,17 @@ import torch
 from thinwire import ranks
 from thinwire.config.quantities import link_latency, link_rate
 from thinwire.pipeline.ahead_schedule import AHEAD, in_flight
-from thinwire.planning.estimate.step_time import build_job
+from thinwire.planning.estimate.step_time import build_step_spec
 from thinwire.planning.measure.link import probe_link
-from thinwire.planning.simulation import Compute, Edge, Message, Network, Route, choose_depth
-from thinwire.tasks.microbatches import Microbatching, measure_run_extent
+from thinwire.planning.simulation import (
+    EdgeCost,
+    MessageCost,
+    Network,
+    Route,
+    StageTimes,
+    choose_depth,
+)
+from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.train.build import Run
 from thinwire.train.report.journal import Journal
 from thinwire.utils import devices
@@ -31,7 +38,7 @@ _CHECK_EVERY = 50  # steps
 _SPARE = 0.5  # of the free memory may go to more micro-batches; later batches may be longer
 
 
-class DepthTuner:
+class PipelineDepthTuner:
     """Call ``end_step`` after each step, on all ranks of the pipeline."""
 
     def __init__(self, run: Run, journal: Journal) -> None:
@@ -84,15 +91,15 @@ class DepthTuner:
         routes = [(k, k + 1, Route(*stage["route"])) for k, stage in enumerate(stages[:-1])]
         tokens = []
         if run.microbatching.has_own_widths:
-            extent = measure_run_extent(run.config, run.samples.training, run.model)
+            extent = estimate_run_lengths(run.config, run.samples.training, run.model)
             tokens = Microbatching.from_config(run.config, run.model).estimate_step_tokens(extent)
-        job = build_job(run.config, [], [], Network.from_links(len(stages), routes), tokens)
+        job = build_step_spec(run.config, [], [], Network.from_links(len(stages), routes), tokens)
         count = job.microbatches
-        compute = [Compute(1 / 3, 2 / 3).scale(stage["seconds"] / count) for stage in stages]
+        compute = [StageTimes(1 / 3, 2 / 3).scale(stage["seconds"] / count) for stage in stages]
         edges = [
-            Edge(
-                Message(upper["forward"] / count),
-                Message(lower["backward"] / count),
+            EdgeCost(
+                MessageCost(upper["forward"] / count),
+                MessageCost(lower["backward"] / count),
                 upper["compressed"],
             )
             for upper, lower in itertools.pairwise(stages)

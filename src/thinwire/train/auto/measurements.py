@@ -13,11 +13,11 @@ from thinwire import ranks
 from thinwire.config.config import Config
 from thinwire.config.plans import plan_of
 from thinwire.pipeline.single_process import own_group
-from thinwire.planning.estimate.step_time import LinkRanks, build_job
+from thinwire.planning.estimate.step_time import LinkRanks, build_step_spec
 from thinwire.planning.measure.link import PROBES, measure_link, probe_link
-from thinwire.planning.simulation import Compute, Message, Network, Route
+from thinwire.planning.simulation import MessageCost, Network, Route, StageTimes
 from thinwire.planning.simulation.widths import CodecChooser, pairs_to_measure
-from thinwire.tasks.base import Model, ties_across_ranks
+from thinwire.tasks.base import Model, filter_cross_rank_ties
 from thinwire.train.build import Run, build_transports
 from thinwire.train.place import RankPlace
 from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
@@ -64,11 +64,11 @@ def measure_pipeline(
     stages = {str(stage.stage_index): times for stage, times in stage_times}
     by_rank = ranks.gather_json([routes, stages])
     slowest_routes = merge_slowest_routes(route for measured, _ in by_rank for route in measured)
-    compute: dict[int, Compute] = {}
+    compute: dict[int, StageTimes] = {}
     for _, rank_stages in by_rank:  # A step waits for the slowest replica of each stage.
         for stage, (forward, backward) in rank_stages.items():
-            worst = compute.get(int(stage), Compute(0.0, 0.0))
-            compute[int(stage)] = Compute(
+            worst = compute.get(int(stage), StageTimes(0.0, 0.0))
+            compute[int(stage)] = StageTimes(
                 max(worst.forward, forward), max(worst.backward, backward)
             )
     with own_group() as group:
@@ -76,18 +76,19 @@ def measure_pipeline(
     codings = ranks.gather_json(codings)[0]
     assert codings is not None
     times = [compute[stage] for stage in range(config.num_stages)]
-    ties = ties_across_ranks(config, model.ties)
+    ties = filter_cross_rank_ties(config, model.ties)
     job = dataclasses.replace(
-        build_job(config, times, [], build_network(config, slowest_routes)),
+        build_step_spec(config, times, [], build_network(config, slowest_routes)),
         tied=sum(plan_of(config.plan).tied_exchange.nbytes(tie.shape) for tie in ties),
     )
     rows = config.microbatch_rows
     coded = {
-        spec: [Message(*values) for values in by_edge]
+        spec: [MessageCost(*values) for values in by_edge]
         for spec, by_edge in codings["messages"].items()
     }
     raw = [
-        Message(4.0 * rows * model.boundary_numel(edge)) for edge in range(config.num_stages - 1)
+        MessageCost(4.0 * rows * model.boundary_numel(edge))
+        for edge in range(config.num_stages - 1)
     ]
     return CodecChooser(job, ladders, coded, raw, codings["overhead"]), slowest_routes
 
@@ -116,13 +117,13 @@ def _measure_coding_costs(
     overheads = [0.0]
     for forward, backward in pairs_to_measure(ladders):
         costs = measure_edge_costs(config, model, (forward, backward), group)
-        messages[forward] = [_message_to_json(cost.edge.forward) for cost in costs]
-        messages[backward] = [_message_to_json(cost.edge.backward) for cost in costs]
+        messages[forward] = [_message_cost_to_json(cost.edge.forward) for cost in costs]
+        messages[backward] = [_message_cost_to_json(cost.edge.backward) for cost in costs]
         overheads += [cost.overhead for cost in costs]
     return {"messages": messages, "overhead": statistics.median(overheads)}
 
 
-def _message_to_json(message: Message | None) -> list[float]:
+def _message_cost_to_json(message: MessageCost | None) -> list[float]:
     assert message is not None
     return [message.nbytes, message.encode, message.decode]
 

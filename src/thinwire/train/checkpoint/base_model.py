@@ -16,12 +16,12 @@ def record_or_check_base(config: Config, folder: Path) -> None:
     run_info = run_folder.read_run_info(folder)
     # Runs of earlier releases have checkpoints, but have recorded no base.
     if "base" in run_info or run_info.get("committed"):
-        check_unchanged(config, folder)
+        check_base_unchanged(config, folder)
     elif _has_full_base_model(config):
         run_folder.update_run_info(folder, base=provenance.identify_model(config.model.source))
 
 
-def check_unchanged(config: Config, folder: Path) -> None:
+def check_base_unchanged(config: Config, folder: Path) -> None:
     """Raise ConfigError if the adapters of the run in ``folder`` were trained on other weights."""
     from thinwire.tasks.pretrained import provenance
 

@@ -41,7 +41,7 @@ class DamagedError(ValueError):
     """Raised for a damaged shard; the message describes the damage."""
 
 
-class Content(enum.IntEnum):
+class CopyLevel(enum.IntEnum):
     """How much of a shard a copy holds. Each level includes the lower ones."""
 
     COUNTERS = 0  # the manifest alone
@@ -50,7 +50,7 @@ class Content(enum.IntEnum):
     WHOLE = 3
 
     @classmethod
-    def from_file_name(cls, name: str) -> Content:
+    def from_file_name(cls, name: str) -> CopyLevel:
         """Return the lowest level that includes a file of a shard, or a file of reference rows."""
         file = name.rpartition("/")[2]
         if file == MANIFEST:
@@ -73,9 +73,9 @@ class Shard:
         return sum(file["bytes"] for file in self.manifest["files"].values())
 
     @property
-    def content(self) -> Content:
+    def content(self) -> CopyLevel:
         """How much of the shard is here; only a copy is ever less than whole."""
-        return Content(self.manifest.get("content", Content.WHOLE))
+        return CopyLevel(self.manifest.get("content", CopyLevel.WHOLE))
 
 
 def rank_folder(parent: Path, rank: int) -> Path:
@@ -165,13 +165,13 @@ def _write_manifest(folder: Path, manifest: dict[str, Any]) -> None:
     (folder / MANIFEST).write_text(text + "\n", encoding="utf-8")
 
 
-def trim_copy(folder: Path, content: Content) -> None:
+def trim_copy(folder: Path, content: CopyLevel) -> None:
     """Make the copy of a shard in ``folder`` an intact shard that holds at most ``content``.
 
     The files that are left out need not be there. Raises DamagedError or OSError.
     """
     manifest = read_shard(folder).manifest
-    left_out = [name for name in manifest["files"] if Content.from_file_name(name) > content]
+    left_out = [name for name in manifest["files"] if CopyLevel.from_file_name(name) > content]
     if not left_out:
         return
     for name in left_out:
@@ -222,7 +222,7 @@ def read_shard(folder: Path) -> Shard:
     problem = find_manifest_fault(manifest)
     if problem is not None:
         raise DamagedError(f"{MANIFEST} is damaged: {problem}")
-    if manifest.get("content", Content.WHOLE) not in list(Content):
+    if manifest.get("content", CopyLevel.WHOLE) not in list(CopyLevel):
         raise DamagedError(f"{MANIFEST} is damaged: its content is not what thinwire writes")
     if folder.name != _step_folder_name(manifest["step"]):
         raise DamagedError(f"{MANIFEST} is that of step {manifest['step']}")

@@ -150,7 +150,7 @@ class Checkpoints:
         self._journal.is_unvalidated = True
         self.save(step, references=is_continued)
 
-    def record_if_best(self, step: int) -> None:
+    def record_best_if_saved(self, step: int) -> None:
         """Note the best model, if it is the one that was saved before its validation."""
         if self._journal.is_unvalidated and self._journal.best.step == step:
             self._run_folder.update_info(best=step)
@@ -286,7 +286,7 @@ class Checkpoints:
         local = [shard for shard in kept_shards if shard.folder.parent == self._rank_folder]
         manifests = [shard.manifest["pipeline"] for shard in local]
         used_rows = {rows_of(store) for pipeline in manifests for store in pipeline["references"]}
-        for file in storage.list_row_files(self._rank_folder / checkpoint_part.REFERENCES):
+        for file in storage.list_reference_files(self._rank_folder / checkpoint_part.REFERENCES):
             if file.stem.rpartition("-")[0] not in used_rows:
                 file.unlink()
 

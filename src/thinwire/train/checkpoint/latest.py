@@ -15,7 +15,7 @@ from thinwire import ranks
 from thinwire.config.config import ConfigError
 from thinwire.config.spelling import from_toml
 from thinwire.train.checkpoint import checkpoint_part
-from thinwire.train.checkpoint.checkpoint_part import Content
+from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.checkpoints import Key, checkpoint_key
 from thinwire.train.checkpoint.run_folder import RunFolder, read_run_info, update_run_info
 from thinwire.utils.json_checks import list_of, text
@@ -47,7 +47,7 @@ class _VisibleShards:
     shards: dict[Key, dict[int, checkpoint_part.Shard]]
     damaged: list[str]
 
-    def filter_by_content(self, content: Content) -> _VisibleShards:
+    def filter_by_copy_level(self, content: CopyLevel) -> _VisibleShards:
         """Return this view without the copies that hold less than ``content``."""
         shards = {
             key: {writer: shard for writer, shard in by_writer.items() if shard.content >= content}
@@ -79,7 +79,7 @@ def find_checkpoint(
     """
     visible = scan_shards(run_folder)
     run_info = read_run_info(run_folder.folder)
-    usable = visible.filter_by_content(Content.TRAINING) if fits else visible
+    usable = visible.filter_by_copy_level(CopyLevel.TRAINING) if fits else visible
     results = [key for key, shards in visible.shards.items() if shards != usable.shards[key]]
     report = usable.to_json(rank, fits or (lambda manifest: False)) | {
         "committed": run_info.get("committed", 0),
@@ -114,7 +114,7 @@ def find_checkpoint(
     # Failing that, the shards of a single replica are enough for the model.
     committed = max(view["committed"] for view in views)
     if committed:
-        models = usable.filter_by_content(Content.WEIGHTS).shards
+        models = usable.filter_by_copy_level(CopyLevel.WEIGHTS).shards
         for key in sorted(keys, reverse=True):
             choice = _find_intact_replica(models.get(key, {}), key, rank)
             if choice is not None:

@@ -32,7 +32,7 @@ from thinwire.pipeline.state import DroppedReferences, fresh
 from thinwire.planning.estimate import storage
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.train.checkpoint import checkpoint_part, metrics, weights
-from thinwire.train.checkpoint.checkpoint_part import Content
+from thinwire.train.checkpoint.checkpoint_part import CopyLevel
 from thinwire.train.checkpoint.checkpoints import PROGRESS_FILE
 from thinwire.train.checkpoint.latest import LatestCheckpoint, find_checkpoint, shards_per_replica
 from thinwire.train.checkpoint.manifest import software_versions
@@ -95,7 +95,7 @@ def resume_run(run: Run, run_folder: RunFolder, screen: Console) -> ResumedProgr
         before = expand_local_steps(before)
     metadata["replicas"] = before.parallel.data
     _check_resumable(run, run_folder, metadata, before, checkpoint.key.step)
-    for line in _describe_differences(run, metadata):
+    for line in _describe_resume_changes(run, metadata):
         _print_resume_line(screen, line)
     if checkpoint.has_same_layout and _can_use_own_shards(before, run.config):
         progress, lines = _restore_own_shard(run, run_folder, checkpoint, before)
@@ -181,7 +181,7 @@ def _check_resumable(
         )
 
 
-def _describe_differences(run: Run, metadata: Mapping[str, Any]) -> list[str]:
+def _describe_resume_changes(run: Run, metadata: Mapping[str, Any]) -> list[str]:
     """Return notes on changes that make the results differ from those of an uninterrupted run."""
     lines = []
     if run.steps > metadata["steps"]:
@@ -226,7 +226,7 @@ def _restore_own_shard(
         # Frozen stages run again, or the links would keep their outputs in the old precision.
         links = links | {"frozen": links["frozen"] | {"inputs": 0}}
     lines = run.pipeline.restore(shard.folder, links)
-    if any(ranks.gather_json(shard.content < Content.WHOLE)):
+    if any(ranks.gather_json(shard.content < CopyLevel.WHOLE)):
         lines.append(
             "note: a copy without references stands in for a lost checkpoint, so the run no longer "
             "equals an undisturbed one to the bit; --checkpoint.copy-references always avoids that"
@@ -234,7 +234,7 @@ def _restore_own_shard(
     if not is_same_exchange:
         run.replicas.reset_exchange(checkpoint.key.step)
         lines.append("the exchange between replicas has changed, so its state is reset")
-    _retain_saved_references(run, run_folder, shard.folder)
+    _pin_checkpoint_references(run, run_folder, shard.folder)
     state = dict(shard.manifest["journal"])
     was_stopped = shard.manifest["attempt"] != run_folder.attempt  # else the same process continues
     has_steps_left = checkpoint.key.step < run.steps
@@ -281,7 +281,7 @@ def _timing_settings(config: Config) -> tuple[Any, ...]:
     )
 
 
-def _retain_saved_references(
+def _pin_checkpoint_references(
     run: Run, run_folder: RunFolder, except_folder: Path | None = None
 ) -> None:
     """Keep the references that this rank's other checkpoints need until those are deleted, since
@@ -299,7 +299,7 @@ def _copy_references(old_folder: Path, rank_folder: Path) -> None:
     if old_folder.resolve() == rank_folder.resolve() or not source.is_dir():
         return
     target.mkdir(exist_ok=True)
-    for rows in storage.list_row_files(source):
+    for rows in storage.list_reference_files(source):
         shutil.copyfile(rows, target / rows.name)
 
 
@@ -335,7 +335,7 @@ def _restore_by_name(
         effects += "; the links' predictors are trained from scratch"
     if run.replicas.has_peers:
         effects += "; replicas drop their state from earlier gradients"
-    _retain_saved_references(run, run_folder)
+    _pin_checkpoint_references(run, run_folder)
     before = metadata["replicas"]
     now = run.place.replicas
     replicas = "" if before == now else f", in {counted(now, 'replica')} instead of {before}"
@@ -397,7 +397,7 @@ def fetch_entries(
 def _read_entries(shard: checkpoint_part.Shard, names: Iterable[str]) -> dict[str, weights.Entry]:
     """Read entries from a shard, with their optimizer state if the shard has any."""
     with _reraise_as_damaged(shard):
-        if shard.content >= Content.TRAINING:
+        if shard.content >= CopyLevel.TRAINING:
             return weights.read_entries(shard.folder, shard.manifest["weights"], names)
         with open_any_size(shard.folder / weights.MODEL_FILE) as file:
             return {name: weights.Entry(file.get_tensor(name), {}) for name in names}

@@ -173,7 +173,7 @@ def _is_pair_of_ints(value: Any) -> bool:
     return isinstance(value, list) and [type(item) for item in value] == [int, int]
 
 
-def create_new(config: Config) -> Path:
+def create_new_run_folder(config: Config) -> Path:
     """Create the folder of a new run, on the machine of rank 0. Raises ConfigError."""
     folder = metrics.create_run_folder(config)
     try:
@@ -208,10 +208,12 @@ def create_subfolder(run_folder: RunFolder, name: str, config: Config, rank: int
         folder.mkdir()
         metrics.write_config(folder, config)
         write_run_id(folder)
-    return open_new(config, folder, rank, run_folder.local_rank)
+    return open_new_run_folder(config, folder, rank, run_folder.local_rank)
 
 
-def open_new(config: Config, folder: Path | None, rank: int, local_rank: int) -> RunFolder:
+def open_new_run_folder(
+    config: Config, folder: Path | None, rank: int, local_rank: int
+) -> RunFolder:
     """Open the folder of a new run (collective).
 
     Rank 0 has created ``folder``; other ranks may pass None. Raises the same ConfigError on all

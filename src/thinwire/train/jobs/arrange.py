@@ -65,10 +65,12 @@ def choose_arrangement(
         sites = fitting.set_autocast(sites, fit.config)
     with own_group() as group:
         is_fixed = bool({"plan.forward", "plan.backward"} & explicit.keys())
-        plans = [] if place.rank else fitting.list_plans(config, data, fit.work, ram, is_fixed)
+        plans = (
+            [] if place.rank else fitting.list_scheme_pairs(config, data, fit.work, ram, is_fixed)
+        )
         if not is_fixed:  # torch's own operations pad every batch.
             plans = [plan for plan in plans if plan != OFF]
-            room = FreeSpace(ram, survey.gather_min_disk(config, place.rank))
+            room = FreeSpace(ram, survey.gather_min_free_disk(config, place.rank))
             plans = fitting.add_caching_plans(plans, fit, data, sites, room)
         with waiting(screen, "timing the codecs …"):
             costs = survey.measure_codecs(fit.work, sites, plans, fixed, group)
@@ -82,7 +84,7 @@ def choose_arrangement(
         if len(sites.machines) > 1:
             free = fixed._replace(starter=False)
             free_search = Search(fit.work, sites, plans, gradients, free, costs)
-            note = report.suggest_first_host(free_search, best)
+            note = report.faster_first_host_note(free_search, best)
     lines = report.explain_choices(search, candidates, best, _describe_dtype(config, fit, reason))
     say_detail(screen, "\n".join(lines), _describe_idle_sites(sites, best))
     if note:
@@ -93,7 +95,7 @@ def choose_arrangement(
     return Arrangement(values, best.count_processes(sites), min(rates, default=None))
 
 
-def _describe_dtype(config: Config, fit: fitting.Fit, reason: str) -> str:
+def _describe_dtype(config: Config, fit: fitting.SizedRun, reason: str) -> str:
     """Name the dtype of the weights; ``reason`` is the reason for the one that was tried first."""
     dtype = fit.config.model.dtype
     if dtype != config.model.dtype:
@@ -114,26 +116,26 @@ def _fit_to_machines(
     request: ArrangeRequest,
     rank: int,
     screen: Console,
-) -> tuple[fitting.Fit, Sites]:
+) -> tuple[fitting.SizedRun, Sites]:
     """Adapt the run to the machines' memory and links; also return the sites with those links."""
     any_dtype = "model.dtype" not in request.values
     with status_line.doing("estimating the memory …"):
         fit = fitting.fit_to_memory(config, data, sites, fixed, any_dtype, request.fewer_targets)
-    _warn_fewer_targets(screen, config, fit, "would not fit")
+    _warn_fewer_lora_targets(screen, config, fit, "would not fit")
     if len(sites.sites) > 1:  # Measuring them takes a while.
         verdict = "verdict: the run fits"
         say_detail(screen, f"{verdict}, with {fit.config.model.dtype} weights", verdict)
     sites = survey.measure_links(sites, config, rank)
     seconds = _estimate_copy_time(fit, sites)
     if request.fewer_targets and fit.config.lora == config.lora and seconds > _COPY_S:
-        fewer = fitting.replace_targets(config, request.fewer_targets)
+        fewer = fitting.replace_lora_targets(config, request.fewer_targets)
         fit = fitting.fit_to_memory(fewer, data, sites, fixed, any_dtype)
         reason = f"would take {report.format_duration(seconds)} to copy"
-        _warn_fewer_targets(screen, config, fit, reason)
+        _warn_fewer_lora_targets(screen, config, fit, reason)
     return fit, sites
 
 
-def _estimate_copy_time(fit: fitting.Fit, sites: Sites) -> float:
+def _estimate_copy_time(fit: fitting.SizedRun, sites: Sites) -> float:
     """Estimate the seconds needed to copy the other machines' checkpoint shards to the first."""
     machines = len(sites.machines)
     if machines == 1 or not fit.config.checkpoint.copy:
@@ -142,7 +144,9 @@ def _estimate_copy_time(fit: fitting.Fit, sites: Sites) -> float:
     return 8 * nbytes / min(rate for (_, target), rate in sites.rates.items() if target == 0)
 
 
-def _warn_fewer_targets(screen: Console, config: Config, fit: fitting.Fit, reason: str) -> None:
+def _warn_fewer_lora_targets(
+    screen: Console, config: Config, fit: fitting.SizedRun, reason: str
+) -> None:
     targets = fit.config.lora.targets
     if targets != config.lora.targets:
         say(screen, f"adapters: only on {targets}, since those of the experts {reason}")

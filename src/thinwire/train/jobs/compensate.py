@@ -181,13 +181,13 @@ def _run_stages(run: Run, batch: Batch, plan: PlanConfig) -> Tensor:
             if boundary.coded:
                 scheme = schemes[0].stateless()
                 rows = row_lengths(lengths) if boundary.sequence and lengths is not None else None
-                x = _simulate_link(x, scheme, rows)
+                x = _simulate_codec_round_trip(x, scheme, rows)
             received.append(x)
         values = tuple(received)
     return values[0]
 
 
-def _simulate_link(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
+def _simulate_codec_round_trip(x: Tensor, scheme: tw.Scheme, lengths: Tensor | None) -> Tensor:
     """Return ``x`` as a link's receiver decodes it; gradients pass through unchanged."""
     counts = [x[0].numel()] * len(x) if lengths is None else (lengths * x[0, 0].numel()).tolist()
     visit = Visit(None, tuple(counts), torch.arange(len(x)), min(counts) < x[0].numel())
@@ -206,7 +206,7 @@ def _save_run(
     config = ResolvedConfig.of(run.config, checkpoint=Config.checkpoint, json=False)
     run = dataclasses.replace(run, config=config)
     run_folder.write_run_id(folder)
-    stored = run_folder.open_new(run.config, folder, 0, 0)
+    stored = run_folder.open_new_run_folder(run.config, folder, 0, 0)
     stored.record_settings(run.config, manifest["step"], run.config.plan)
     run.task.save_base_files(run.config, run.data, folder)
     with Journal(run, stored, screen) as journal:

@@ -182,7 +182,7 @@ class Conversation:
         elif command in ("bye", "exit", "quit"):
             raise EOFError
         elif command in ("base", "tuned"):
-            self._switch_model(command == "base")
+            self._switch_base_or_tuned(command == "base")
         elif command == "clear":
             self._texts = []
             say(self._screen, "A new conversation begins.")
@@ -195,7 +195,7 @@ class Conversation:
         else:
             raise ConfigError(f"there is no command /{command}; /help lists them")
 
-    def _switch_model(self, is_base: bool) -> None:
+    def _switch_base_or_tuned(self, is_base: bool) -> None:
         if is_base and self._config.lora.rank is None:
             raise ConfigError("this run has trained all weights, so its base model is not loaded")
         if is_base != self._is_base:

@@ -24,7 +24,7 @@ from thinwire.network.tls.group import SealedGroup, transport_of
 from thinwire.pipeline.single_process import own_group
 from thinwire.planning import measure
 from thinwire.tasks.base import Data, Model
-from thinwire.tasks.microbatches import make_timing_setup, measure_run_extent
+from thinwire.tasks.microbatches import estimate_run_lengths, make_timing_setup
 from thinwire.tasks.registry import task_of
 from thinwire.train.place import RankPlace
 from thinwire.train.timing import measure_edge_costs, measure_links_in_turn, time_stages
@@ -52,7 +52,7 @@ def run_doctor(config: Config, data: Data, place: RankPlace, screen: Console) ->
     links = _measure_links(config, place, screen)
     ranks.barrier()  # all compute at the same time, as in training
     task = task_of(config)
-    extent = measure_run_extent(config, task.build_splits(config, data).training)
+    extent = estimate_run_lengths(config, task.build_splits(config, data).training)
     config, model = make_timing_setup(config, task.build_model(config, data), extent)
     stages = _measure_stages(config, model, place, extent.trained)
     facts |= {"speed": measure.measure_flops(place.device), "stages": stages}

@@ -62,7 +62,7 @@ def evaluate_run(
             run = build_run(codec_config, data, place, run_folder.folder / f"rank-{place.rank}")
             load_weights(run, run_folder, latest)
         if request.statistics is not None:
-            _load_statistics(run, Path(request.statistics))
+            _load_batch_norm_stats(run, Path(request.statistics))
         for line in _load_predictors(run, run_folder, latest):
             say(screen, f"note: {line}")
         samples = run.samples.eval_splits.get(request.split)
@@ -78,7 +78,7 @@ def evaluate_run(
         run.pipeline.close()
         scores.append({"codec": codec, "plan": forward_text(plan), **evaluation.scores})
         spec = "" if codec in (OFF, forward_text(plan)) else f" ({forward_text(plan)})"
-        with_codec = f"with codec {codec}{spec}{_describe_statistics(request)}"
+        with_codec = f"with codec {codec}{spec}{_describe_batch_norm_source(request)}"
         say(screen, f"{request.split} loss {with_codec}: {evaluation}")
     document = {
         "run": str(run_folder.folder),
@@ -91,12 +91,12 @@ def evaluate_run(
         document["generated"] = generated
         for line in exact_match.format_result(generated, request.split, data):
             say(screen, line)
-    for line in collect_warnings(trained, request):
+    for line in codec_off_warnings(trained, request):
         say(screen, f"note: {line}")
     return document
 
 
-def _load_statistics(run: Run, path: Path) -> None:
+def _load_batch_norm_stats(run: Run, path: Path) -> None:
     """Load the batch normalization statistics that ``thinwire recalibrate`` has saved."""
     try:
         statistics.load_running_stats(run, load_file(path))
@@ -104,7 +104,7 @@ def _load_statistics(run: Run, path: Path) -> None:
         raise ConfigError(f"can't read the statistics {path}: {error}") from None
 
 
-def collect_warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:
+def codec_off_warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:
     """Return a warning if the codec was switched off although it is part of the trained model."""
     line = overview.sparse_codec_warning(trained.forward)
     has_trained_statistics = not request.recalibrate and request.statistics is None
@@ -112,7 +112,7 @@ def collect_warnings(trained: PlanConfig, request: EvalRequest) -> list[str]:
     return [line] if line is not None and is_off_as_trained else []
 
 
-def _describe_statistics(request: EvalRequest) -> str:
+def _describe_batch_norm_source(request: EvalRequest) -> str:
     """Describe the batch normalization statistics behind a loss; empty for the trained ones."""
     if request.statistics is not None:
         return f", statistics of {request.statistics}"

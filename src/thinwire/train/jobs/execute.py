@@ -48,7 +48,7 @@ def execute_job(
         assert not isinstance(request, ArrangeRequest)
         stored = run_folder.open_read_only(config, folder, process.rank, process.local_rank)
         if process.local_rank == 0:
-            base_model.check_unchanged(config, folder)
+            base_model.check_base_unchanged(config, folder)
         if isinstance(request, GenerateRequest):
             result = run_generation(config, place, stored, request, process)
         else:
@@ -67,7 +67,7 @@ def _open_run_folder(
         stored = run_folder.open_to_resume(config, folder, process.rank, process.local_rank)
         stored.resumed = not process.is_new
     else:
-        stored = run_folder.open_new(config, folder, process.rank, process.local_rank)
+        stored = run_folder.open_new_run_folder(config, folder, process.rank, process.local_rank)
     if config.model.path is not None and not config.compare:
         # The digest of a large folder takes minutes.
         with waiting(screen, "checking the base model …"), wait_for_all_ranks(timeout):

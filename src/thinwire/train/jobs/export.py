@@ -58,7 +58,7 @@ def export_run(
         _check_dtype(dtype, form)
     plugins.load_all(config.plugin)
     if form in gguf.FORMS:
-        exporting.check_gguf(config, form, folder, dtype)
+        exporting.check_gguf_exportable(config, form, folder, dtype)
     shards = result.find_shards(folder, step)
     check_destinations(config)
     saved_step = shards[0].manifest["step"]
@@ -209,8 +209,8 @@ def _write_export(
     """Write and upload an export; ``fetch`` returns the weights, and gets a scratch folder."""
     screen = console(config.json)
     run_info = read_run_info(folder)
-    if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_has_base(config)):
-        base_model.check_unchanged(config, folder)
+    if form in ("hf", gguf.MERGED) or (form == "adapter" and _adapter_exports_base(config)):
+        base_model.check_base_unchanged(config, folder)
     replaces = functools.partial(matches_any, patterns=publish.MODEL_PATTERNS)
     with (
         atomic_folder(out, replaces if _is_export_of_run(out, folder) else None) as temporary,
@@ -255,7 +255,7 @@ def _write_export(
         say(screen, _format_ollama_hint(form, folder, out))
 
 
-def _adapter_has_base(config: Config) -> bool:
+def _adapter_exports_base(config: Config) -> bool:
     """Return whether values of the base go into the export of an adapter."""
     if config.lora.tokens is not None:
         return True

@@ -16,7 +16,7 @@ from thinwire.codecs.budget import BudgetCodec
 from thinwire.config.config import Config, ConfigError
 from thinwire.config.requests import GenerateRequest
 from thinwire.models import TextGenerator, Token
-from thinwire.tasks.base import Generation
+from thinwire.tasks.base import GenerationSetup
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
 from thinwire.train.build import build_transports
@@ -93,7 +93,7 @@ def run_generation(
     return document
 
 
-def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -> Generation:
+def prepare_generation(config: Config, folder: Path, request: GenerateRequest) -> GenerationSetup:
     """Return a run's model without weights. Raises ConfigError if it can't serve ``request``."""
     generation = task_of(config).build_generation(config, folder)
     if request.converses or request.system:
@@ -105,7 +105,7 @@ def _load_stage(
     config: Config,
     place: RankPlace,
     run_folder: RunFolder,
-    generation: Generation,
+    generation: GenerationSetup,
     request: GenerateRequest,
 ) -> tuple[Any, Callable[[int], None]]:
     """Load this rank's stage (collective).
@@ -138,7 +138,7 @@ def _load_stage(
 
 
 def _answer_single_prompt(
-    generation: Generation, request: GenerateRequest, answer: conversation.Answer, quiet: bool
+    generation: GenerationSetup, request: GenerateRequest, answer: conversation.Answer, quiet: bool
 ) -> dict[str, Any]:
     """Answer the one prompt of ``thinwire generate``."""
     if request.system:
@@ -179,7 +179,7 @@ class _Answer:
     It is decoded together with the prompt, since some tokenizers drop the first space of a text.
     """
 
-    def __init__(self, generation: Generation, prompt: Tensor) -> None:
+    def __init__(self, generation: GenerationSetup, prompt: Tensor) -> None:
         self._generation = generation
         self._prompt = prompt.tolist()
         self._prompt_chars = len(generation.decode(self._prompt))
@@ -197,7 +197,7 @@ class _Answer:
 
 def _generate_answer(
     generator: TextGenerator,
-    generation: Generation,
+    generation: GenerationSetup,
     request: GenerateRequest,
     prompt: Tensor,
     show: conversation.Show,

@@ -41,7 +41,7 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
     """
     if folder.is_file():
         raise ConfigError(f"{folder} is a file; name the folder of a run")
-    document = describe_run(folder)
+    document = build_run_document(folder)
     if as_json:
         print(json.dumps(document, indent=2))
     else:
@@ -55,7 +55,7 @@ def inspect_run(folder: Path, as_json: bool, resume_command: Callable[[Path], st
     return 0
 
 
-def describe_run(folder: Path) -> dict[str, Any]:
+def build_run_document(folder: Path) -> dict[str, Any]:
     """Describe the run and its local checkpoints as JSON; see docs/reference/run-folder.md."""
     run_info = run_folder.read_run_info(folder)
     config = by_name.build(spelling.read_toml(folder / spelling.CONFIG_FILE))
@@ -94,7 +94,7 @@ def describe_run(folder: Path) -> dict[str, Any]:
         "transport": config.link.transport,
         "resumable_step": newest[0].manifest["step"] if newest else None,
         "checkpoints": states,
-        "references": _describe_references(newest, links, replica_size),
+        "references": _collect_reference_stats(newest, links, replica_size),
         "reference_files": _count_reference_files(folders),
         "links": links,
         "exchanges": exchanges,
@@ -168,7 +168,7 @@ def _read_link_counters(
     )
 
 
-def _describe_references(
+def _collect_reference_stats(
     shards: Sequence[checkpoint_part.Shard], links: Sequence[Mapping[str, Any]], replica_size: int
 ) -> list[dict[str, Any]]:
     """Describe the references of all link ends; ``hits`` is the share of values that had one."""
@@ -191,7 +191,7 @@ def _count_reference_files(folders: Iterable[Path]) -> list[dict[str, Any]]:
     files = []
     for rank, rank_folder in list_rank_folders(folders):
         sizes = []
-        for file in storage.list_row_files(rank_folder / checkpoint_part.REFERENCES):
+        for file in storage.list_reference_files(rank_folder / checkpoint_part.REFERENCES):
             with contextlib.suppress(FileNotFoundError):  # An ending run may just have deleted it.
                 sizes.append(file.stat().st_size)
         if sizes:

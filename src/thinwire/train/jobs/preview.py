@@ -43,7 +43,7 @@ def preview_data(config: Config) -> int:
         raise ConfigError("name a file or a folder, as thinwire data reviews.csv")
     if config.plugin:
         plugins.load_all(config.plugin)
-    document = describe_data(config)
+    document = build_data_preview(config)
     screen = console(to_stderr=False)
     if config.json:
         print(json.dumps(document, indent=2, default=str))
@@ -57,7 +57,7 @@ def preview_data(config: Config) -> int:
     return 0
 
 
-def describe_data(config: Config) -> dict[str, Any]:
+def build_data_preview(config: Config) -> dict[str, Any]:
     """Describe the data as JSON values; see docs/reference/data.md."""
     path = config.data.path
     assert path is not None
@@ -66,19 +66,19 @@ def describe_data(config: Config) -> dict[str, Any]:
         weights = config.data.weights
         for source, weight in weights.items():
             data = dataclasses.replace(config.data, path=source, mix=())
-            described = describe_data(dataclasses.replace(config.draft(), data=data))
+            described = build_data_preview(dataclasses.replace(config.draft(), data=data))
             data_sets.append(described | {"share": weight / sum(weights.values())})
         return data_sets[0] | {"mix": data_sets}
     is_vision = KINDS[config.model.kind] == VISION
     try:
         if is_vision or (config.model.path is None and pictures.are_meant(path, config.data.rules)):
-            return _describe_images(path, config.data.label, config.data.rules)
-        return _describe_texts(config, path)
+            return _build_image_preview(path, config.data.label, config.data.rules)
+        return _build_text_preview(config, path)
     except DataError as error:
         raise ConfigError(str(error)) from None
 
 
-def _describe_images(path: str, label: str | None, rules: int) -> dict[str, Any]:
+def _build_image_preview(path: str, label: str | None, rules: int) -> dict[str, Any]:
     images = pictures.find(path, label=label, rules=rules)
     if images is None:
         raise ConfigError(f"{path} has no images")
@@ -104,15 +104,13 @@ def _describe_images(path: str, label: str | None, rules: int) -> dict[str, Any]
     }
 
 
-def _describe_texts(config: Config, path: str) -> dict[str, Any]:
+def _build_text_preview(config: Config, path: str) -> dict[str, Any]:
     model = None
     if config.model.path is not None and KINDS[config.model.kind] in PRETRAINED:
         from thinwire.tasks.pretrained.preview import Preview
 
         model = Preview(config)
-    request = reading.make_pretrained_request(
-        config, model.classes if model else config.data.classes
-    )
+    request = reading.make_hf_data_request(config, model.classes if model else config.data.classes)
     if model is None and KINDS[config.model.kind] not in PRETRAINED:
         # As the small GPT reads, but with messages, and with the classes that the data may have.
         labelled = True if config.data.label is not None else None

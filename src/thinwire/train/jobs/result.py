@@ -93,7 +93,7 @@ def _scan_checkpoints(folder: Path) -> tuple[dict[int, list[Shard]], dict[int, s
     states, intact = verify_local_shards([*copies, *parents], facts["run"])
     by_key: dict[Key, dict[int, Shard]] = {}
     for shard in intact:
-        has_weights = shard.content >= checkpoint_part.Content.WEIGHTS
+        has_weights = shard.content >= checkpoint_part.CopyLevel.WEIGHTS
         if has_weights and checkpoint_name(checkpoint_key(shard)) not in diverged_checkpoints(
             facts
         ):

@@ -24,7 +24,7 @@ from thinwire.train.report.details import format_shares
 from thinwire.train.report.loggers import Loggers, parse_logger_names
 from thinwire.train.report.progress import Progress, default_log_interval
 from thinwire.train.report.scores import Best, Evaluation
-from thinwire.train.report.timeline import Timeline
+from thinwire.train.report.timeline import StepTimeLog
 from thinwire.train.report.trace import Trace
 from thinwire.train.report.traffic import Traffic, gather_traffic
 from thinwire.utils.console import status_line
@@ -37,7 +37,7 @@ _RECENT = 50  # steps, from which the time that is left is estimated
 
 
 @dataclass
-class Clock:
+class StepTimeTotals:
     """The seconds that this rank spent in training steps, by activity, without evaluation.
 
     ``cpu_s`` is the CPU time of the whole process, and ``codec_s`` that of coding alone; the others
@@ -143,7 +143,7 @@ class Journal:
     """
 
     def __init__(self, run: Run, run_folder: RunFolder, screen: Console, done: int = 0) -> None:
-        self.clock = Clock()
+        self.clock = StepTimeTotals()
         self.checkpoints = CheckpointTotals()
         self.best = Best()
         #: Whether the validation after ``step`` is still to come.
@@ -162,7 +162,7 @@ class Journal:
         if folder is not None:
             self._writer = MetricsWriter(folder, done)
             self._read_earlier_records(folder)
-        self._timeline = Timeline(run, folder, done)
+        self._timeline = StepTimeLog(run, folder, done)
         self._trace = Trace(run, run_folder.folder, done)
         logs = run.place.rank == run.place.data_shard == 0
         logger_names = parse_logger_names(run.config) if logs else []
@@ -453,7 +453,7 @@ class Journal:
             self.health = _Health(**state["health"])
         self.best = Best(**state.get("best", {}))
         self.is_unvalidated = state.get("unvalidated") == self.step
-        self.clock = Clock(**state["clock"], steps_ms=list(steps_ms))
+        self.clock = StepTimeTotals(**state["clock"], steps_ms=list(steps_ms))
         self.clock.processed = self.clock.processed or self.clock.tokens  # older runs lack it
         self._logged = (self.clock.processed, self.clock.step_s)
 

@@ -13,7 +13,7 @@ from thinwire.config.plans import forward_text
 from thinwire.config.quantities import link_rate
 from thinwire.config.requests import Reason
 from thinwire.network.tls.group import SealedGroup
-from thinwire.planning.resolve.budgets import describe_budget
+from thinwire.planning.resolve.budgets import abbreviate_budget_spec
 from thinwire.utils.console import wrapping
 from thinwire.utils.console.screen import say, say_detail
 from thinwire.utils.console.words import counted, printable
@@ -30,9 +30,9 @@ def show_preset(screen: Console, lines: Sequence[str]) -> None:
         say_detail(screen, line, "" if line.startswith(tuple(Reason)) else line)
 
 
-def show_choices(screen: Console, run: Run, overview: Sequence[str]) -> None:
+def show_run_setup(screen: Console, run: Run, overview: Sequence[str]) -> None:
     """Show what is trained and how, and the ``overview`` lines that are no details."""
-    for label, text in _describe_choices(run):
+    for label, text in _describe_run_setup(run):
         print_labelled(screen, label.ljust(_LABEL), text)
     for line in overview:
         say(screen, line)
@@ -46,7 +46,7 @@ def print_labelled(screen: Console, label: str, text: str) -> None:
     screen.out("\n".join(rows))
 
 
-def _describe_choices(run: Run) -> Iterator[tuple[str, str]]:
+def _describe_run_setup(run: Run) -> Iterator[tuple[str, str]]:
     config = run.config
     yield "model", _describe_model(run)
     yield "data", _describe_data(run)
@@ -60,8 +60,11 @@ def _describe_choices(run: Run) -> Iterator[tuple[str, str]]:
         yield "link", link
     codecs = []
     if config.num_stages > 1:
-        forward = describe_budget(forward_text(config.plan))
-        codecs += [f"activations {forward}", f"gradients {describe_budget(config.plan.backward)}"]
+        forward = abbreviate_budget_spec(forward_text(config.plan))
+        codecs += [
+            f"activations {forward}",
+            f"gradients {abbreviate_budget_spec(config.plan.backward)}",
+        ]
     if config.parallel.data > 1:
         every = config.parallel.sync_every
         when = f" every {counted(every, 'step')}" if every else ""

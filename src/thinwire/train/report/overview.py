@@ -20,10 +20,10 @@ from thinwire.network.tls.group import SealedGroup
 from thinwire.planning.estimate.step_time import estimate_busy_share
 from thinwire.planning.estimate.storage import full_cache_warning, has_references, slow_disk_warning
 from thinwire.planning.resolve.choosing import build_sampler, can_skip_frozen
-from thinwire.planning.resolve.traffic import tensor_codecs
+from thinwire.planning.resolve.traffic import tensor_parallel_codecs
 from thinwire.tasks.base import Data, Model
 from thinwire.tasks.batches import Samples, Splits
-from thinwire.tasks.microbatches import Microbatching, measure_run_extent
+from thinwire.tasks.microbatches import Microbatching, estimate_run_lengths
 from thinwire.tasks.registry import task_of
 from thinwire.train.checkpoint.metrics import read_metrics
 from thinwire.train.report.details import format_shares
@@ -55,7 +55,7 @@ def make_line_printer(config: Config, quiet: bool = False) -> Callable[[str], No
     return lambda line: say(screen, line)
 
 
-def _format_input_notes(model: Model, data: Data) -> list[str]:
+def _format_model_data_notes(model: Model, data: Data) -> list[str]:
     """Return notes on how the model and the data are read, and on data that is left out."""
     lines: list[str] = []
     for text in (*model.notes, *data.notes[:_MAX_NOTES]):
@@ -126,7 +126,7 @@ def format_overview(
         )
     if config.train.eval_steps and not len(samples.validation):
         text.append("note: --train.eval-steps has no effect, since nothing is held out")
-    text += _format_input_notes(model, data)
+    text += _format_model_data_notes(model, data)
     if left_out:
         text.append(
             f"note: each epoch leaves out {counted(left_out, 'sample')}, too few for "
@@ -140,7 +140,7 @@ def format_overview(
 
 def _describe_tensor_parallel(config: Config) -> str:
     """Describe the tensor parallelism of a run, and its codecs."""
-    forward, backward = tensor_codecs(config)
+    forward, backward = tensor_parallel_codecs(config)
     text = (
         f"tensor: {config.parallel.tensor} processes share the matrices of a stage; sums "
         f"forward {forward}, backward {backward}"
@@ -209,7 +209,7 @@ def _idle_stages_note(config: Config, samples: Samples, model: Model) -> str:
     if config.ranks == 1:
         return ""
     microbatching = Microbatching.from_config(config, model)
-    extent = measure_run_extent(config, samples, model)
+    extent = estimate_run_lengths(config, samples, model)
     tokens = microbatching.estimate_step_tokens(extent)
     if len(tokens) >= _FILLING * config.num_stages:
         return ""

@@ -13,7 +13,7 @@ from typing import Any
 
 from thinwire.config.config import BY_REPLICAS, Config
 from thinwire.config.quantities import link_latency, link_rate
-from thinwire.planning.estimate.step_time import count_latencies
+from thinwire.planning.estimate.step_time import count_critical_latencies
 from thinwire.planning.resolve import budgets
 from thinwire.tasks.registry import task_of
 
@@ -67,7 +67,9 @@ def compute_step_costs(
     several = config.pipelines > 1
     latency_ms = 0.0
     if hops or several:
-        latency_ms = 1e3 * count_latencies(config) * (link_latency(config.link) + latency_s)
+        latency_ms = (
+            1e3 * count_critical_latencies(config) * (link_latency(config.link) + latency_s)
+        )
     link_ms = 0.0
     if link_rate(config.link) is not None:
         link_ms = max(ms_per_step("link_s"))
@@ -149,8 +151,8 @@ def suggest_flag(costs: StepCosts, links: list[dict[str, Any]], config: Config) 
     if by == "latency":
         ahead = "GPipe" if config.ranks == config.num_stages else "LoopedBFS"
         pipeline = dataclasses.replace(config.pipeline, schedule=ahead, ahead=None)
-        fewest = count_latencies(dataclasses.replace(config.draft(), pipeline=pipeline))
-        if config.pipeline.schedule != "V1F1B" and fewest < count_latencies(config):
+        fewest = count_critical_latencies(dataclasses.replace(config.draft(), pipeline=pipeline))
+        if config.pipeline.schedule != "V1F1B" and fewest < count_critical_latencies(config):
             return f"--pipeline.schedule {ahead}"
         return f"--train.batch {2 * config.train.batch}"
     if by == "codec":
@@ -166,12 +168,12 @@ def _suggest_link_flag(links: list[dict[str, Any]], config: Config) -> str:
         return _suggest_exchange_flag(slowest, config)
     direction = "forward" if slowest is None else str(slowest["direction"])
     spec = getattr(config.plan, direction)
-    bits = budgets.parse_budget(spec)
+    bits = budgets.parse_bit_budget(spec)
     if bits is not None:
         caches = config.plan.forward.startswith("delta")
         forward, backward = budgets.schemes_with_enough_bits(config.num_stages, caches)[-1]
         default = backward if direction == "backward" else forward
-        if bits > (budgets.parse_budget(default) or 0):
+        if bits > (budgets.parse_bit_budget(default) or 0):
             return f"--{direction} '{default}'"
         return task_of(config).suggest_more_compute(config)
     match = re.search(r"int(\d)", spec)

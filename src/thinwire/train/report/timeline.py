@@ -18,7 +18,7 @@ _MIN_STEPS = 10  # between two records, since each costs a round trip
 _TIMERS = ("compute_s", "codec_s", "wait_s", "link_s", "step_s")
 
 
-class Timeline:
+class StepTimeLog:
     """Records step times. Every rank has one, but only the one with a ``folder`` writes. ``done``
     is the number of steps before this start."""
 

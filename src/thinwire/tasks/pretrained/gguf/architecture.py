@@ -49,7 +49,7 @@ _BLOCKS_OF_27B = {"gemma2": 46, "gemma3": 62}
 _NO_CAP = 1e6  # llama.cpp always caps the logits of Gemma 2, and this cap changes nothing.
 
 
-class Architecture:
+class GgufConverter:
     """A model as llama.cpp computes it.
 
     Args:

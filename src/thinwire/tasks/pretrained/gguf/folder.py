@@ -12,7 +12,7 @@ from torch import Tensor
 from thinwire.models.files import Files
 from thinwire.models.tensor_files import layout_of
 from thinwire.tasks.pretrained import base_files
-from thinwire.tasks.pretrained.gguf.architecture import Architecture
+from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
 from thinwire.tasks.pretrained.gguf.modelfile import missing_feature_notes, write_modelfile
 from thinwire.tasks.pretrained.gguf.vocabulary import Vocabulary
 from thinwire.tasks.pretrained.gguf.writing import write_gguf
@@ -20,7 +20,7 @@ from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.pretrained.trained import TrainedModel
 
 
-def write_folder(
+def write_gguf_folder(
     trained: TrainedModel,
     tokenizer: Tokenizer,
     source: str,
@@ -42,7 +42,7 @@ def write_folder(
         ConfigError: llama.cpp can't run the model, which is found before a weight is read.
     """
     config = trained.skeleton.config
-    model = Architecture(config)
+    model = GgufConverter(config)
     groups = {name: dict(model.convert_tensor(name, x)) for name, x in trained.layout.items()}
     stops = [tokenizer.end_of_turn, *_read_stop_tokens(source, config)]
     templates = _template_metadata(tokenizer.hf.chat_template)
@@ -69,7 +69,7 @@ def write_folder(
 
 
 def _iter_merged_tensors(
-    trained: TrainedModel, model: Architecture, names: list[str]
+    trained: TrainedModel, model: GgufConverter, names: list[str]
 ) -> Iterator[tuple[str, Tensor]]:
     yield from model.constants.items()
     for name, tensor in trained.iter_tensors(names):
@@ -78,7 +78,7 @@ def _iter_merged_tensors(
 
 
 def _iter_lora_factors(
-    trained: TrainedModel, model: Architecture, alpha: float
+    trained: TrainedModel, model: GgufConverter, alpha: float
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the factors of each adapted matrix, whose product llama.cpp scales by alpha / rank."""
     for name, a, b, scale in trained.iter_lora_factors():

@@ -19,7 +19,7 @@ _TENSOR = re.compile(r"\[ *\d+/ *(\d+)\]")  # It begins the line of each tensor:
 _FALLBACK = re.compile(r"(\d+ of \d+) tensor\(s\) required fallback")
 
 
-def find_program(dtype: str) -> str:
+def find_llama_quantize(dtype: str) -> str:
     """Return the path of ``llama-quantize``. Raises ConfigError if it is not installed."""
     path = shutil.which(_PROGRAM)
     if path is None:
@@ -37,7 +37,12 @@ def quantize(source: Path, target: Path, dtype: str) -> list[str]:
         ConfigError: The program can't be started, or has failed.
     """
     # An absolute path can't be mistaken for an option.
-    command = [find_program(dtype), str(source.absolute()), str(target.absolute()), dtype.upper()]
+    command = [
+        find_llama_quantize(dtype),
+        str(source.absolute()),
+        str(target.absolute()),
+        dtype.upper(),
+    ]
     advice = "update llama.cpp, or use --dtype q4_0 or q5_0, which need no program"
     try:
         child = subprocess.Popen(
@@ -52,7 +57,7 @@ def quantize(source: Path, target: Path, dtype: str) -> list[str]:
         raise ConfigError(f"{command[0]} can't be started: {error.strerror}; {advice}") from None
     with child, _kill_on_interrupt(child):
         assert child.stdout is not None
-        log = _show_progress(child.stdout, dtype)
+        log = _read_log_with_progress(child.stdout, dtype)
     if child.returncode or not target.is_file():
         raise ConfigError(f"{_PROGRAM} {_describe_failure(child.returncode, log)}; {advice}")
     fallback = _FALLBACK.search("\n".join(log))
@@ -61,7 +66,7 @@ def quantize(source: Path, target: Path, dtype: str) -> list[str]:
     return []
 
 
-def _show_progress(output: Iterable[str], dtype: str) -> list[str]:
+def _read_log_with_progress(output: Iterable[str], dtype: str) -> list[str]:
     """Show the progress of the program until its output ends, and return the lines of that."""
     log = []
     with Bar(f"quantizing to {dtype}", 1) as bar:

@@ -77,16 +77,16 @@ def _to_go_template(template: ChatTemplate, bos: str, notes: list[str]) -> str:
         TemplateError: These texts depend on more than the roles of neighbouring messages.
     """
     turn = ("user", "assistant")
-    start, to_answer, to_question, prompt = _delimiters(template, *turn, "user")
+    start, to_answer, to_question, prompt = _message_delimiters(template, *turn, "user")
     turns = [to_answer, to_question, to_answer, to_question, prompt]
-    if _delimiters(template, *turn, *turn, "user") != [start, *turns] or (
-        _delimiters(template, "user") != [start, prompt]
+    if _message_delimiters(template, *turn, *turn, "user") != [start, *turns] or (
+        _message_delimiters(template, "user") != [start, prompt]
     ):
         raise TemplateError("the chat template writes each turn in another way")
     before, after = start, "\n\n"  # Without a system role, the text opens the first question.
     with contextlib.suppress(TemplateError):
-        before, after, _ = _delimiters(template, "system", "user")
-        if _delimiters(template, "system", *turn, *turn, "user") != [before, after, *turns]:
+        before, after, _ = _message_delimiters(template, "system", "user")
+        if _message_delimiters(template, "system", *turn, *turn, "user") != [before, after, *turns]:
             notes.append("Ollama writes the system prompt only at the beginning of a long chat")
     if not start.startswith(bos):
         notes.append(
@@ -105,7 +105,7 @@ def _to_go_template(template: ChatTemplate, bos: str, notes: list[str]) -> str:
     )
 
 
-def _delimiters(template: ChatTemplate, *roles: str) -> list[str]:
+def _message_delimiters(template: ChatTemplate, *roles: str) -> list[str]:
     """Return the texts before, between and after messages of these roles in a prompt."""
     messages = [{"role": role, "content": _MARK} for role in roles]
     texts = template.render(messages, prompt=True).split(_MARK)

@@ -75,8 +75,8 @@ class Vocabulary:
         self._rules = json.loads(backend.to_str()) if backend else {}
         if (kind := self._rules.get("model", {}).get("type", type(tokenizer).__name__)) != "BPE":
             raise _unsupported_error(f"is of the type {kind}, not BPE")
-        self._normalizers = _flatten_steps(self._rules["normalizer"], "normalizers")
-        self._splitters = _flatten_steps(self._rules["pre_tokenizer"], "pretokenizers")
+        self._normalizers = _flatten_tokenizer_steps(self._rules["normalizer"], "normalizers")
+        self._splitters = _flatten_tokenizer_steps(self._rules["pre_tokenizer"], "pretokenizers")
         self._is_byte_level = any(step["type"] == "ByteLevel" for step in self._splitters)
         tokens, types = self._list_tokens(size, tokenizer.unk_token_id)
         values: dict[str, Any] = {"tokens": tokens, "token_type": types}
@@ -119,7 +119,7 @@ class Vocabulary:
         return [merge.split(" ") if isinstance(merge, str) else merge for merge in merges]
 
     def _byte_level_metadata(self) -> dict[str, Any]:
-        patterns = tuple(filter(None, map(_split_pattern, self._splitters)))
+        patterns = tuple(filter(None, map(_pre_tokenizer_regex, self._splitters)))
         if (name := _PRE_TOKENIZERS.get(patterns)) is None:
             raise _unsupported_error(f"{_UNKNOWN_SPLITTER}, {json.dumps(patterns)}")
         if name == "llama-bpe" and not self._rules["model"].get("ignore_merges"):
@@ -238,16 +238,16 @@ def _leading_spaces(text: str) -> int:
     return len(text) - len(text.lstrip(f" {_SPACE}"))
 
 
-def _flatten_steps(rule: Any, key: str) -> list[Any]:
+def _flatten_tokenizer_steps(rule: Any, key: str) -> list[Any]:
     """Return the steps of a normalizer or a pre-tokenizer, which may be a nested sequence."""
     if rule is None:
         return []
     if key not in rule:
         return [rule]
-    return [step for child in rule[key] for step in _flatten_steps(child, key)]
+    return [step for child in rule[key] for step in _flatten_tokenizer_steps(child, key)]
 
 
-def _split_pattern(step: Any) -> str | None:
+def _pre_tokenizer_regex(step: Any) -> str | None:
     """Return the regular expression whose matches a step isolates, or else the step's type."""
     if step["type"] == "ByteLevel":
         return _GPT2 if step.get("use_regex", True) else None

@@ -13,7 +13,7 @@ _MAX_POINTS = 2000
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
-class Tail:
+class FileTail:
     """Iterates over the lines that were appended to a file since the last iteration."""
 
     def __init__(self, path: Path) -> None:
@@ -49,8 +49,8 @@ class History:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._metrics = Tail(folder / "metrics.jsonl")
-        self._times = Tail(folder / "times.jsonl")
+        self._metrics = FileTail(folder / "metrics.jsonl")
+        self._times = FileTail(folder / "times.jsonl")
         self.points: list[list[float]] = []
         self.sent: list[list[float]] = []
         self.validation: list[list[float]] = []
