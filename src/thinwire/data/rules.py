@@ -12,7 +12,7 @@ import dataclasses
 import functools
 from typing import Any
 
-RULES = 5  # the rules of a new run
+RULES = 6  # the rules of a new run
 
 
 def _since(rules: int) -> Any:
@@ -142,6 +142,12 @@ class Switches:
     #: Adapters compute in the dtype of their input, and the layers of ``lora.modules_to_save`` have
     #: master weights in float32.
     mixes_lora_precision: bool = _since(5)
+    #: A trial shows whether a model packs texts and shares prefixes, instead of a list of names.
+    joins_texts_by_trial: bool = _since(6)
+    #: Frozen embedding tables keep the dtype in which they are stored.
+    keeps_table_dtype: bool = _since(6)
+    #: Each stage holds the per-layer embeddings of its own blocks, instead of receiving them.
+    splits_per_layer_embeddings: bool = _since(6)
 
 
 @functools.cache  # Readers ask for each row.
