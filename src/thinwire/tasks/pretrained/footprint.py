@@ -17,10 +17,7 @@ from thinwire.config.config import CAUSAL, KINDS, MICROBATCH_TOKENS, QUANTIZED, 
 from thinwire.data.rules import switches
 from thinwire.models._transformers_internals import attention_of
 from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
-from thinwire.models.experts import quantizable_experts
 from thinwire.models.metering import measure
-from thinwire.models.narrow import vocabulary_matrices
-from thinwire.models.quantized import empty_parts, quantizable
 from thinwire.models.widening_memory import widening_bytes
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
@@ -35,19 +32,6 @@ _SCRATCH = 35e6  # bytes in which a CPU's forward and backward threads widen qua
 _COPIES_OF_LOGITS = 4  # the logits, their log-softmax, and the gradients of both
 _ATTENTION_DTYPES = ("float32", "bfloat16", "float16")
 _SCORE_COPIES = 2  # Beside the kept softmax, a pass holds its gradient and that of the scores.
-
-
-def bytes_per_weight(model: nn.Module, config: Config) -> dict[str, float]:
-    """Return the bytes that each of the weights of ``model`` takes once it is loaded."""
-    tensors, form = model.state_dict(), config.model.dtype
-    sizes = {name: float(x.nbytes) for name, x in tensors.items()}
-    if form in QUANTIZED:
-        with_experts = switches(config.data.rules).quantizes_experts
-        experts = quantizable_experts(model) if with_experts else set()
-        for name in quantizable(model) | experts:
-            sizes[name] = sum(x.nbytes for x in empty_parts(tensors[name].shape, form).values())
-    narrowed = vocabulary_matrices(model) if config.has_bf16_vocab else set()
-    return sizes | {name: sizes[name] / 2 for name in narrowed}
 
 
 def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) -> tuple[str, ...]:

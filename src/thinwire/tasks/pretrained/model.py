@@ -51,6 +51,7 @@ from thinwire.tasks.base import (
 from thinwire.tasks.pretrained import footprint
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.tokens import Tokenizer
+from thinwire.tasks.pretrained.weight_sizes import bytes_per_weight
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted, one_line
 
@@ -441,7 +442,7 @@ class Pretrained(Model):
 
     @functools.cached_property
     def _weight_sizes(self) -> dict[str, float]:
-        return footprint.bytes_per_weight(base_of(self.module), self.config)
+        return bytes_per_weight(base_of(self.module), self.config)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         key = index, load.positions, load.is_mixed
