@@ -23,7 +23,6 @@ from tests.distributed import runs
 from tests.models import saved
 from tests.train.pretrained import test_prefixes
 from thinwire.config.resumed_settings import evaluated
-from thinwire.models.packing import masks_by_positions
 from thinwire.pipeline.single_process import process_group
 from thinwire.train.jobs.export import export_run
 
@@ -194,8 +193,7 @@ def test_a_step_with_a_shared_prefix_is_that_of_separate_chats(name, tmp_path):
     step = train(base, tmp_path / "run", 2, *options)
     expected = read(base, name)
     summary = json.loads((tmp_path / "run/summary.json").read_text())
-    is_fused = name != "Gemma2ForCausalLM"  # Only eager attention caps its scores.
-    assert (summary["prefix_saving"] > 0.1) == (masks_by_positions(expected) and is_fused)
+    assert summary["prefix_saving"] > 0.1
     assert step["loss"] == pytest.approx(test_prefixes.sgd_step(expected, chats), abs=1e-5)
     assert_same_step(read(exported(tmp_path / "run", "hf"), name), expected, read(base, name))
 

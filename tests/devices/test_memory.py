@@ -14,7 +14,8 @@ from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simula
 from tests.models import saved
 from tests.models.test_experts import save
 from tests.train.pretrained.test_memory import settings
-from thinwire.models import attention_kernels, prefix_attention
+from thinwire.models import attention_kernels
+from thinwire.models.joining import masks
 from thinwire.pipeline.single_process import process_group
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
@@ -126,7 +127,7 @@ def test_a_prefix_takes_a_mask_unless_that_costs_the_fused_kernel(llama, masked)
         mock.patch.object(
             attention_kernels, "_tried", lambda *given: masked if given[-1] else "flash"
         ),
-        mock.patch.object(prefix_attention, "_by_text", wraps=prefix_attention._by_text) as split,
+        mock.patch.object(masks, "_attend_by_text", wraps=masks._attend_by_text) as split,
     ):
         found = stage(rows, lengths=torch.tensor([10] * 4), prefix_rows=1)[1:]
     assert split.called == (masked == "math")

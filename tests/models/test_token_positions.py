@@ -3,13 +3,14 @@
 import torch
 
 import thinwire as tw
-from thinwire.models.packing import position_ids, run_unpadded
+from thinwire.models.joining.texts import JoinedTexts
+from thinwire.models.packing import run_unpadded
 
 LENGTHS = torch.tensor([[3, 1, 2], [2, 3, 0]])
 
 
 def test_positions_restart_with_each_text_of_a_row():
-    positions = position_ids(torch.zeros(2, 7, 4), LENGTHS)
+    positions, _ = JoinedTexts.from_lengths(LENGTHS, 7).label_tokens()
     assert positions.tolist() == [[0, 1, 2, 0, 0, 1, 0], [0, 1, 0, 1, 2, 0, 0]]
 
 

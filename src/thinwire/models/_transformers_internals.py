@@ -11,6 +11,9 @@ from typing import Any
 
 from torch import Tensor
 
+#: The attribute of a block that holds its function for activation checkpointing.
+CHECKPOINT_FUNCTION = "_gradient_checkpointing_func"
+
 
 def constructor(auto_class: Any) -> Any:
     """Return the function that creates a model from a configuration, for any model class."""
@@ -21,6 +24,13 @@ def attention_of(config: Any) -> str | None:
     """Return the name of the attention implementation that a model's configuration has chosen."""
     name: str | None = config._attn_implementation
     return name
+
+
+def find_blocks(model: Any) -> list[Any]:
+    """Return the blocks of a model, which are the modules that can checkpoint themselves."""
+    from transformers.modeling_layers import GradientCheckpointingLayer
+
+    return [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
 
 
 def own_sdpa() -> Callable[..., Any]:
@@ -59,6 +69,14 @@ def group_experts(model: Any) -> None:
         config: Any = getattr(module, "config", None)
         if getattr(config, "_experts_implementation", None) == "auto":
             config._experts_implementation = {"": "grouped_mm"}
+
+
+def use_eager_experts(model: Any) -> None:
+    """Let the experts of a model run one by one, which takes weights with any strides."""
+    for module in model.modules():
+        config: Any = getattr(module, "config", None)
+        if hasattr(config, "_experts_implementation"):
+            config._experts_implementation = {"": "eager"}
 
 
 def route_without_values(experts: Any) -> None:

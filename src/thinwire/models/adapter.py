@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.attention_kernels import texts_mask
-from thinwire.models.packing import as_tuple, masks_by_positions, position_ids
+from thinwire.models.packing import as_tuple
 from thinwire.models.shells import HandOn, edited, kept
 from thinwire.utils._torch_internals import base_of, children_of
+from thinwire.utils.compatibility import Internal
 
 if TYPE_CHECKING:
     from thinwire.models.stage import ModelStage
@@ -44,6 +44,8 @@ class Part(NamedTuple):
     new_cache: Callable[[ModelStage], Any] | None = None
     packs: bool = False
     pieces: range = range(0)
+    #: Whether ``run`` calls the model's own forward on one text, so that the stage can pack for it.
+    is_joinable: Internal[bool] = False
 
 
 class Adapter(ABC):
@@ -254,23 +256,17 @@ class Transformer(Adapter):
         name = "inputs_embeds" if first else "input_ids"
         flags = {module.is_causal for module in part.modules() if hasattr(module, "is_causal")}
         is_causal = flags == {True} and getattr(model.config, "is_causal", True)
-        packs = is_causal and not self.masked and masks_by_positions(model)
 
         def run(
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
         ) -> Any:
             (x,) = inputs
             arguments: dict[str, Any] = {name: x}
-            mask = None
-            if lengths is not None and lengths.dim() == 2:
-                if stage.tokens_per_pass is not None:
-                    mask = texts_mask(stage.config, x, lengths)
-                arguments["position_ids"], lengths = position_ids(x, lengths), None
             # No valid position attends to the padding behind it. Without a mask a GPU takes its
             # fastest attention kernel, and transformers does not wait for the mask's values.
             if is_causal and not (x.is_cpu or x.is_meta or self.masked):
                 lengths = None
-            arguments["attention_mask"] = self._mask(x, lengths) if mask is None else mask
+            arguments["attention_mask"] = self._mask(x, lengths)
             if getattr(stage.config, "output_router_logits", False):
                 arguments["output_router_logits"] = False  # The pipeline adds that loss itself.
             if cache is not None:
@@ -281,7 +277,8 @@ class Transformer(Adapter):
                 stage.whole(**arguments, use_cache=cache is not None, return_dict=True).logits
             )
 
-        return Part(part, run, lambda stage: _cache(stage, first), packs)
+        is_joinable = is_causal and not self.masked
+        return Part(part, run, lambda stage: _cache(stage, first), is_joinable=is_joinable)
 
     def _mask(self, x: Tensor, lengths: Tensor | None) -> Tensor | None:
         """Which positions of ``x`` [rows, positions, …] are valid; None: all, if that will do."""

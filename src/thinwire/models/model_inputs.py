@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from thinwire.models.adapter import valid_positions
-from thinwire.models.packing import position_ids
 from thinwire.models.tracing.hollow import Cut
 from thinwire.utils._torch_internals import tree_leaves
 
@@ -92,7 +91,7 @@ class ModelInputs:
             x = torch.zeros(shape, dtype=example.dtype, device=device)
             if self.are_texts[number]:
                 x += (self._pad + 1) % self._words
-                if lengths is not None and lengths.dim() == 1 and number == 0:
+                if lengths is not None and number == 0:
                     x[torch.arange(shape[1], device=device) >= lengths[:, None]] = self._pad
             inputs.append(x)
         return inputs
@@ -109,9 +108,7 @@ def _settings(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:
     """Return the keyword arguments of a class's forward; ``lengths`` are the valid positions."""
     names = inspect.signature(kind.forward).parameters
     given: dict[str, Any] = {"use_cache": False} if "use_cache" in names else {}
-    if lengths is not None and lengths.dim() == 2:
-        given["position_ids"] = position_ids(x, lengths)
-    elif "attention_mask" in names and lengths is not None:
+    if "attention_mask" in names and lengths is not None:
         given["attention_mask"] = valid_positions(x, lengths)
     return given
 

@@ -1,4 +1,4 @@
-"""Keeps the texts of a packed row from seeing each other.
+"""Runs a model on the tokens of padded rows alone, packed into few passes.
 
 ``lengths`` is int64 [rows, texts] here: the tokens of each text of a row, filled up with zeros.
 """
@@ -13,32 +13,8 @@ from torch import Tensor
 
 from thinwire.utils import devices
 
-#: The models whose masks follow ``position_ids``, each tested by the parity suite. Others carry
-#: the state of recurrent layers over the end of a text, or ignore positions in their masks.
-_MASKED_BY_POSITIONS = frozenset(
-    (
-        *("llama", "mistral", "qwen2", "qwen3", "smollm3", "phi", "phi3", "olmo2", "gpt2"),
-        *("gpt_neox", "gemma2", "gemma3_text", "granite", "glm4", "mixtral", "qwen2_moe"),
-        *("qwen3_moe", "olmoe", "granitemoe", "deepseek_v3", "gemma3", "gemma4", "mistral3"),
-    )
-)
-
 #: Rows are padded to one width as long as that makes at most so many positions for each token.
 MAX_PADDING = 1.08
-
-
-def masks_by_positions(model: Any) -> bool:
-    """Return whether a model keeps texts apart if its ``position_ids`` restart with each."""
-    config = getattr(model, "config", None)
-    return getattr(config, "model_type", None) in _MASKED_BY_POSITIONS
-
-
-def position_ids(x: Tensor, lengths: Tensor) -> Tensor:
-    """Return the positions of ``x`` [rows, positions, …], which restart with each text."""
-    rows = torch.zeros(x.shape[:2], dtype=torch.int64)
-    for row, sizes in zip(rows, lengths.tolist(), strict=True):
-        row[: sum(sizes)] = torch.cat([torch.arange(size) for size in sizes])
-    return devices.upload(rows, x.device)
 
 
 def run_unpadded(

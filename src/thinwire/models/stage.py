@@ -16,14 +16,15 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from thinwire.models import _peft_internals
-from thinwire.models._transformers_internals import route_without_values
+from thinwire.models._transformers_internals import CHECKPOINT_FUNCTION, route_without_values
 from thinwire.models.activation_checkpointing import Checkpointing
 from thinwire.models.adapter import Part
 from thinwire.models.files import INDEX
 from thinwire.models.heads import head_of
+from thinwire.models.joining.texts import JoinedTexts
+from thinwire.models.joining.trial import Joining, try_joining
 from thinwire.models.merging import merge_tokens, prefix_tokens
 from thinwire.models.packing import MAX_PADDING, as_tuple, run_unpadded
-from thinwire.models.prefix_attention import arguments_for
 from thinwire.models.quantized import QuantizedLinear
 from thinwire.models.releases import outdated
 from thinwire.models.routers import routers_of
@@ -32,8 +33,6 @@ from thinwire.pipeline.chunked_head import ChunkedHead
 from thinwire.pipeline.router_loss import Routers
 from thinwire.utils import devices
 from thinwire.utils.compatibility import Internal, internal, renamed
-
-_CHECKPOINT = "_gradient_checkpointing_func"  # of the blocks of transformers
 
 
 class ModelStage(nn.Module):
@@ -107,41 +106,97 @@ class ModelStage(nn.Module):
             return self._with_prefix(run, inputs, lengths, prefix_rows)
         if self.checkpointing is not None:
             self.checkpointing.choose(inputs[0].shape[:2].numel())
+        # The estimate of memory counts a micro-batch with its padding.
+        run_packed = functools.partial(self._run_packed, run, inputs[0].shape[:2].numel())
         if lengths is not None and (tokens := self._shared_tokens(inputs[0], lengths)) is not None:
-            return run_unpadded(lambda x, sizes: run(x, sizes, None), inputs, lengths, tokens)
-        if lengths is not None and lengths.dim() == 1 and self.tokens_per_pass is not None:
+            return run_unpadded(run_packed, inputs, lengths, tokens)
+        if lengths is not None and lengths.dim() == 2:
+            return run_packed(inputs, lengths)
+        if lengths is not None and self.tokens_per_pass is not None:
             # The models that pack are strictly causal, so no valid position sees the padding.
-            lengths = None if self.model_part.packs else devices.upload(lengths, inputs[0].device)
+            lengths = None if self.packs else devices.upload(lengths, inputs[0].device)
         output = run(inputs, lengths, cache)
         if self._merged_tokens and self.stage_index < self.num_stages - 1:
             return merge_tokens(output, self._merged_tokens, prefix_tokens(self))
         return output
 
+    @functools.cached_property
+    @internal
+    def joining(self) -> Joining:
+        """How the stage runs several texts in one row. A run may restrict that."""
+        is_language_model = hasattr(self, "generate") and not self.model_config.is_encoder_decoder
+        if not (self.model_part.is_joinable and is_language_model):
+            return Joining()
+        joining: Joining = try_joining(self.whole_class, self.model_config)
+        return joining
+
+    @property
+    @internal
+    def packs(self) -> bool:
+        """Whether one pass can compute several texts of unequal lengths."""
+        return self.model_part.packs or self.joining.packs
+
     def _with_prefix(
         self, run: Callable[..., Any], inputs: tuple[Tensor, ...], lengths: Tensor, prefix_rows: int
     ) -> Any:
         """Run all rows as one, in which each text attends to the prefix and to itself."""
+        if not self.joining.shares_prefixes:
+            raise ValueError(
+                f"stage {self.stage_index} got a shared prefix, but can't compute one; install the "
+                "same version of transformers on all machines, or add --pipeline.share-prefix false"
+            )
         sizes = lengths.tolist()
         if self.checkpointing is not None:
             self.checkpointing.choose(sum(sizes))
-        self._arguments = arguments_for(
-            self.model_config, sum(sizes[:prefix_rows]), sizes[prefix_rows:], inputs[0].device
+        texts = JoinedTexts([sizes[prefix_rows:]], sum(sizes), sum(sizes[:prefix_rows]))
+        return run_unpadded(
+            lambda x, _: self._run_joined(run, x, texts), inputs, lengths, texts.width
         )
-        try:
-            return run_unpadded(lambda x, _: run(x, None, None), inputs, lengths, sum(sizes))
-        finally:
-            del self._arguments
+
+    def _run_packed(
+        self,
+        run: Callable[..., Any],
+        planned: int,
+        inputs: tuple[Tensor, ...],
+        lengths: Tensor | None,
+    ) -> Any:
+        """Run rows with texts of ``lengths`` [rows, texts]; without these, a row is one text."""
+        if lengths is None or self.model_part.packs:
+            return run(inputs, lengths, None)
+        texts = JoinedTexts.from_lengths(lengths, inputs[0].shape[1])
+        return self._run_joined(run, inputs, texts, planned)
+
+    def _run_joined(
+        self,
+        run: Callable[..., Any],
+        inputs: tuple[Tensor, ...],
+        texts: JoinedTexts,
+        planned: int = 0,
+    ) -> Any:
+        """Run a pass over ``texts``, with memory for at least ``planned`` positions."""
+        if texts.longest == texts.width and len(texts.rows) == 1:  # This is an ordinary text.
+            return run(inputs, None, None)
+        like = inputs[0]
+        if not like.is_floating_point():
+            like = torch.empty(0, dtype=next(self.parameters()).dtype, device=like.device)
+        planned = max(planned, texts.prefix + (self.tokens_per_pass or 0))
+        with self.joining.keep_apart(self, self.model_config, texts, like, planned) as arguments:
+            self._arguments = arguments
+            try:
+                return run(inputs, None, None)
+            finally:
+                del self._arguments
 
     def _shared_tokens(self, x: Tensor, lengths: Tensor) -> int | None:
         """Return up to how many tokens the texts of ``x`` share a pass; None runs it as it is."""
         is_packed = lengths.dim() == 2
-        if is_packed and not self.model_part.packs:
+        if is_packed and not self.packs:
             return 0
         if self.tokens_per_pass is None:
             return None
         if x.shape[:2].numel() <= MAX_PADDING * int(lengths.sum()):
             return None
-        return max(self.tokens_per_pass, x.shape[1]) if self.model_part.packs else 0
+        return max(self.tokens_per_pass, x.shape[1]) if self.packs else 0
 
     def _until_head(self, inputs: tuple[Tensor, ...], lengths: Tensor | None, cache: Any) -> Tensor:
         assert self.chunked_head is not None
@@ -273,8 +328,9 @@ class ModelStage(nn.Module):
         A pass without values takes a tenth of a second for a block, and most blocks are alike.
         """
         is_inner = 0 < self.stage_index < self.num_stages - 1
-        # Only the blocks of a plain causal model are known to depend on nothing else.
-        if not (is_inner and self.model_part.packs) or self._merged_tokens:
+        # Only the blocks of a plain language model are known to depend on nothing else.
+        is_plain = self.model_part.packs or self.model_part.is_joinable
+        if not (is_inner and is_plain) or self._merged_tokens:
             return self.stage_index
         tensors = (*inputs, *self.parameters())
         layers = tuple(type(module).__qualname__ for module in self.modules())
@@ -401,8 +457,8 @@ def _on_meta(stages: list[ModelStage]) -> list[ModelStage]:
             _mix_without_values(module)
         if isinstance(own.get("rope_type"), str):  # dynamic RoPE would read the positions
             own["rope_type"] = "default"
-        if _CHECKPOINT in own:  # which may copy its inputs to the host
-            own[_CHECKPOINT] = functools.partial(
-                checkpoint, **getattr(own[_CHECKPOINT], "keywords", {})
+        if CHECKPOINT_FUNCTION in own:  # which may copy its inputs to the host
+            own[CHECKPOINT_FUNCTION] = functools.partial(
+                checkpoint, **getattr(own[CHECKPOINT_FUNCTION], "keywords", {})
             )
     return twins

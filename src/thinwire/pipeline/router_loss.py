@@ -151,11 +151,18 @@ class RouterLoss:
         return (first, *others) if isinstance(output, tuple) else first
 
     def _sums(self, output: Tensor) -> Tensor:
-        """Return the report of the current forward pass; padding does not count."""
+        """Return the report of the current forward pass.
+
+        Padding does not count, and a shared prefix counts once for each text that continues it.
+        """
         rows, width = output.shape[:2]
-        lengths = self._plan.microbatches[self._current[1]].lengths or (width,) * rows
-        valid = (torch.arange(width) < torch.tensor(lengths)[:, None]).flatten().float()
-        valid = devices.upload(valid, output.device)
+        microbatch = self._plan.microbatches[self._current[1]]
+        lengths = microbatch.lengths or (width,) * rows
+        weights = (torch.arange(width) < torch.tensor(lengths)[:, None]).float()
+        if microbatch.prefix_rows:  # Such rows run as one, without their padding.
+            weights[: microbatch.prefix_rows] *= rows - microbatch.prefix_rows
+            weights = weights[weights > 0]
+        weights = devices.upload(weights.reshape(-1, 1), output.device)
         sums = []
         for logits in self._logits:
             probabilities = logits.reshape(-1, self._routers.experts).softmax(-1)
@@ -163,8 +170,8 @@ class RouterLoss:
             probabilities = probabilities.float()
             counts = torch.zeros_like(probabilities).scatter_(1, chosen, 1.0)
             table = torch.cat([torch.ones_like(counts[:, :1]), counts, probabilities], dim=1)
-            is_padded = len(table) == len(valid)  # texts that run one by one have no padding
-            sums.append((table * valid[:, None] if is_padded else table).sum(0))
+            is_weighted = len(table) == len(weights)  # Packed passes have only valid tokens.
+            sums.append((table * weights if is_weighted else table).sum(0))
         return torch.stack(sums).sum(0)
 
     def _totals(self, microbatch: int) -> tuple[float, list[float], list[float]]:

@@ -25,7 +25,8 @@ def is_internal(owner: type, name: str) -> bool:
     for base in owner.__mro__:
         member = vars(base).get(name)
         # Properties, class methods and static methods wrap the function that has the mark.
-        function = getattr(member, "fget", getattr(member, "__func__", member))
+        wrapped = (getattr(member, name, None) for name in ("fget", "func", "__func__"))
+        function = next(filter(None, wrapped), member)
         annotation = inspect.get_annotations(base).get(name)
         if getattr(function, "is_internal", False) or has_internal_mark(annotation):
             return True

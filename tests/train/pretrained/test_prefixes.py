@@ -7,7 +7,7 @@ import pytest
 import torch
 import transformers
 
-from tests.models import saved
+from tests.models import saved, todays
 from tests.train import one_process
 from tests.train.pretrained.test_microbatches import IN_MEMORY, positions_counted, text
 from thinwire.cli.train import parse_train_args
@@ -118,6 +118,43 @@ def test_several_prompts_and_chats_without_one_give_the_same_step(name, option, 
     assert_is_the_step_of_transformers(tmp_path, chats)
 
 
+def todays_options(folder, family):
+    """Return the options for a model of this year, whose windows are shorter than the chats."""
+    todays.save(family, folder / "model")
+    (folder / "model/chat_template.jinja").write_text(TEMPLATE)
+    return [
+        *(f"--model.path={folder / 'model'}", f"--data.path={folder / 'chats.jsonl'}"),
+        *("--data.pack=false", "--data.loss=assistant", "--data.validation=0", "--train.batch=6"),
+        *("--link.rate=none", "--model.context=640", *IN_MEMORY, *ONE_STEP),
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("family", ["qwen3.5-moe", "gpt-oss"])
+def test_a_shared_token_counts_in_the_router_loss_once_for_each_chat(family, tmp_path):
+    write_chats(tmp_path / "chats.jsonl", [20] * 6)
+    words = [*todays_options(tmp_path, family), "--pipeline.microbatches=2"]
+    records = []
+    for shares in ("true", "false"):
+        run = tmp_path / shares
+        assert (
+            one_process.train(run, [*words, f"--pipeline.share-prefix={shares}"]).how == "complete"
+        )
+        assert bool(one_process.summary_of(run)["prefix_saving"]) == (shares == "true")
+        records.append(next(record for record in read_metrics(run) if "loss" in record))
+    for name in ("loss", "aux_loss", "grad_norm"):
+        assert records[0][name] == pytest.approx(records[1][name], rel=1e-5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("rules", "shares"), [(5, False), (6, True)])
+def test_a_stored_run_of_a_recurrent_model_goes_on_without_sharing(rules, shares, tmp_path):
+    write_chats(tmp_path / "chats.jsonl", [20] * 6)
+    words = [*todays_options(tmp_path, "qwen3.5"), f"--data.rules={rules}"]
+    assert one_process.train(tmp_path / "run", words).how == "complete"
+    assert bool(one_process.summary_of(tmp_path / "run")["prefix_saving"]) == shares
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "prompt", "option"),
@@ -126,7 +163,7 @@ def test_several_prompts_and_chats_without_one_give_the_same_step(name, option, 
         ("LlamaForCausalLM", 60, "--pipeline.share-prefix=false"),
         ("LlamaForCausalLM", 60, "--model.dropout=0.1"),
         ("LlamaForCausalLM", 60, "--data.loss=all"),
-        ("Qwen3MoeForCausalLM", 60, "--train.router-loss=0.01"),
+        ("Qwen3MoeForCausalLM", 60, "--data.rules=5"),
     ],
 )
 def test_nothing_is_shared_if_it_saves_little_or_changes_the_result(name, prompt, option, tmp_path):

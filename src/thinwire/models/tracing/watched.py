@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from thinwire.models.adapter import Adapter, Part, without_view
 from thinwire.models.metering import Cost, Meter
 from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
-from thinwire.models.packing import masks_by_positions
 from thinwire.models.shells import edited
 from thinwire.models.tracing.cut_search import Blueprint
 from thinwire.models.tracing.hollow import Cut, Run, Section, gated, gates, has_nested_blocks
@@ -115,8 +114,8 @@ class Watched(Adapter):
         if not is_plain:
             leaving = None if end is None else self._layouts(end)
             part.__dict__["layouts"] = self._layouts(begin), leaving
-        continues, packs = self._continues((begin, end)), masks_by_positions(model)
-        return Part(part, forward, (lambda stage: []) if continues else None, packs)
+        continues = self._continues((begin, end))
+        return Part(part, forward, (lambda stage: []) if continues else None, is_joinable=continues)
 
     def _continues(self, cuts: Sequence[Cut | None]) -> bool:
         """Return whether a stage between these cuts can generate: all that crosses them has values

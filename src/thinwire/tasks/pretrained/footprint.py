@@ -144,7 +144,7 @@ class ActivationEstimator:
     def _max_positions_per_row(self) -> float:
         """Return the most positions of a row, which short texts may share."""
         config = self._config
-        if config.data.pack or not (self._stage.model_part.packs and config.has_own_widths):
+        if config.data.pack or not (self._stage.packs and config.has_own_widths):
             return self._positions
         if config.pipeline.microbatch_tokens is None:
             return max(self._positions, MICROBATCH_TOKENS)

@@ -33,8 +33,8 @@ from thinwire.models.attention_kernels import prefer_fused_kernels
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
+from thinwire.models.joining.trial import Joining
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
-from thinwire.models.prefix_attention import switches_frequencies, takes_prefixes
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tracing.watched import Watched
@@ -50,6 +50,7 @@ from thinwire.tasks.base import (
 )
 from thinwire.tasks.pretrained import footprint
 from thinwire.tasks.pretrained.adapters import add_adapters
+from thinwire.tasks.pretrained.joining import choose_joining, describe_obstacle
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.tasks.pretrained.weight_sizes import bytes_per_weight
 from thinwire.utils import devices
@@ -280,14 +281,19 @@ class Pretrained(Model):
         layouts = [x for stage in self.stages for side in stage.layouts or () for x in side or ()]
         is_causal = KINDS[config.model.kind] == CAUSAL
         self._is_by_position = is_causal and all(layout.input == 0 for layout in layouts)
-        self.can_pack = self._is_by_position and all(s.model_part.packs for s in self.stages)
+        self._joining = Joining()
+        if self._is_by_position:
+            is_traced = isinstance(adapter, Watched)
+            self._joining = choose_joining(self.stages[0], config, context, is_traced)
+        for stage in self.stages:
+            stage.joining = self._joining
+        self.can_pack = self._is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
         self._footprints: dict[tuple[Hashable, int, bool], footprint.ActivationEstimator] = {}
         self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
-        # Each copy of a prefix would draw its own noise, and count in the load of the experts.
-        is_exact = self.can_pack and not self.is_stochastic and self.stages[0].routers is None
-        is_able = takes_prefixes(model) and not switches_frequencies(model, context)
-        self.shares_prefixes = config.may_share_prefixes and is_exact and is_able
+        # Each copy of a prefix would draw its own noise.
+        is_exact = self._joining.shares_prefixes and not self.is_stochastic
+        self.shares_prefixes = config.may_share_prefixes and is_exact
         self._check_ties()
         self._sizes = {
             name: (t.numel(), t.requires_grad)
@@ -388,6 +394,8 @@ class Pretrained(Model):
     @property
     def notes(self) -> Sequence[str]:
         notes = []
+        if obstacle := describe_obstacle(self._joining, self.config):
+            notes.append(obstacle)
         if self.towers:
             notes.append("only the language model is trained; an export keeps the vision tower")
         if routers := self.stages[0].routers:

@@ -1,0 +1,1 @@
+"""Runs several texts in one row, with the results that each would have alone."""

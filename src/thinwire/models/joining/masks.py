@@ -1,0 +1,183 @@
+"""Makes the positions and attention masks with which each text sees only its prefix and itself.
+
+Attention with a mask computes all pairs of positions. In a small model that costs more than packing
+saves, so a CPU runs text by text. An accelerator keeps the mask, since the launches for each text
+would cost more there.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from thinwire.models._transformers_internals import attention_of
+from thinwire.models.attention_kernels import MATH, dtype_of, kernel_for
+from thinwire.models.joining.texts import JoinedTexts
+from thinwire.utils import devices
+from thinwire.utils._torch_internals import as_plain_tensors
+
+#: Text by text, each has a copy of the prefix's keys. A CPU affords so many times the row for them.
+_MOST_COPIES = 4
+#: The setting that limits how far back a position sees, for each of transformers' layer types.
+_WINDOWS = {"sliding_attention": "sliding_window", "chunked_attention": "attention_chunk_size"}
+
+
+class MaskForm(enum.Enum):
+    """The ``attention_mask`` that a model takes. It uses a given mask as it is."""
+
+    BY_LAYER_TYPE = enum.auto()  # a dictionary with a mask for each type of layer
+    SLIDING = enum.auto()  # one mask, with the sliding window that all layers have
+    FULL = enum.auto()  # one mask, without a window
+
+
+def list_mask_forms(config: Any) -> list[MaskForm]:
+    """Return the forms that a model with this configuration may take, the likeliest first."""
+    config = config.get_text_config()
+    forms = []
+    if getattr(config, "layer_types", None):
+        forms.append(MaskForm.BY_LAYER_TYPE)
+    if getattr(config, "sliding_window", None):
+        forms.append(MaskForm.SLIDING)
+    return [*forms, MaskForm.FULL]
+
+
+def find_windows(config: Any, texts: JoinedTexts) -> dict[str, int]:
+    """Return the windows that are shorter than the longest text, by the type of their layers."""
+    config = config.get_text_config()
+    windows = {kind: getattr(config, name, None) for kind, name in _WINDOWS.items()}
+    return {kind: size for kind, size in windows.items() if size and size < texts.longest}
+
+
+def make_arguments(
+    config: Any,
+    form: MaskForm,
+    texts: JoinedTexts,
+    like: Tensor,
+    may_split: bool = True,
+    may_split_windows: bool = True,
+) -> dict[str, Any]:
+    """Return ``position_ids`` and ``attention_mask`` for a model's ``forward``.
+
+    Args:
+        config: The configuration of the whole model.
+        form: The form of the mask.
+        texts: The texts of the pass.
+        like: A tensor with the device and the dtype of the hidden states.
+        may_split: Whether attention may run text by text.
+        may_split_windows: Whether it may do so in layers with a window too.
+    """
+    config = config.get_text_config()
+    positions, owners = devices.upload(texts.label_tokens(), like.device)
+    keys = owners[:, None, None, :]
+    visible = ((keys == 0) | (keys == owners[:, None, :, None])).tril()
+    windows = find_windows(config, texts)
+
+    def finish(visible: Tensor, has_window: bool) -> Tensor:
+        if attention_of(config) != "sdpa":  # Eager attention adds the mask to its scores.
+            zeros = torch.zeros_like(visible, dtype=like.dtype)
+            return zeros.masked_fill_(~visible, torch.finfo(like.dtype).min)
+        if not may_split:
+            return visible
+        mask: Any = visible.as_subclass(_TextsMask)
+        mask.has_window = has_window
+        if texts.is_one_full_row and (may_split_windows or not has_window):
+            mask.sizes = [texts.prefix, *texts.rows[0]]
+        return mask  # type: ignore[no-any-return]
+
+    def limit(kind: str) -> Tensor:
+        size = windows[kind]
+        seen = positions[:, None, None, :]
+        seeing = positions[:, None, :, None]
+        if kind == "chunked_attention":
+            return finish(visible & (seen // size == seeing // size), has_window=True)
+        return finish(visible & (seen > seeing - size), has_window=True)
+
+    masks: Any
+    if form is MaskForm.SLIDING and "sliding_attention" in windows:
+        masks = limit("sliding_attention")
+    elif form is MaskForm.BY_LAYER_TYPE:
+        full = finish(visible, has_window=False)
+        kinds = dict.fromkeys(config.layer_types)
+        masks = {kind: limit(kind) if kind in windows else full for kind in kinds}
+    else:
+        masks = finish(visible, has_window=False)
+    return {"position_ids": positions, "attention_mask": masks}
+
+
+class _TextsMask(Tensor):
+    """A mask with which torch's fused attention runs text by text wherever that is cheaper."""
+
+    sizes: Sequence[int] = ()  # of the prefix and then of each text, if attention may be split
+    has_window = False
+    _bias: Tensor | None = None
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        mask = kwargs.get("attn_mask")
+        with as_plain_tensors():
+            if func is not functional.scaled_dot_product_attention or not isinstance(mask, cls):
+                return func(*args, **kwargs)
+            if mask.sizes and _goes_by_text(args, mask):
+                return _attend_by_text(args, mask, kwargs)
+            return func(*args, **kwargs | {"attn_mask": mask.bias(dtype_of(args[0]))})
+
+    def bias(self, dtype: torch.dtype) -> Tensor:
+        """Return the additive mask. Every layer would otherwise make and keep one of its own."""
+        if self._bias is None or self._bias.dtype != dtype:
+            size = self.shape[-1]
+            # CUDA's kernel copies a mask whose rows are not aligned.
+            shape = len(self), 1, size, size + -size % 16
+            rows = torch.zeros(shape, dtype=dtype, device=self.device)
+            self._bias = rows[..., :size].masked_fill_(~self, -torch.inf)
+        return self._bias
+
+
+def _goes_by_text(tensors: Sequence[Tensor], mask: _TextsMask) -> bool:
+    """A CPU saves the masked pairs. A GPU saves launches, unless a mask costs its fused kernel."""
+    query, key, value = tensors
+    if query.is_cpu:
+        prefix, *texts = mask.sizes
+        return len(texts) * prefix <= _MOST_COPIES * sum(mask.sizes)
+    if mask.has_window:  # Each text would need a mask too.
+        return False
+    masked = kernel_for(query, key, value, is_masked=True)
+    plain = kernel_for(query, key, value, is_masked=False)
+    return masked is not None and plain is not None and masked.name == MATH != plain.name
+
+
+def _attend_by_text(tensors: Sequence[Tensor], mask: _TextsMask, options: dict[str, Any]) -> Tensor:
+    """Attend with queries, keys and values of the shape [1, heads, positions, features]."""
+
+    def attend(query: Tensor, key: Tensor, value: Tensor, visible: Tensor | None = None) -> Tensor:
+        masking: dict[str, Any] = {"attn_mask": visible, "is_causal": visible is None}
+        output = functional.scaled_dot_product_attention(query, key, value, **options | masking)
+        return output.transpose(1, 2)  # The model wants this layout, and gets it without a copy.
+
+    prefix, *texts = zip(*(x.split([*mask.sizes], dim=2) for x in tensors), strict=True)
+    shared = start = mask.sizes[0]
+    outputs = []
+    if shared:
+        outputs.append(attend(*prefix, mask[0, 0, :shared, :shared] if mask.has_window else None))
+    for query, key, value in texts:
+        span = slice(start, start + query.shape[2])
+        start = span.stop
+        if shared:
+            key = torch.cat([prefix[1], key], dim=2)
+            value = torch.cat([prefix[2], value], dim=2)
+        if not (shared or mask.has_window):
+            outputs.append(attend(query, key, value))
+        elif query.is_cpu:
+            visible = torch.cat([mask[0, 0, span, :shared], mask[0, 0, span, span]], dim=1)
+            outputs.append(attend(query, key, value, visible))
+        else:  # Without a mask, there must be a query for each key.
+            queries = torch.cat([prefix[0], query], dim=2)
+            outputs.append(attend(queries, key, value)[:, shared:])
+    return torch.cat(outputs, dim=1).transpose(1, 2)
