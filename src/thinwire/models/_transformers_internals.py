@@ -6,10 +6,19 @@ A release of transformers that changes one of them needs a change only here.
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, nn
+
+
+class OptionalKernel(NamedTuple):
+    """A function of a model that calls the kernel of another package, if that can be imported."""
+
+    distribution: str  # the package's name for pip
+    is_installed: bool
+    fallback: Callable[..., Any]  # the implementation in torch
 
 #: The attribute of a block that holds its function for activation checkpointing.
 CHECKPOINT_FUNCTION = "_gradient_checkpointing_func"
@@ -45,6 +54,25 @@ def ungrouped(attention: Any) -> Any:
     layer = copy.copy(attention)
     layer.num_key_value_groups = 1
     return layer
+
+
+def as_optional_kernel(function: object) -> OptionalKernel | None:
+    """Return the choice that ``use_kernel_func_from_hub_with_fallback`` has made for a function."""
+    if isinstance(function, nn.Module):  # The package ``kernels`` wraps it in a module.
+        function = _closure_of(type(function).forward).get("func")
+    choice = _closure_of(function)
+    if not choice.keys() >= {"package", "implementation", "torch_function"}:
+        return None
+    names = getattr(function, "__globals__", {}).get("_PACKAGE_TO_DISTRIBUTION", {})
+    distribution = names.get(choice["package"], choice["package"]).replace("_", "-")
+    fallback = choice["torch_function"]
+    return OptionalKernel(distribution, choice["implementation"] is not fallback, fallback)
+
+
+def _closure_of(function: object) -> Mapping[str, Any]:
+    if not inspect.isfunction(function) or function.__closure__ is None:
+        return {}
+    return inspect.getclosurevars(function).nonlocals
 
 
 def recorded_outputs(module: Any) -> Mapping[str, Any]:

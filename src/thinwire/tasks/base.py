@@ -380,6 +380,10 @@ class Task(ABC):
         """Return a value that distinguishes two partitions with the same number of stages."""
         return self.parse_cuts(config)
 
+    def describe_model(self, config: Config, model: Model, device: torch.device) -> list[str]:
+        """Return lines for the overview of a run on how its model is trained on ``device``."""
+        return []
+
     def build_model_before_data(self, config: Config) -> Model | None:
         """Return the run's model if its weights are known without the data."""
         return None

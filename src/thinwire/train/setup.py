@@ -97,6 +97,7 @@ def print_overview(run: Run, screen: Console, is_resumed: bool) -> None:
     """Print the overview of a run. A new run that is too short also gets a warning."""
     config = run.config
     overview = format_overview(config, run.data, run.samples, run.model, run.steps)
+    overview += run.task.describe_model(config, run.model, run.place.device)
     if run.microbatching.sharing.prefixes:
         overview.append(Detail(f"prefix: {run.microbatching.sharing}"))
     if is_calm(screen):

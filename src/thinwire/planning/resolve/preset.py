@@ -21,7 +21,11 @@ from thinwire.planning.resolve import device
 from thinwire.planning.resolve.resolve import resolve
 from thinwire.tasks.batches import spaced_indices
 from thinwire.tasks.pretrained import continued_adapter, texts
-from thinwire.tasks.pretrained.adapters import attention_targets, count_expert_lora_params
+from thinwire.tasks.pretrained.adapters import (
+    attention_targets,
+    choose_default_targets,
+    count_expert_lora_params,
+)
 from thinwire.tasks.pretrained.model import build_meta_model, load_hf_config
 from thinwire.tasks.pretrained.samples import round_to_bucket
 from thinwire.tasks.pretrained.task import CausalTask
@@ -73,9 +77,9 @@ def choose_preset(
     config = resolve(by_name.build(defaults | relevant | {"nproc": 1}))
     if rank and not is_arranged and devices.has_bf16(device.select_device(config.device)):
         defaults["model.dtype"] = "bfloat16"
-    method = _describe_tuning_method(config)
+    target_lines = []
     if rank and not explicit.keys() & {"lora.targets", "lora.adapter", "lora.layout"}:
-        method += _choose_moe_targets(config, is_arranged, defaults)
+        target_lines = _set_default_targets(config, is_arranged, defaults)
     token_lines = []
     classes: Sequence[str] = ()
     if KINDS[config.model.kind] == CAUSAL:
@@ -104,7 +108,8 @@ def choose_preset(
     steps_line = _set_step_defaults(count, explicit, defaults)
     defaults["export_to"] = str(Path(explicit["out"], "adapter" if rank else "export"))
     return defaults, [
-        f"{Reason.METHOD} {method}",
+        f"{Reason.METHOD} {_describe_tuning_method(config, defaults | relevant)}",
+        *target_lines,
         f"{Reason.DATA} {data_line}",
         *token_lines,
         f"{Reason.STEPS} {steps_line}",
@@ -112,7 +117,7 @@ def choose_preset(
     ]
 
 
-def _describe_tuning_method(config: Config) -> str:
+def _describe_tuning_method(config: Config, settings: Mapping[str, Any]) -> str:
     lora = config.lora
     rate = f"learning rate {config.train.lr:g}"
     if lora.rank is None:
@@ -121,32 +126,33 @@ def _describe_tuning_method(config: Config) -> str:
         return (
             f"the LoRA adapter {lora.adapter} of {config.model.path} is trained further, at {rate}"
         )
-    layers = "all linear layers" if lora.targets == "all-linear" else lora.targets
+    targets = settings["lora.targets"]
+    layers = "all linear layers" if targets == "all-linear" else targets
     return (
         f"LoRA of rank {lora.rank} on {layers}, at {rate}; adapters need little memory and traffic"
     )
 
 
-def _choose_moe_targets(config: Config, is_arranged: bool, defaults: Values) -> str:
-    """Choose the layers to adapt instead of a model's experts, and return a note on the choice.
+def _set_default_targets(config: Config, is_arranged: bool, defaults: Values) -> list[str]:
+    """Choose the layers to adapt, and return lines on those that are left out.
 
-    If the run is arranged, they are stored under ``FEWER_TARGETS``, and the arrangement decides by
-    the machines and their links.
+    Adapters on experts may be too large. If the run is arranged, the layers to adapt instead are
+    stored under ``FEWER_TARGETS``, and the arrangement decides by the machines and their links.
     """
-    if not getattr(load_hf_config(config).get_text_config(), "num_experts_per_tok", None):
-        return ""
     model = build_meta_model(config)
+    accepted = choose_default_targets(model, config)
+    defaults["lora.targets"] = accepted.targets
     targets = attention_targets(model)
-    if not targets:
-        return ""
+    if not accepted.adapts_experts or not targets:
+        return accepted.notes
     if is_arranged:
         defaults[FEWER_TARGETS] = targets
-        return ""
+        return accepted.notes
     count = count_expert_lora_params(model, config.lora.rank or 0)
     if count <= _MAX_EXPERT_VALUES:
-        return ""
+        return accepted.notes
     defaults["lora.targets"] = targets
-    return f"\nadapters: only on {targets}, since those of the experts would have {count:,} values"
+    return [f"adapters: only on {targets}, since those of the experts would have {count:,} values"]
 
 
 def _describe_final_model(settings: Mapping[str, Any]) -> str:

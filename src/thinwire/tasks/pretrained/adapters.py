@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import re
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 
@@ -29,6 +30,14 @@ _CLASSIFIERS = {  # PEFT's task types, by the ending of the model's class name
 _USUAL_HEADS = ("classifier", "score")  # PEFT trains these in every text classifier
 
 
+class DefaultTargets(NamedTuple):
+    """As much of ``all-linear`` as PEFT accepts for a model."""
+
+    targets: str  # as ``lora.targets``
+    adapts_experts: bool  # whether they include the routed experts of a mixture
+    notes: list[str]  # lines on the layers that get no adapters
+
+
 def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> Any:
     """Return ``model`` with the LoRA adapters of a run; frozen layers get none.
 
@@ -48,9 +57,16 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
         return _add_lora_from_layout(model, config, adapter_config.layout(lora.layout))
     trains_new = adds_new_layers and switches(config.data.rules).trains_new_layers
     new = find_new_layers(model, config) if trains_new else ()
+    if defaults_to_all_linear(model, config):
+        lora = dataclasses.replace(lora, targets=choose_default_targets(model, config).targets)
+    return _add_lora(model, lora, config.data.rules, new)
+
+
+def _add_lora(model: Any, lora: LoraConfig, rules: int, new: Iterable[str]) -> Any:
+    """Adapt the layers in ``lora.targets``, and make the ``new`` ones trainable."""
     layers = [name for name, _ in model.named_modules()]
     frozen = [*_frozen_modules(model)]
-    targets = _resolve_targets(model, lora.targets, config.data.rules)
+    targets = _resolve_targets(model, lora.targets, rules)
     names = [] if isinstance(targets, str) else [name for name in targets if name != _ALL_LINEAR]
     settings = _lora_kwargs(model, lora, _modules_to_save(model, lora, new, frozen))
     routers = [name for name, layer in model.named_modules() if _is_router(layer)]
@@ -63,9 +79,15 @@ def add_adapters(model: Any, config: Config, adds_new_layers: bool = True) -> An
             targets = [*linear.target_modules, *names]
             for key in ("target_parameters", "rank_pattern", "alpha_pattern"):
                 settings[key] = getattr(linear, key)
+    # Fused experts are no modules, so PEFT takes their names in an argument of its own.
+    if stacks := {*names}.intersection(_expert_stacks(model)):
+        targets = [name for name in targets if name not in stacks]
+        settings["target_parameters"] = sorted(
+            {*stacks, *(settings.get("target_parameters") or ())}
+        )
     peft_model = _inject_lora(model, targets, settings)
     _check_targets(peft_model, names if lora.targets else (), layers)
-    if switches(config.data.rules).handles_multimodal_models:
+    if switches(rules).handles_multimodal_models:
         # PEFT's exclude_modules does not apply to fused experts.
         for name in frozen:
             model.get_submodule(name).requires_grad_(False)
@@ -105,6 +127,91 @@ def find_new_layers(model: Any, config: Config) -> list[str]:
     return sorted({*outputs, *(name.rpartition(".")[0] for name in absent)} - {""})
 
 
+def defaults_to_all_linear(model: Any, config: Config) -> bool:
+    """Return whether a run with LoRA names no targets, and PEFT has none for its model either."""
+    lora = config.lora
+    if lora.rank is None or lora.targets is not None or lora.layout is not None:
+        return False
+    return _resolve_targets(model, None, config.data.rules) == [_ALL_LINEAR]
+
+
+def choose_default_targets(model: Any, config: Config) -> DefaultTargets:
+    """Find out on a shallow copy of ``model`` which of its linear layers PEFT can adapt."""
+    shallow = _copy_distinct_blocks(model)
+
+    def try_targets(targets: str) -> Any:
+        lora = dataclasses.replace(config.lora, targets=targets, modules_to_save=None)
+        try:
+            return _add_lora(copy.deepcopy(shallow), lora, config.data.rules, ())
+        except ConfigError:
+            return None
+
+    targets = _ALL_LINEAR
+    notes = []
+    adapted = try_targets(targets)
+    if adapted is None:
+        names = _linear_names(shallow)
+        refused = [name for name in names if try_targets(name) is None]
+        targets = ",".join(name for name in names if name not in refused)
+        adapted = try_targets(targets) if targets else None
+        if adapted is None:  # The targets are not the cause, which the run will report.
+            return DefaultTargets(_ALL_LINEAR, adapts_experts=False, notes=[])
+        if refused:
+            notes.append(
+                f"adapters: none on {', '.join(refused)}, which PEFT refuses in this model"
+            )
+    stacks = _expert_stacks(shallow)
+    # PEFT moves a module whose parameters it adapts into a wrapper, which changes their names.
+    adapts_experts = _expert_stacks(adapted) != stacks
+    if stacks and not adapts_experts:
+        note = "adapters: none on the routed experts"
+        with_experts = ",".join([targets, *stacks])
+        if try_targets(with_experts) is None:
+            notes.append(f"{note}, which PEFT refuses with these settings")
+        else:
+            notes.append(f"{note}; to adapt them too: --lora.targets {with_experts}")
+    return DefaultTargets(targets, adapts_experts, notes)
+
+
+def _copy_distinct_blocks(model: Any) -> Any:
+    """Return a copy of ``model`` with one block of each kind, and none of a vision tower."""
+    language_model = model.get_decoder() if hasattr(model.config, "text_config") else model
+    trained = {*language_model.modules()}
+    kinds = set()
+    replaced: dict[int, Any] = {}
+    for name, blocks in model.named_modules():
+        if not isinstance(blocks, nn.ModuleList) or block_prefix(name):
+            continue
+        for block in blocks:
+            is_frozen = not any(parameter.requires_grad for parameter in block.parameters())
+            kind = (name, *(key for key, _ in block.named_parameters()))
+            if is_frozen or kind in kinds or block not in trained:
+                replaced[id(block)] = nn.Identity()
+            else:
+                kinds.add(kind)
+    return copy.deepcopy(model, replaced)
+
+
+def _linear_names(model: nn.Module) -> list[str]:
+    """Return the distinct last names of the linear layers in a model's blocks."""
+    names = (
+        name.rpartition(".")[2]
+        for name, layer in model.named_modules()
+        if isinstance(layer, nn.Linear) and block_prefix(name) and not _is_router(layer)
+    )
+    return [*dict.fromkeys(names)]
+
+
+def _is_expert_stack(name: str, parameter: nn.Parameter) -> bool:
+    return parameter.dim() == 3 and "experts" in name
+
+
+def _expert_stacks(model: nn.Module) -> list[str]:
+    """Return the distinct endings of the names of fused experts, such as ``experts.down_proj``."""
+    names = (name for name, x in model.named_parameters() if _is_expert_stack(name, x))
+    return sorted({".".join(name.split(".")[-2:]) for name in names})
+
+
 def attention_targets(model: nn.Module) -> str:
     """Return the linear layers of a model's attention as ``lora.targets``."""
     inside: dict[str, None] = {}
@@ -120,7 +227,7 @@ def attention_targets(model: nn.Module) -> str:
 
 def count_expert_lora_params(model: nn.Module, rank: int) -> int:
     """Return a lower bound on the number of LoRA parameters on a model's fused experts."""
-    stacks = (x for name, x in model.named_parameters() if x.dim() == 3 and "experts" in name)
+    stacks = (x for name, x in model.named_parameters() if _is_expert_stack(name, x))
     return rank * sum(len(x) * sum(x.shape[1:]) for x in stacks)
 
 

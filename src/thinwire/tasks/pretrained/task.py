@@ -8,6 +8,7 @@ import datetime
 import hashlib
 import importlib.util
 import json
+import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
     from thinwire.tasks.pretrained.tokens import Tokenizer
 
 _REQUIRED_PACKAGES = ("transformers", "huggingface_hub")
+
+# This logger warns in each process that a GPU kernel is missing, also on a CPU and while a model is
+# traced. ``describe_model`` says that once, where it is true.
+logging.getLogger("transformers.integrations.hub_kernels").setLevel(logging.ERROR)
 
 
 class CausalTask(Task):
@@ -197,6 +202,7 @@ class CausalTask(Task):
 
     def build_model(self, config: Config, data: Data) -> Model:
         from thinwire.models.cutting import base_of
+        from thinwire.models.linear_attention import avoid_whole_layer_kernels
         from thinwire.tasks.pretrained.model import Pretrained
         from thinwire.tasks.pretrained.segments import add_token_type_hooks
         from thinwire.tasks.pretrained.texts import Texts
@@ -205,7 +211,24 @@ class CausalTask(Task):
         model = Pretrained(config, data.context, data.classes)
         if data.separator is not None:
             add_token_type_hooks(base_of(model.module), data.separator)
+        if config.lora.rank is not None:
+            avoid_whole_layer_kernels(model.module)
         return model
+
+    def describe_model(self, config: Config, model: Model, device: torch.device) -> list[str]:
+        from thinwire.models.cutting import base_of
+        from thinwire.models.linear_attention import describe_kernels
+        from thinwire.tasks.pretrained import adapters
+        from thinwire.tasks.pretrained.model import Pretrained, build_meta_model
+
+        assert isinstance(model, Pretrained)
+        lines = []
+        if adapters.defaults_to_all_linear(base_of(model.module), config):
+            plain = build_meta_model(config, model.classes, example=model.example_input())
+            lines += adapters.choose_default_targets(plain, config).notes
+        if device.type == "cuda" and (kernels := describe_kernels(model.module)):
+            lines.append(kernels)
+        return lines
 
     def build_model_before_data(self, config: Config) -> Model | None:
         from thinwire.tasks.pretrained.model import Pretrained, load_hf_config

@@ -1,0 +1,86 @@
+"""A run says whether recurrent layers have their CUDA kernels, and none bypasses an adapter."""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+import logging
+import sys
+import types
+
+import pytest
+import torch
+
+from tests.models import todays
+from tests.train.pretrained.test_adapters import configured
+from thinwire.models._transformers_internals import as_optional_kernel
+from thinwire.models.linear_attention import avoid_whole_layer_kernels, describe_kernels
+from thinwire.tasks.pretrained.model import Pretrained
+from thinwire.tasks.pretrained.task import CausalTask
+
+pytestmark = pytest.mark.skipif(
+    any(map(importlib.util.find_spec, ("fla", "causal_conv1d", "mamba_ssm"))),
+    reason="the tests decide which kernels are installed",
+)
+
+
+def install(monkeypatch, model, name, kernel):
+    """Let transformers find ``kernel`` in a package, for the function ``name`` of a model."""
+    from transformers.integrations.hub_kernels import use_kernel_func_from_hub_with_fallback
+
+    source = inspect.getmodule(type(model))
+    monkeypatch.setitem(sys.modules, "fast_kernels", types.SimpleNamespace(kernel=kernel))
+    fallback = as_optional_kernel(getattr(source, name)).fallback
+    decorate = use_kernel_func_from_hub_with_fallback("kernel", "fast_kernels")
+    monkeypatch.setattr(source, name, decorate(fallback))
+
+
+@pytest.mark.parametrize(
+    ("family", "packages"),
+    [
+        ("qwen3.5", "causal-conv1d flash-linear-attention"),
+        ("nemotron-h", "causal-conv1d mamba-ssm"),
+    ],
+)
+def test_the_missing_packages_are_named(family, packages):
+    assert describe_kernels(todays.build(family)).endswith(f": pip install {packages}")
+
+
+@pytest.mark.long
+def test_only_a_run_on_cuda_has_the_line(tmp_path):
+    todays.save("nemotron-h", tmp_path / "base", hybrid_override_pattern="M*")
+    config = configured(tmp_path)
+    model = Pretrained(config, 8, ())
+    assert CausalTask().describe_model(config, model, torch.device("cpu")) == []
+    (line,) = CausalTask().describe_model(config, model, torch.device("cuda"))
+    assert line.startswith("kernels: without causal-conv1d and mamba-ssm")
+
+
+def test_a_model_without_recurrent_layers_gets_no_line():
+    assert describe_kernels(todays.build("nemotron-h", hybrid_override_pattern="*E")) is None
+
+
+def test_installed_kernels_are_said_to_be_used(monkeypatch):
+    model = todays.build("qwen3.5")
+    for name in ("causal_conv1d_fn", "causal_conv1d_update"):
+        install(monkeypatch, model, name, lambda x: x)
+    assert describe_kernels(model).endswith(": pip install flash-linear-attention")
+    for name in ("torch_chunk_gated_delta_rule", "torch_recurrent_gated_delta_rule"):
+        install(monkeypatch, model, name, lambda x: x)
+    assert describe_kernels(model) == "kernels: the recurrent layers use fast-kernels"
+
+
+def test_no_kernel_reads_the_weights_of_a_projection_past_its_adapter(monkeypatch):
+    model = todays.build("nemotron-h", hybrid_override_pattern="M").train()
+    ids = torch.arange(8)[None]
+    expected = model(ids, use_cache=False).logits
+    install(monkeypatch, model, "mamba2_split_conv1d_scan_combined", lambda *_: torch.zeros(()))
+    assert not torch.equal(model(ids, use_cache=False).logits, expected)
+    avoid_whole_layer_kernels(model)
+    assert torch.equal(model(ids, use_cache=False).logits, expected)
+
+
+def test_a_command_does_not_show_the_warning_of_transformers():
+    from transformers.integrations import hub_kernels
+
+    assert not hub_kernels.logger.isEnabledFor(logging.WARNING)
