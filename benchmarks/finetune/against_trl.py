@@ -1,12 +1,14 @@
 """``thinwire finetune`` beside TRL's ``SFTTrainer``, in tokens of the data a second.
 
-Both train the same LoRA adapters of a random Qwen3 on the same chats, whose lengths are
+Both train the same LoRA adapters of a random model on the same chats, whose lengths are
 log-uniform. All computing is real, and each machine has one core. TRL first runs in several
-configurations, of which the fastest is kept. Two machines are network namespaces, and need root.
+configurations, of which the fastest correct one is kept. Two machines are network namespaces, and
+need root. The run ``stages`` has two stages in one process, which is enough to count their bytes.
 
 python -m benchmarks.finetune.against_trl
 python -m benchmarks.finetune.against_trl --lengths 20 100 --runs one
 python -m benchmarks.finetune.against_trl --prompt 400 --lengths 100 100 --runs one
+python -m benchmarks.finetune.against_trl --family qwen3.5 --runs one stages --quick --chats 48
 """
 
 from __future__ import annotations
@@ -22,17 +24,19 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.common.runs import document, read_run
+from benchmarks.finetune import families
 from thinwire.network.tls.key import Key
 from thinwire.tools.bench.pipeline import shaped
 
 BATCH = 16
-BLOCKS = 8
-WIDTH = 256
+FAMILY = "qwen3"  # by default
+WIDTH = families.SIZES[FAMILY]["hidden_size"]
 WARM_UP = 2  # These first steps are not timed.
 ROUND_TRIP_S = 0.04
 #: The link is so narrow that activations of 4 bits would fill this share of it, if two machines
@@ -43,71 +47,113 @@ BUSY = 0.6
 #: replicated.
 RUNS = {
     "one": (1, ""),
+    "stages": (1, "--nproc 1 --pipeline.stages 2 --link.transport memory --link.rate none"),
     "two": (2, "--arrange none"),
     "two-bf16": (2, "--arrange none --forward bf16 --backward bf16"),
     "two-arranged": (2, "--parallel.data 1"),
 }
 
 #: A plugin that writes down the positions that pass a block in training, in a file a process.
+#: Each step of the optimizer ends a line.
 COUNTER = """
 import os, torch, thinwire
-from transformers.models.qwen3.modeling_qwen3 import Qwen3MLP
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from transformers.modeling_layers import GradientCheckpointingLayer as Block
 
 thinwire.register_optimizer("unused")(lambda params, lr: torch.optim.SGD(params, lr))
-forward = Qwen3MLP.forward
+call = Block.__call__
 
-def counted(self, x):
-    if self.training and torch.is_grad_enabled() and not x.is_meta:
-        with open(os.path.join(FOLDER, f"{os.getpid()}.positions"), "a") as file:
-            print(x.shape[:-1].numel(), file=file)
-    return forward(self, x)
+def write(text):
+    with open(os.path.join(FOLDER, f"{os.getpid()}.positions"), "a") as file:
+        file.write(text)
 
-Qwen3MLP.forward = counted
+def counted(self, x, *args, **kwargs):
+    if self.training and torch.is_grad_enabled() and not x.is_meta and x.shape[-1] == WIDTH:
+        write(f"{x.shape[:-1].numel()} ")
+    return call(self, x, *args, **kwargs)
+
+Block.__call__ = counted
+register_optimizer_step_post_hook(lambda *_: write("\\n"))
 """
 
 
 class Result(NamedTuple):
-    """The useful tokens a second, the share of padding, and the busy share of the link."""
+    """What a run has achieved."""
 
-    rate: float
-    padding: float
-    link: float = 0.0
+    rate: float  # useful tokens a second
+    padding: float  # its share of the computed positions
+    link: float = 0.0  # the share of the time in which the link is busy
+    sent: float = 0.0  # bytes for each useful token, in both directions together
 
 
-def write_inputs(folder: Path, chats: int, shortest: int, longest: int, prompt: int = 0) -> None:
-    """Write a model of 8 million parameters, its tokenizer, the chats and the plugin."""
-    import torch
-    import transformers
+class TrlSetting(NamedTuple):
+    """How TRL divides a batch."""
 
-    from benchmarks.memory.stages_on_gpu import save_tokenizer
+    rows: int  # of a pass
+    is_padding_free: bool
 
-    config = transformers.Qwen3Config(
-        vocab_size=4000,
-        hidden_size=WIDTH,
-        intermediate_size=3 * WIDTH,
-        num_hidden_layers=BLOCKS,
-        num_attention_heads=4,
-        num_key_value_heads=2,
-        head_dim=64,
-    )
-    torch.manual_seed(0)
-    transformers.Qwen3ForCausalLM(config).save_pretrained(folder / "model")
-    save_tokenizer(folder / "model", config.vocab_size)
+
+def write_inputs(
+    folder: Path, chats: int, shortest: int, longest: int, prompt: int = 0, family: str = FAMILY
+) -> None:
+    """Write a model, its tokenizer, the chats with a common system ``prompt``, and the plugin."""
+    families.save_model(family, folder / "model")
     draw = random.Random(0)
-    common = [str(draw.randrange(1, 4000)) for _ in range(prompt)]
+
+    def draw_message(role: str, tokens: int) -> dict[str, str]:
+        numbers = [draw.randrange(1, families.VOCABULARY) for _ in range(tokens)]
+        words = [families.WORDS[number % len(families.WORDS)] for number in numbers]
+        return {"role": role, "content": " ".join(words)}
+
+    opening = [draw_message("system", prompt)] if prompt else []
     with (folder / "chats.jsonl").open("w") as file:
         for _ in range(chats):
             length = round(math.exp(draw.uniform(math.log(shortest), math.log(longest))))
-            text = [str(draw.randrange(1, 4000)) for _ in range(length - 1)]
-            messages = [
-                {"role": "user", "content": " ".join(common + text[: length // 2])},
-                {"role": "assistant", "content": " ".join(text[length // 2 :])},
-            ]
-            print(json.dumps({"messages": messages}), file=file)
-    (folder / "counter.py").write_text(f"FOLDER = {str(folder)!r}\n{COUNTER}")
+            question = draw_message("user", length // 2)
+            answer = draw_message("assistant", length - length // 2 - 1)  # The template ends it.
+            print(json.dumps({"messages": [*opening, question, answer]}), file=file)
+    width = families.SIZES[family]["hidden_size"]
+    (folder / "counter.py").write_text(f"FOLDER = {str(folder)!r}\nWIDTH = {width}\n{COUNTER}")
 
 
-def with_trl(folder: Path, rows: int, is_padding_free: bool, steps: int = -1) -> Result:
+def load_model(folder: Path) -> Any:
+    """Load the model in its published class, as TRL does."""
+    import transformers
+
+    config = transformers.AutoConfig.from_pretrained(folder / "model")
+    return getattr(transformers, config.architectures[0]).from_pretrained(folder / "model")
+
+
+def find_lora_targets(folder: Path) -> str | list[str]:
+    """Return the layers that ``finetune`` adapts by default, as PEFT takes them."""
+    from thinwire.config import by_name
+    from thinwire.tasks.pretrained.adapters import choose_default_targets
+
+    config = by_name.build({"model.kind": "causal-lm", "lora.rank": 16, "lora.alpha": 32.0})
+    targets = choose_default_targets(load_model(folder), config).targets
+    return targets if targets == "all-linear" else targets.split(",")
+
+
+def is_padding_free_correct(folder: Path) -> bool:
+    """Return whether a chat has the same logits behind another in TRL's row as it has alone."""
+    import torch
+    from trl.trainer.sft_trainer import DataCollatorForLanguageModeling
+
+    model = load_model(folder)
+    collate = DataCollatorForLanguageModeling(pad_token_id=0, padding_free=True)
+    chats = [{"input_ids": list(range(first, first + 8))} for first in (100, 200)]
+    with torch.no_grad():
+        alone = model(torch.tensor([chats[1]["input_ids"]]), use_cache=False).logits
+        try:
+            joined = model(**collate(chats), use_cache=False).logits
+        except ValueError:  # Recurrent layers refuse such a row without their GPU kernels.
+            return False
+    return torch.allclose(joined[:, 8:], alone, atol=1e-4)
+
+
+def with_trl(
+    folder: Path, setting: TrlSetting, warm_up: int, steps: int = -1, batch: int = BATCH
+) -> Result:
     """Train with TRL in this process, for one epoch or so many ``steps``."""
     import datasets
     import peft
@@ -128,9 +174,9 @@ def with_trl(folder: Path, rows: int, is_padding_free: bool, steps: int = -1) ->
         str(folder / "trl"),
         num_train_epochs=1,
         max_steps=steps,
-        per_device_train_batch_size=rows,
-        gradient_accumulation_steps=BATCH // rows,
-        padding_free=is_padding_free,
+        per_device_train_batch_size=setting.rows,
+        gradient_accumulation_steps=batch // setting.rows,
+        padding_free=setting.is_padding_free,
         max_length=None,
         assistant_only_loss=True,
         gradient_checkpointing=False,
@@ -145,7 +191,8 @@ def with_trl(folder: Path, rows: int, is_padding_free: bool, steps: int = -1) ->
         str(folder / "model"),
         settings,
         train_dataset=datasets.Dataset.from_json(str(folder / "chats.jsonl"), cache_dir=folder),
-        peft_config=peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"),
+        processing_class=transformers.AutoTokenizer.from_pretrained(folder / "model"),
+        peft_config=peft.LoraConfig(r=16, lora_alpha=32, target_modules=find_lora_targets(folder)),
         callbacks=[Clock()],
     )
     trainer.remove_callback(transformers.PrinterCallback)
@@ -153,8 +200,8 @@ def with_trl(folder: Path, rows: int, is_padding_free: bool, steps: int = -1) ->
         lambda module, inputs: positions.append(inputs[0].numel())
     )
     trainer.train()
-    tokens = [log["num_tokens"] for log in trainer.state.log_history if "loss" in log]
-    rate = (tokens[-1] - tokens[WARM_UP - 1]) / sum(seconds[WARM_UP:])
+    tokens = [0, *(log["num_tokens"] for log in trainer.state.log_history if "loss" in log)]
+    rate = (tokens[-1] - tokens[warm_up]) / sum(seconds[warm_up:])
     return Result(rate, 1 - tokens[-1] / sum(positions))
 
 
@@ -184,62 +231,101 @@ def finetune(folder: Path, options: str, hosts: Sequence[Any]) -> Path:
     return out
 
 
-def with_thinwire(folder: Path, options: str, hosts: Sequence[Any], bits_a_second: float) -> Result:
+def with_thinwire(
+    folder: Path, options: str, hosts: Sequence[Any], bits_a_second: float, warm_up: int
+) -> Result:
     """Measure one epoch. Its padding is negative if it computes fewer positions than tokens."""
+    import transformers
+
     _, steps = read_run(finetune(folder, f"--train.epochs 1 --plugin counter.py {options}", hosts))
     seconds = [step["step_ms"] / 1e3 for step in steps]
     tokens = [step["tokens_per_s"] * step["step_ms"] / 1e3 for step in steps]
     # The newest files are those of the processes that have trained; others have timed the blocks.
     files = sorted(folder.glob("*.positions"), key=os.path.getmtime)[-max(1, len(hosts)) :]
-    positions = sum(int(line) for file in files for line in file.read_text().split()) / BLOCKS
-    rate = sum(tokens[WARM_UP:]) / sum(seconds[WARM_UP:])
+    config = transformers.AutoConfig.from_pretrained(folder / "model").get_text_config()
+    # Only the timed steps count, since the first line also has the trials before training.
+    timed = len(steps) - warm_up
+    lines = [line for file in files for line in file.read_text().split("\n")[-timed - 1 : -1]]
+    positions = sum(int(count) for line in lines for count in line.split())
+    positions //= config.num_hidden_layers
+    rate = sum(tokens[warm_up:]) / sum(seconds[warm_up:])
     sent = [link["payload_bytes"] + link["header_bytes"] for link in steps[-1]["links"]]
     busy = 8 * max(sent, default=0) / sum(tokens) * rate / bits_a_second
-    return Result(rate, 1 - sum(tokens) / positions, busy)
+    return Result(rate, 1 - sum(tokens[warm_up:]) / positions, busy, sum(sent) / sum(tokens))
 
 
-def fastest_trl(folder: Path) -> tuple[tuple[int, bool], float]:
-    """Return the rows of a pass and ``padding_free`` with which TRL is fastest, and its rate."""
-    rates = {(1, False): with_trl(folder, 1, False, WARM_UP + 2).rate}
-    for is_padding_free in (True, False):
-        before = rates[1, False]
+def fastest_trl(folder: Path, is_quick: bool) -> tuple[TrlSetting, float]:
+    """Return the correct setting with which TRL is fastest, and its rate."""
+
+    def measure(setting: TrlSetting) -> float:
+        if is_quick:
+            return with_trl(folder, setting, 0, steps=1, batch=max(setting.rows, 4)).rate
+        return with_trl(folder, setting, WARM_UP, steps=WARM_UP + 2).rate
+
+    single = TrlSetting(rows=1, is_padding_free=False)
+    with_trl(folder, single, 0, steps=1, batch=1)  # The first step of a process is slow.
+    rates = {single: measure(single)}
+    for is_padding_free in (True, False) if is_padding_free_correct(folder) else (False,):
+        before = rates[single]
         for rows in (2, 4, 8, 16):
-            rate = with_trl(folder, rows, is_padding_free, WARM_UP + 2).rate
-            rates[rows, is_padding_free] = rate
-            if rate < 0.95 * before:  # More rows would only add padding, or masked attention.
+            setting = TrlSetting(rows, is_padding_free)
+            rates[setting] = measure(setting)
+            if rates[setting] < 0.95 * before:  # More rows only add padding, or masked attention.
                 break
-            before = rate
-    print("TRL by rows and padding_free:", rates, file=sys.stderr)
+            before = rates[setting]
+    print({setting: round(rate) for setting, rate in rates.items()}, file=sys.stderr)
     return max(rates.items(), key=lambda item: item[1])
 
 
-def main() -> None:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--family", choices=families.SIZES, default=FAMILY)
     parser.add_argument("--lengths", nargs=2, type=int, default=(40, 800), metavar="TOKENS")
-    parser.add_argument("--prompt", type=int, default=0, help="tokens with which all chats begin")
+    parser.add_argument("--prompt", type=int, default=0, help="tokens of a common system prompt")
     parser.add_argument("--chats", type=int, default=192)
     parser.add_argument("--runs", nargs="+", choices=RUNS, default=["one", "two", "two-bf16"])
     parser.add_argument("--turns", type=int, default=3, help="how often each run is repeated")
+    parser.add_argument(
+        "--quick",
+        action="store_true",
+        help="try each setting of TRL on a few chats, and time all steps but the first",
+    )
+    parser.add_argument(
+        "--trl-rows", type=int, choices=(1, 2, 4, 8, 16), help="padded rows, instead of a search"
+    )
     parser.add_argument("--json", action="store_true")
-    options = parser.parse_args()
+    return parser.parse_args()
+
+
+def main() -> None:
+    options = parse_options()
+    warm_up = 1 if options.quick else WARM_UP
     os.environ |= {"THINWIRE_KEY": Key(None).text, "OMP_NUM_THREADS": "1", "TQDM_DISABLE": "1"}
     import torch
+    import transformers
 
     torch.set_num_threads(1)
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    warnings.simplefilter("ignore", FutureWarning)
     results: dict[str, list[Result]] = {name: [] for name in ("TRL", *options.runs)}
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        write_inputs(folder, options.chats, *options.lengths, options.prompt)
-        configuration, rate = fastest_trl(folder)
-        link = 1.7 * rate * 4 * WIDTH / BUSY
+        write_inputs(folder, options.chats, *options.lengths, options.prompt, options.family)
+        if options.trl_rows:
+            configuration = TrlSetting(options.trl_rows, is_padding_free=False)
+            rate = with_trl(folder, configuration, 0, steps=1, batch=options.trl_rows).rate
+        else:
+            configuration, rate = fastest_trl(folder, options.quick)
+        link = 1.7 * rate * 4 * families.SIZES[options.family]["hidden_size"] / BUSY
         hosts = []
-        if options.runs != ["one"]:
+        if any(RUNS[name][0] > 1 for name in options.runs):
             hosts = stack.enter_context(shaped.shaped_hosts(2, link, "5kb", ROUND_TRIP_S / 2))
         for _ in range(options.turns):
-            results["TRL"].append(with_trl(folder, *configuration))
+            results["TRL"].append(with_trl(folder, configuration, warm_up))
             for name in options.runs:
                 machines, more = RUNS[name]
-                result = with_thinwire(folder, more, hosts if machines > 1 else [], link)
+                result = with_thinwire(folder, more, hosts if machines > 1 else [], link, warm_up)
                 results[name].append(result)
             print({name: round(found[-1].rate) for name, found in results.items()}, file=sys.stderr)
     rows = []
@@ -250,12 +336,12 @@ def main() -> None:
         facts = {"trl": configuration, "mbit_s": link / 1e6}
         print(json.dumps(document("finetune.against_trl", rows) | facts, indent=1))
         return
-    print(f"TRL has {configuration[0]} rows, and the link {link / 1e6:.1f} Mbit/s")
+    print(f"TRL has {configuration}, and the link {link / 1e6:.1f} Mbit/s")
     for row in rows:
         print(
             f"{row['run']:13}{row['rate']:7,.0f} tokens a second, "
             f"{row['rate'] / rows[0]['rate']:.2f} times TRL; {row['padding']:.0%} padding, "
-            f"link {row['link']:.0%} busy"
+            f"{row['sent']:.0f} bytes a token, link {row['link']:.0%} busy"
         )
 
 
