@@ -191,6 +191,14 @@ class TrainConfig:
         resumable=True,
     )
 
+    offload_embeddings: bool = setting(
+        False,
+        "Keep frozen embedding tables in RAM instead of on the GPU, and upload the rows that a "
+        "pass needs. The results do not change",
+        tasks=TEXTS,
+        resumable=True,
+    )
+
     @property
     def keeps_best(self) -> bool:
         return self.load_best_model_at_end or self.early_stopping_patience is not None

@@ -1,4 +1,4 @@
-"""The forms in which stages hold their weights: quantized, in bfloat16, or in the model's type."""
+"""The forms in which stages hold their weights: quantized, in bfloat16, in RAM, or as they are."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from thinwire.models.quantized import check_parts, quantizable, quantize
 from thinwire.models.shrinking.layers import is_transposed
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import plain_name
+from thinwire.models.tables import offloadable_tables, table_weights
 
 
 class Holding:
@@ -23,8 +24,9 @@ class Holding:
     Attributes:
         tensors: The stages' tensors by name, in the type that they have unless they are quantized.
         quantized: For each tensor that is quantized, whether its inputs come before its outputs.
-        vocabulary: The embedding and head that are held in bfloat16 beside quantized blocks.
+        vocabulary: The embeddings and head that are held in bfloat16 beside quantized blocks.
         narrow: All tensors that are held in bfloat16.
+        in_ram: The embedding tables that stay in RAM, wherever the stages are.
     """
 
     def __init__(
@@ -34,8 +36,11 @@ class Holding:
         form: str | None,
         with_experts: bool,
         narrows: bool,
+        narrows_tables: bool = False,
+        offloads: bool = False,
     ) -> None:
-        self.vocabulary = vocabulary_matrices(model) if narrows else set()
+        self.vocabulary = vocabulary_matrices(model, narrows_tables) if narrows else set()
+        self.in_ram = offloadable_tables(stages, table_weights(model)) if offloads else set()
         self.tensors = {
             name: tensor.bfloat16() if name in self.vocabulary else tensor
             for stage in stages
@@ -51,6 +56,10 @@ class Holding:
             for name in self._owners
             if name in linear or name in self._experts
         }
+
+    def device_of(self, name: str, device: torch.device | str) -> torch.device | str:
+        """Return where a tensor is held if its stage is on ``device``."""
+        return "cpu" if name in self.in_ram else device
 
     def _layer(self, name: str) -> Any:
         return self._owners[name].get_submodule(name.rpartition(".")[0])

@@ -21,12 +21,13 @@ from thinwire.models.experts import wide_experts
 from thinwire.models.files import Files
 from thinwire.models.holding import Holding, received_parts
 from thinwire.models.initial_weights import draw
-from thinwire.models.narrow import narrow
+from thinwire.models.narrow import is_stored_in_bf16, narrow
 from thinwire.models.quantized import GROUPS, empty_parts
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
+from thinwire.models.tables import keep_in_ram, token_tables
 from thinwire.models.token_rows import CHANGES
 from thinwire.utils.console.bar import tracked
 
@@ -69,8 +70,9 @@ def load(
         device: The device on which the weights are placed.
         dtype: The dtype of the weights. By default, they keep their stored dtype. With ``"int8"``
             or ``"nf4"``, the linear layers and experts of the blocks are quantized and frozen, and
-            the rest computes in float32. A frozen embedding and head that are stored in bfloat16
-            then stay in bfloat16.
+            the rest computes in float32. Tables of tokens beside the input embedding, such as
+            per-layer embeddings, are frozen with the blocks. Frozen embeddings and a frozen head
+            that are stored in bfloat16 then stay in bfloat16.
         balance: How the stages are balanced; see ``split``.
         auto_class: The class that builds the model, such as
             ``transformers.AutoModelForSequenceClassification``. Default: the class that the
@@ -99,18 +101,28 @@ def load(
         raise ValueError(f"stage {stage} of {of}: stages count from 0 to {of - 1}")
     config = configuration(source, revision, **changes)
     form = dtype if isinstance(dtype, str) and dtype in GROUPS else None
-    narrows = form is not None and config.dtype == torch.bfloat16
+    narrows = form is not None and is_stored_in_bf16(config)
     model = skeleton(source, auto_class, config, torch.float32 if form else dtype)
     files = Files(source, revision)
     untie_as_stored(model, files)
+    if form is not None:
+        _freeze_other_tables(model)
     if prepare is not None:
         with parameters_on_meta():
             model = prepare(model)
         check_adapters(model)
     stages = split(model, of, balance)
     chosen = [stages[index] for index in indices]
-    materialise(chosen, base_of(model), files, device, seed, form, narrows=narrows)
+    materialise(chosen, base_of(model), files, device, seed, form, True, narrows, narrows)
     return chosen[0] if isinstance(stage, int) else chosen
+
+
+def _freeze_other_tables(model: Any) -> None:
+    """Freeze the tables of tokens that are not the input embedding, nor tied to it."""
+    tables = token_tables(model)
+    for table in tables[1:]:
+        if table.weight is not tables[0].weight:
+            table.weight.requires_grad_(False)
 
 
 def configuration(source: str | Path, revision: str | None = None, **changes: Any) -> Any:
@@ -223,17 +235,21 @@ def materialise(
     form: str | None = None,
     with_experts: bool = True,
     narrows: bool = False,
+    narrows_tables: bool = False,
+    offloads: bool = False,
 ) -> None:
     """Load the weights of stages of ``model`` that are on the meta device.
 
     With ``form``, the linear layers of blocks are quantized as they are read, and ``with_experts``
-    includes fused experts. With ``narrows``, a frozen embedding and head are held in bfloat16.
+    includes fused experts. With ``narrows``, a frozen embedding and head are held in bfloat16,
+    and ``narrows_tables`` includes the other frozen tables of tokens. With ``offloads``, frozen
+    tables that these stages only look rows up in stay in RAM.
 
     A head or an adapter that the files lack is initialized from scratch. Any other missing tensor
     raises ValueError.
     """
     stored = StoredWeights(model, files)
-    holding = Holding(stages, model, form, with_experts, narrows)
+    holding = Holding(stages, model, form, with_experts, narrows, narrows_tables, offloads)
     tensors, read_tensors = holding.tensors, {}
     files.check_access_and_room(stored.shards(tensors))
     for name in holding.quantized:
@@ -248,7 +264,9 @@ def materialise(
             holding.quantize(name, x, device)
             del tensors[name]
         else:
-            read_tensors[name] = x.to(device, tensors[name].dtype, copy=True)
+            read_tensors[name] = x.to(
+                holding.device_of(name, device), tensors[name].dtype, copy=True
+            )
     for name in _other_classes(model, tensors, read_tensors):
         del read_tensors[name]
     new = tensors.keys() - read_tensors.keys()
@@ -262,7 +280,7 @@ def materialise(
                 f"{files.source}: {name} has shape {tuple(read_tensors[name].shape)}, not "
                 f"{tuple(tensor.shape)} as its configuration says"
             )
-        read_tensors[name] = read_tensors[name].to(device, tensor.dtype)
+        read_tensors[name] = read_tensors[name].to(holding.device_of(name, device), tensor.dtype)
     _place(stages, read_tensors, holding, device)
     if form and with_experts and (wide := wide_experts(stages)):
         _LOG.warning("note: these experts are not quantized to %s: %s", form, ", ".join(wide))
@@ -275,13 +293,15 @@ def improvise(
     form: str | None,
     with_experts: bool,
     narrows: bool,
+    narrows_tables: bool = False,
 ) -> ModelStage:
     """Return a copy of a stage on the meta device with arbitrary weights, for timing it.
 
     The arguments are those of ``materialise``.
     """
     stage = copy.deepcopy(stage, {id(stage.meta_stages): stage.meta_stages})
-    holding, values = Holding([stage], model, form, with_experts, narrows), {}
+    holding = Holding([stage], model, form, with_experts, narrows, narrows_tables)
+    values = {}
     noise = _SPREAD * torch.randn(_NOISE, generator=torch.Generator().manual_seed(0))
     for name, like in holding.tensors.items():
         if form and name in holding.quantized:
@@ -304,6 +324,7 @@ def _place(
 ) -> None:
     _fill(stages, values)
     for stage in stages:
+        keep_in_ram(stage, holding.in_ram)
         stage.to(device)  # buffers that no file has
         for name in holding.vocabulary & stage.state_dict().keys():
             narrow(stage.get_submodule(name.removesuffix(".weight")))

@@ -1,4 +1,4 @@
-"""The frozen embedding and head of a quantized model, stored in bfloat16.
+"""The frozen embeddings and head of a quantized model, stored in bfloat16.
 
 Under bfloat16 autocast they compute in that type. Otherwise they compute in float32, or the head in
 float16 under that autocast, for which it is converted a slice at a time.
@@ -14,22 +14,28 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models.quantized import by_rows, scratch
+from thinwire.models.shells import extended_class
+from thinwire.models.tables import token_tables
 from thinwire.models.widening import autocast_input
-from thinwire.utils._torch_internals import forward_hooks
 
 VALUES_PER_SLICE = 1 << 25  # on an accelerator; a whole head would take gigabytes in float32
 _ALIGNED_ROWS = 64  # the tiles of cuBLAS
 
 
-def vocabulary_matrices(model: Any) -> set[str]:
-    """Return the names of the frozen embedding of tokens and of the frozen head."""
-    try:
-        ends = [model.get_input_embeddings(), model.get_output_embeddings()]
-    except NotImplementedError:
+def is_stored_in_bf16(hf_config: Any) -> bool:
+    """Return whether a checkpoint's configuration says that its weights are in bfloat16."""
+    return (hf_config.dtype or hf_config.get_text_config().dtype) is torch.bfloat16
+
+
+def vocabulary_matrices(model: Any, with_all_tables: bool = False) -> set[str]:
+    """Return the names of the frozen input embedding and head, and ``with_all_tables`` also those
+    of the other frozen ``token_tables``."""
+    tables = token_tables(model)
+    if not tables:
         return set()
-    layers = [getattr(end, "base_layer", end) for end in ends]  # PEFT may have wrapped them
-    if not isinstance(layers[0], nn.Embedding):
-        return set()
+    head = model.get_output_embeddings()
+    head = getattr(head, "base_layer", head)  # PEFT may have wrapped it.
+    layers = [*(tables if with_all_tables else tables[:1]), head]
     weights = {layer.weight for layer in layers if _is_supported(layer)}
     owners = [*model.named_modules(remove_duplicate=False)]
     for _, layer in owners:
@@ -50,8 +56,8 @@ def narrow(layer: nn.Module) -> None:
     """Let an embedding or a linear layer compute with a weight in bfloat16, in place."""
     if not isinstance(layer, nn.Embedding):
         layer.__class__ = NarrowLinear
-    elif _widen_output not in forward_hooks(layer):
-        layer.register_forward_hook(_widen_output, prepend=True)
+    elif not isinstance(layer, _NarrowEmbedding):
+        layer.__class__ = extended_class(type(layer), _NarrowEmbedding)
 
 
 def _is_bf16_autocast(x: Tensor) -> bool:
@@ -60,8 +66,15 @@ def _is_bf16_autocast(x: Tensor) -> bool:
     return is_mixed and torch.get_autocast_dtype(kind) == torch.bfloat16
 
 
-def _widen_output(layer: nn.Module, inputs: Any, output: Tensor) -> Tensor:
-    return output if _is_bf16_autocast(output) else output.float()
+class _NarrowEmbedding(nn.Module):
+    """An embedding of any class whose weight is in bfloat16.
+
+    A hook would not do, since a traced stage sends a module's output as it was before its hooks.
+    """
+
+    def forward(self, *args: Any, **named: Any) -> Tensor:
+        output: Tensor = super().forward(*args, **named)
+        return output if _is_bf16_autocast(output) else output.float()
 
 
 class NarrowLinear(nn.Linear):

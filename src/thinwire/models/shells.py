@@ -7,6 +7,7 @@ keeps its name, so that the state dicts of a model's parts add up to its own.
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Mapping, Set
 from typing import Any
 
@@ -30,6 +31,12 @@ def shell(module: nn.Module) -> nn.Module:
     for name in REGISTRIES:
         new.__dict__[name] = copy.copy(module.__dict__[name])
     return new
+
+
+@functools.cache
+def extended_class(kind: type, mixin: type) -> type[nn.Module]:
+    """Return a subclass of a layer's class whose methods are overridden by those of ``mixin``."""
+    return type(kind.__name__, (mixin, kind), {"__module__": mixin.__module__})
 
 
 def edited(module: nn.Module, changes: Mapping[str, nn.Module | None]) -> nn.Module:

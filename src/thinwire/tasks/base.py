@@ -203,11 +203,15 @@ class Model(ABC):
         return [stage.to(device) for stage in self.build_stages(indices)]
 
     def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int] | None:
-        """Return the bytes of the stages' weights and their number of trainable parameters.
+        """Return the bytes of the stages' weights on their device, and their trainable parameters.
 
         Returns None if this kind of model has no estimate.
         """
         return None
+
+    def estimate_table_size(self, indices: Sequence[int]) -> int:
+        """Return the bytes of the tables that a process with these stages could keep in RAM."""
+        return 0
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         """Estimate the memory of a micro-batch of texts in a stage."""

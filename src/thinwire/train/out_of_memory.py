@@ -139,7 +139,8 @@ def _suggest_resume_options(config: Config, is_loading: bool) -> list[str]:
     if config.ranks > 1:
         options.append("move layers to other stages with --pipeline.cuts")
     if is_loading:
-        return options
+        can_offload = _can_offload_embeddings(config)
+        return [*options, "set --train.offload-embeddings"] if can_offload else options
     if changes := next_memory_saving(config):
         options.append(f"set {_format_options(changes)}")
     elif KINDS[config.model.kind] in PRETRAINED and not config.train.offload:
@@ -186,7 +187,16 @@ def next_memory_saving(config: Config) -> dict[str, Any]:
     can_split = config.has_own_widths and 2 * pipeline.microbatches <= min(config.shares)
     if tokens is None and can_split:
         return {"pipeline.microbatches": 2 * pipeline.microbatches}
+    # This comes last, since it frees nothing where the embedding is also the head.
+    if _can_offload_embeddings(config):
+        return {"train.offload_embeddings": True}
     return {}
+
+
+def _can_offload_embeddings(config: Config) -> bool:
+    is_frozen = KINDS[config.model.kind] in TEXTS and config.lora.rank is not None
+    is_possible = is_frozen and devices.has_own_memory(config.device)
+    return is_possible and not config.train.offload_embeddings
 
 
 def format_oom_retry(cause: str, changes: Mapping[str, Any]) -> str:

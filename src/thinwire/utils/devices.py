@@ -46,6 +46,11 @@ def kind_of(name: str) -> str:
     return (torch.accelerator.current_accelerator(check_available=True) or CPU).type
 
 
+def has_own_memory(name: str) -> bool:
+    """Return whether the device of this name has memory beside the RAM, which Apple's shares."""
+    return kind_of(name) not in ("cpu", "mps")
+
+
 def choose(name: str, local_rank: int = 0) -> torch.device:
     """Return the device of a process, without initializing it.
 

@@ -37,7 +37,9 @@ from thinwire.models.joining.trial import Joining
 from thinwire.models.loading import allocate, configuration, improvise, materialise, skeleton
 from thinwire.models.shells import edited, kept
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
+from thinwire.models.tables import keep_in_ram, offloadable_tables, table_weights
 from thinwire.models.tracing.watched import Watched
+from thinwire.pipeline import stages_of_rank
 from thinwire.tasks import cuts
 from thinwire.tasks.base import (
     ActivationBytes,
@@ -52,9 +54,10 @@ from thinwire.tasks.pretrained import footprint
 from thinwire.tasks.pretrained.adapters import add_adapters
 from thinwire.tasks.pretrained.joining import choose_joining, describe_obstacle
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.tasks.pretrained.weight_sizes import bytes_per_weight
+from thinwire.tasks.pretrained.weight_sizes import WeightSizes, narrows_tables, offloads_tables
 from thinwire.utils import devices
 from thinwire.utils.console.words import Detail, counted, one_line
+from thinwire.utils.units import bytes_text
 
 
 def load_hf_config(config: Config, classes: Sequence[str] = (), source: str | None = None) -> Any:
@@ -404,7 +407,24 @@ class Pretrained(Model):
                 f"{routers.coefficient:g}, and logged separately as aux_loss"
             )
             notes.append(Detail(note))
+        if self.config.train.offload_embeddings:
+            notes.append(self._describe_tables_in_ram())
         return notes
+
+    def _describe_tables_in_ram(self) -> str:
+        config = self.config
+        size = 0
+        for rank in range(config.ranks):
+            indices = stages_of_rank(
+                config.pipeline.schedule, rank, config.ranks, config.num_stages
+            )
+            size += self.estimate_table_size(indices)
+        if size:
+            return f"frozen embeddings of {bytes_text(size)} stay in RAM, to save GPU memory"
+        return (
+            "--train.offload-embeddings has no effect, since the embedding is trained, or is also "
+            "the head of its process"
+        )
 
     @property
     def vocab_size(self) -> int:
@@ -418,13 +438,20 @@ class Pretrained(Model):
         """Load the stages tensor by tensor, so that the host never holds a whole one."""
         stages = [self.stages[index] for index in indices]
         source = self.config.model.source
+        config = self.config
+        model = base_of(self.module)
+        offloads = config.train.offload_embeddings and devices.has_own_memory(device.type)
         with wrap_model_errors(source):
             files = Files(source)
             if is_kept(source) or (files.partial and not files.partial.names):
                 # The run's own weights are about to follow.
-                return [stage.to(device) for stage in self.allocate_stages(indices)]
-            model, seed = base_of(self.module), self.config.train.seed
-            materialise(stages, model, files, device, seed, *quantization_args(self.config))
+                in_ram = offloadable_tables(stages, table_weights(model)) if offloads else set()
+                for stage in self.allocate_stages(indices):
+                    keep_in_ram(stage, in_ram)
+                    stage.to(device)
+                return stages
+            forms = *quantization_args(config), narrows_tables(config), offloads
+            materialise(stages, model, files, device, config.train.seed, *forms)
         for stage in stages:
             stage.train()
         return stages
@@ -432,7 +459,8 @@ class Pretrained(Model):
     def build_dummy_stage(self, index: int, device: torch.device) -> Any:
         stage: Any = self.stages[index]
         if device.type != "meta":
-            stage = improvise(stage, base_of(self.module), device, *quantization_args(self.config))
+            forms = *quantization_args(self.config), narrows_tables(self.config)
+            stage = improvise(stage, base_of(self.module), device, *forms)
         return stage.train()
 
     def copy_for_length(self, positions: int) -> Pretrained:
@@ -444,13 +472,20 @@ class Pretrained(Model):
         return self._shorter[positions]
 
     def estimate_weight_size(self, indices: Sequence[int]) -> tuple[int, int]:
-        tensors = {n: t for i in indices for n, t in self.stages[i].named_tensors().items()}
+        stages = [self.stages[index] for index in indices]
+        tensors = {n: t for stage in stages for n, t in stage.named_tensors().items()}
         trained = sum(tensor.numel() for tensor in tensors.values() if tensor.requires_grad)
-        return round(sum(self._weight_sizes[name] for name in tensors)), trained
+        size = self._weight_sizes.count_all(stages)
+        if offloads_tables(self.config):
+            size -= self._weight_sizes.count_tables(stages)
+        return size, trained
+
+    def estimate_table_size(self, indices: Sequence[int]) -> int:
+        return self._weight_sizes.count_tables([self.stages[index] for index in indices])
 
     @functools.cached_property
-    def _weight_sizes(self) -> dict[str, float]:
-        return bytes_per_weight(base_of(self.module), self.config)
+    def _weight_sizes(self) -> WeightSizes:
+        return WeightSizes(base_of(self.module), self.config)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         key = index, load.positions, load.is_mixed

@@ -2,23 +2,58 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torch import nn
 
 from thinwire.config.config import QUANTIZED, Config
 from thinwire.data.rules import switches
 from thinwire.models.experts import quantizable_experts
-from thinwire.models.narrow import vocabulary_matrices
+from thinwire.models.loading import configuration
+from thinwire.models.narrow import is_stored_in_bf16, vocabulary_matrices
 from thinwire.models.quantized import empty_parts, quantizable
+from thinwire.models.stage import ModelStage
+from thinwire.models.tables import offloadable_tables, table_weights
+from thinwire.utils import devices
 
 
-def bytes_per_weight(model: nn.Module, config: Config) -> dict[str, float]:
-    """Return the bytes that each of the weights of ``model`` takes once it is loaded."""
-    tensors, form = model.state_dict(), config.model.dtype
-    sizes = {name: float(x.nbytes) for name, x in tensors.items()}
-    if form in QUANTIZED:
-        with_experts = switches(config.data.rules).quantizes_experts
-        experts = quantizable_experts(model) if with_experts else set()
-        for name in quantizable(model) | experts:
-            sizes[name] = sum(x.nbytes for x in empty_parts(tensors[name].shape, form).values())
-    narrowed = vocabulary_matrices(model) if config.has_bf16_vocab else set()
-    return sizes | {name: sizes[name] / 2 for name in narrowed}
+def narrows_tables(config: Config) -> bool:
+    """Return whether a run holds all frozen tables of tokens in bfloat16, as they are stored."""
+    if not (config.has_bf16_vocab and switches(config.data.rules).keeps_table_dtype):
+        return False
+    return is_stored_in_bf16(configuration(config.model.source))
+
+
+def offloads_tables(config: Config) -> bool:
+    """Return whether this machine keeps frozen tables in RAM, beside the memory of its devices."""
+    return config.train.offload_embeddings and devices.has_own_memory(config.device)
+
+
+class WeightSizes:
+    """The bytes that the weights of ``model`` take in a run, for the stages of one process."""
+
+    def __init__(self, model: nn.Module, config: Config) -> None:
+        tensors = model.state_dict()
+        form = config.model.dtype
+        self._sizes = {name: float(x.nbytes) for name, x in tensors.items()}
+        if form in QUANTIZED:
+            with_experts = switches(config.data.rules).quantizes_experts
+            experts = quantizable_experts(model) if with_experts else set()
+            for name in quantizable(model) | experts:
+                parts = empty_parts(tensors[name].shape, form)
+                self._sizes[name] = sum(x.nbytes for x in parts.values())
+        if config.has_bf16_vocab:
+            for name in vocabulary_matrices(model, narrows_tables(config)):
+                self._sizes[name] = 2 * tensors[name].numel()
+        self._tables = table_weights(model)
+
+    def count_all(self, stages: Sequence[ModelStage]) -> int:
+        """Return the bytes of all weights of ``stages``."""
+        return self._count({name for stage in stages for name in stage.named_tensors()})
+
+    def count_tables(self, stages: Sequence[ModelStage]) -> int:
+        """Return the bytes of their tables that may stay in RAM."""
+        return self._count(offloadable_tables(stages, self._tables))
+
+    def _count(self, names: set[str]) -> int:
+        return round(sum(self._sizes[name] for name in names))

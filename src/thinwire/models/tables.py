@@ -1,0 +1,118 @@
+"""Finds the frozen embedding tables of a model, and keeps them in RAM beside an accelerator.
+
+A pass reads only one row of such a table for each token. The rows are looked up on the CPU and
+uploaded. All arithmetic stays on the accelerator, so the results keep their bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from thinwire.models.shells import extended_class
+from thinwire.models.stage import ModelStage
+from thinwire.utils import devices
+from thinwire.utils._torch_internals import own_parameters
+
+
+def token_tables(model: Any) -> list[nn.Embedding]:
+    """Return the input embedding of a model, followed by its other tables with a row for each
+    token, such as per-layer embeddings and those of n-grams.
+
+    Tables of positions are small, and some models read them whole instead of looking rows up.
+    """
+    try:
+        embedding = model.get_input_embeddings()
+    except NotImplementedError:
+        return []
+    embedding = getattr(embedding, "base_layer", embedding)  # PEFT may have wrapped it.
+    if not isinstance(embedding, nn.Embedding):
+        return []
+    others = [
+        layer
+        for layer in model.modules()
+        if isinstance(layer, nn.Embedding) and layer is not embedding
+        # A table may lack the rows of special tokens.
+        if 2 * layer.num_embeddings > embedding.num_embeddings
+    ]
+    return [embedding, *others]
+
+
+def table_weights(model: Any) -> set[str]:
+    """Return the names of the frozen weights of ``token_tables``."""
+    tables = token_tables(model)
+    return {
+        f"{name}.weight"
+        for name, layer in model.named_modules(remove_duplicate=False)
+        if layer in tables and not layer.weight.requires_grad
+    }
+
+
+def offloadable_tables(stages: Sequence[ModelStage], tables: set[str]) -> set[str]:
+    """Return the names in ``named_tensors`` of those ``tables`` that ``stages`` only look rows up
+    in. A table that is also the head of one of these stages is needed on the device."""
+    looked_up = set()
+    multiplied = set()
+    for stage in stages:
+        for name in stage.state_dict():
+            first = stage.first_names.get(name, name)
+            if name in tables:
+                looked_up.add(first)
+            else:
+                multiplied.add(first)
+    return looked_up - multiplied
+
+
+def keep_in_ram(stage: ModelStage, tables: set[str]) -> None:
+    """Let a stage keep these ``offloadable_tables`` on the CPU wherever it is moved.
+
+    A table stays in the state dict, but is no longer among the parameters, since those tell other
+    code on which device a stage computes.
+    """
+    for name, table in stage.state_dict(keep_vars=True).items():
+        if stage.first_names.get(name, name) not in tables:
+            continue
+        path, _, last = name.rpartition(".")
+        layer = stage.get_submodule(path)
+        own_parameters(layer).pop(last, None)  # It is gone if another stage shares the layer.
+        vars(layer).update({last: table, "table_name": last})
+        layer.register_buffer("device_marker", torch.empty(0), persistent=False)
+        if not isinstance(layer, _InRam):
+            layer.__class__ = extended_class(type(layer), _InRam)
+
+
+class _InRam(nn.Module):
+    """An embedding of any class after ``keep_in_ram``."""
+
+    device_marker: Tensor  # It has no values, and moves with the stage.
+    table_name: str
+
+    def state_dict(self, *args: Any, **named: Any) -> Any:
+        state = super().state_dict(*args, **named)
+        state[named.get("prefix", "") + self.table_name] = getattr(self, self.table_name)
+        return state
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def forward(self, *args: Any, **named: Any) -> Any:
+        with _LookupInRam(self.weight, self.device_marker.device):
+            return super().forward(*args, **named)
+
+
+class _LookupInRam(TorchFunctionMode):
+    """Moves only the lookup to the CPU, and not the scaling or the norm that some classes add."""
+
+    def __init__(self, table: Any, device: torch.device) -> None:
+        super().__init__()
+        self._table = table
+        self._device = device
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is not functional.embedding or args[1] is not self._table:
+            return func(*args, **(kwargs or {}))
+        ids, *others = args
+        return devices.upload(func(ids.cpu(), *others, **(kwargs or {})), self._device)
