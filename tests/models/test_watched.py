@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from tests.models.families import CLASSES, LENGTH, VOCAB, tokens
+from thinwire.models import adapter_of
 
 SIZES = {
     "hidden_size": 16,
@@ -270,3 +271,68 @@ def test_blocks_may_count_work_in_place_and_drop_values() -> None:
         block.calls.zero_()
     torch.manual_seed(1)
     assert all(torch.equal(run(stages, x), output) for output in expected)
+
+
+def test_cuts_and_shapes_are_found_without_logits() -> None:
+    words = 1 << 16
+    model = made("GemmaForCausalLM")
+    model.resize_token_embeddings(words, mean_resizing=False)
+    widths = set()
+
+    class Widths(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            output = func(*args, **(kwargs or {}))
+            if isinstance(output, Tensor) and output.dim() == 3 and not output.is_meta:
+                widths.add(output.shape[2])
+            return output
+
+    with Widths():
+        _, (logits,) = tw.split(model, 2, "time")[1].arguments(tokens(2))
+    assert logits.shape == (2, LENGTH, words)
+    assert words not in widths
+
+
+def test_one_odd_place_among_equal_blocks_is_not_cut() -> None:
+    class Skipping(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.blocks = nn.ModuleList(nn.Linear(4, 4) for _ in range(9))
+
+        def forward(self, x: Tensor) -> Tensor:
+            for number, block in enumerate(self.blocks):
+                x = block(x)
+                if number == 2:
+                    hidden_from_autograd = x.detach()
+                if number == 5:
+                    x = x + hidden_from_autograd
+            return x
+
+    model, x = Skipping(), torch.randn(3, 4)
+    # The cuts before the blocks 4, 5 and 6 would lose the detached tensor.
+    pieces = adapter_of(model, x).pieces(model)
+    assert pieces > 1
+    assert torch.equal(run(tw.split(model, pieces, example=x), x), model(x))
+
+
+def test_tracing_neither_gives_nor_uses_up_a_warning_about_kernels(caplog) -> None:
+    from transformers.utils import logging
+
+    class Warner(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            logging.get_logger("kernels_of_a_test").warning_once("the kernel is missing")
+            return super().forward(x)
+
+    class Model(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.blocks = nn.ModuleList(Warner(4, 4) for _ in range(2))
+
+        def forward(self, x: Tensor) -> Tensor:
+            return self.blocks[1](self.blocks[0](x))
+
+    x = torch.randn(3, 4)
+    stages = tw.split(Model(), 2, "time", example=x)
+    stages[1].arguments(x)
+    assert not caplog.messages
+    run(stages, x)
+    assert caplog.messages == ["the kernel is missing"]

@@ -5,8 +5,11 @@ A release of transformers that changes one of them needs a change only here.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import inspect
+import logging
+import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -20,8 +23,30 @@ class OptionalKernel(NamedTuple):
     is_installed: bool
     fallback: Callable[..., Any]  # the implementation in torch
 
+
 #: The attribute of a block that holds its function for activation checkpointing.
 CHECKPOINT_FUNCTION = "_gradient_checkpointing_func"
+
+_MUTING = threading.RLock()  # so that two threads can't restore each other's replacement
+
+
+@contextlib.contextmanager
+def muting_once_only_warnings() -> Iterator[None]:
+    """Drop the warnings that transformers gives only once, without using them up.
+
+    A pass without values is not on the model's device, so it would report that kernels are missing.
+    """
+    loggers: Any = logging.Logger
+    with _MUTING:
+        warn = getattr(loggers, "warning_once", None)
+        if warn is None:  # transformers is not imported
+            yield
+            return
+        loggers.warning_once = lambda *args, **named: None
+        try:
+            yield
+        finally:
+            loggers.warning_once = warn
 
 
 def constructor(auto_class: Any) -> Any:

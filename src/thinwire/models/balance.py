@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.models.adapter import Adapter
+from thinwire.models.adapter import Adapter, Part
 from thinwire.models.metering import Cost, measure
 from thinwire.models.packing import as_tuple
 from thinwire.models.stage import ModelStage, stages_of
@@ -18,6 +18,17 @@ from thinwire.models.tracing.watched import Watched
 _LENGTH = 128  # tokens of an example where none was given
 _UNEVEN = 1.1  # the factor by which the highest cost may grow if less data crosses the cuts
 _LEARNING = 16  # bytes of a parameter in fp32, its gradient and AdamW's two moments
+
+
+def build_parts(
+    model: nn.Module, adapter: Adapter, ranges: Sequence[tuple[int, int]]
+) -> list[Part]:
+    """Return the part of ``model`` for each range ``(first, stop)`` of its pieces."""
+    if isinstance(adapter, Watched):
+        parts = adapter.parts(model, ranges)
+    else:
+        parts = [adapter.part(model, *ends) for ends in ranges]
+    return [part._replace(pieces=range(*ends)) for part, ends in zip(parts, ranges, strict=True)]
 
 
 def costs(
@@ -32,7 +43,7 @@ def costs(
     if kind == "params" and isinstance(adapter, Watched):
         return [*map(float, adapter.sizes(model))]
     count = adapter.pieces(model)
-    parts = [adapter.part(model, piece, piece + 1) for piece in range(count)]
+    parts = build_parts(model, adapter, [(piece, piece + 1) for piece in range(count)])
     if kind == "params":
         return [float(sum(p.numel() for p in part.module.parameters())) for part in parts]
     stages = stages_of(model, parts, adapter.takes_lengths)
@@ -54,6 +65,8 @@ def balanced(cost: Sequence[float], n: int) -> list[tuple[int, int]]:
     """
     total = [0.0, *itertools.accumulate(cost)]
     count = len(cost)
+    if n == count:
+        return list(itertools.pairwise(range(count + 1)))
     # least[stop] is the cheapest way to cut the pieces before stop into the stages so far: the
     # costs of these stages in descending order, and their ends.
     least: dict[int, tuple[list[float], list[int]]] = {0: ([], [])}

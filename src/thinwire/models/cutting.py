@@ -9,7 +9,7 @@ from typing import Any, Literal
 from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter
-from thinwire.models.balance import costs, thrifty
+from thinwire.models.balance import build_parts, costs, thrifty
 from thinwire.models.model_inputs import as_inputs
 from thinwire.models.registry import adapter_of
 from thinwire.models.stage import ModelStage, stages_of
@@ -76,8 +76,7 @@ def split(
             ranges = thrifty(costs(model, adapter, balance, example), adapter.crossing, n)
     else:
         ranges = _as_asked(balance, n, pieces)
-    parts = [adapter.part(model, *ends)._replace(pieces=range(*ends)) for ends in ranges]
-    return stages_of(model, parts, adapter.takes_lengths)
+    return stages_of(model, build_parts(model, adapter, ranges), adapter.takes_lengths)
 
 
 def _as_asked(sizes: Sequence[int], n: int, pieces: int) -> list[tuple[int, int]]:

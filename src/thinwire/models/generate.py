@@ -14,7 +14,7 @@ import contextlib
 import enum
 import struct
 import time
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterator
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -22,6 +22,7 @@ import xxhash
 from torch import Tensor, nn
 
 from thinwire.codecs import codec
+from thinwire.models.tracing.caches import StageCache
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
 from thinwire.network.tls.group import transport_of
 from thinwire.utils.compatibility import Internal, internal
@@ -409,8 +410,10 @@ class TextGenerator:
             if self._is_stale:  # This costs time, but no traffic.
                 inputs = torch.cat(self._history, 1)
                 self._is_stale = False
-        output = self._stage(inputs.to(self._device), cache=self._cache)
-        wanted = 1 if self._stage.stage_index == self._last else count
+        is_last = self._stage.stage_index == self._last
+        with _last_logits_only(self._stage) if is_last else contextlib.nullcontext():
+            output = self._stage(inputs.to(self._device), cache=self._cache)
+        wanted = 1 if is_last else count
         output = output[:, -wanted:].cpu()  # coded and sampled on the host
         self._position += count
         self._busy_us += round(1e6 * (time.perf_counter() - start))
@@ -476,15 +479,36 @@ class TextGenerator:
             self._transport.close()
 
 
+@contextlib.contextmanager
+def _last_logits_only(stage: Any) -> Iterator[None]:
+    """Let the head of a last stage compute only the last position, whose logits are sampled."""
+    head = stage.get_output_embeddings() if hasattr(stage, "get_output_embeddings") else None
+    if head is None:
+        yield
+        return
+
+    def take_last(head: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        if len(inputs) == 1 and inputs[0].dim() == 3:
+            return (inputs[0][:, -1:],)
+        return inputs
+
+    with head.register_forward_pre_hook(take_last):
+        yield
+
+
 def _cropped(cache: Any, count: int) -> bool:
-    """Remove the last ``count`` positions from a cache, and return whether that is possible.
+    """Remove the last ``count`` positions from a cache, and return whether a prompt can follow.
 
     Sliding windows and recurrent states have forgotten what they would need for it.
     """
-    if {type(layer).__name__ for layer in getattr(cache, "layers", ())} != {"DynamicLayer"}:
+    if isinstance(cache, StageCache):
+        return cache.rewind(count)
+    layers = {type(layer).__name__ for layer in getattr(cache, "layers", ())}
+    if not count:
+        return bool(layers) and layers <= {"DynamicLayer", "DynamicSlidingWindowLayer"}
+    if layers != {"DynamicLayer"}:
         return False
-    if count:
-        cache.crop(-count)
+    cache.crop(-count)
     return True
 
 

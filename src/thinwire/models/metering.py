@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 from torch.utils.flop_counter import FlopCounterMode
 
-from thinwire.models.tracing.hollow import WAYS, Gate, Run, Section, altered
+from thinwire.models.tracing.hollow import WAYS, EndOfStage, Gate, Run, Section, altered
 from thinwire.utils._torch_internals import base_of, tree_map_only
 
 _META = torch.device("meta")
@@ -48,9 +48,12 @@ class Meter(Run):
     def __init__(self, calls: Sequence[str]) -> None:
         super().__init__(calls, Section(), is_hollow=True)
         self.costs: list[Cost] = []
+        self._last = len(calls) - 1
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         self.costs.append(_cost(gate, args, named))
+        if call == self._last:  # The logits are not needed.
+            raise EndOfStage
         return super().on_return(gate, call, args, named)
 
 

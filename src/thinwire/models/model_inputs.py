@@ -46,10 +46,17 @@ class ModelInputs:
         return [list(x.shape[:2] if is_text else x.shape[:1]) for x, is_text in pairs]
 
     def call(
-        self, forward: Any, kind: type, inputs: Sequence[Tensor], lengths: Tensor | None = None
+        self,
+        forward: Any,
+        kind: type,
+        inputs: Sequence[Tensor],
+        lengths: Tensor | None = None,
+        cache: Any = None,
     ) -> Tensor:
-        """The logits of a forward of the class ``kind``."""
+        """The logits of a forward of the class ``kind``, which may continue a ``cache``."""
         settings = _settings(kind, inputs[0], lengths) | self._overrides
+        if cache is not None:
+            settings |= {_cache_argument(kind): cache, "use_cache": True}
         if self._is_pooled and lengths is not None:
             padded = inputs[0].masked_fill(valid_positions(inputs[0], lengths) == 0, self._pad)
             inputs = [padded, *inputs[1:]]
@@ -111,6 +118,12 @@ def _settings(kind: Any, x: Tensor, lengths: Tensor | None) -> dict[str, Any]:
     if "attention_mask" in names and lengths is not None:
         given["attention_mask"] = valid_positions(x, lengths)
     return given
+
+
+def _cache_argument(kind: Any) -> str:
+    """Return the name by which a class's forward takes its cache, which depends on the release."""
+    names = inspect.signature(kind.forward).parameters
+    return next((name for name in ("cache", "cache_params") if name in names), "past_key_values")
 
 
 def pools_last_token(model: Any) -> bool:

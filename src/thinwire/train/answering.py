@@ -6,14 +6,19 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from rich.console import Console
 from torch import Tensor, nn
 
 import thinwire as tw
+from thinwire import ranks
 from thinwire.models import TextGenerator
+from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.models.tracing.cut_search import evaluating
 from thinwire.network.tls.group import transport_of
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.build import Run
+from thinwire.utils.console.screen import say
+from thinwire.utils.console.words import printable
 
 
 class _JoinedStages(nn.Module):
@@ -29,6 +34,10 @@ class _JoinedStages(nn.Module):
 
     def new_cache(self) -> list[Any]:
         return [stage.new_cache() for stage in self.stages]
+
+    def get_output_embeddings(self) -> nn.Module | None:
+        head: nn.Module | None = self.stages[-1].get_output_embeddings()
+        return head
 
     def forward(self, x: Tensor, *, cache: list[Any]) -> Tensor:
         for stage, stage_cache in zip(self.stages, cache, strict=True):
@@ -46,6 +55,14 @@ def why_cannot_generate(run: Run) -> str | None:
     except ValueError as error:
         return str(error)
     return None
+
+
+def report_missing_cache(stages: Sequence[Any], screen: Console) -> None:
+    """Say so if a stage of any rank generates without a cache (collective)."""
+    notes = ranks.gather_json(describe_missing_cache(stages))
+    note = next(filter(None, notes), None)
+    if note:
+        say(screen, printable(str(note)))
 
 
 class Answerer:

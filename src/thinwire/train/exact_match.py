@@ -17,9 +17,15 @@ from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.prompts import Prompt, extract_prompt
 from thinwire.tasks.pretrained.texts import Texts, read_eval_records
 from thinwire.tasks.pretrained.tokens import Tokenizer
-from thinwire.train.answering import Answerer, end_token_ids, why_cannot_generate
+from thinwire.train.answering import (
+    Answerer,
+    end_token_ids,
+    report_missing_cache,
+    why_cannot_generate,
+)
 from thinwire.train.build import Run
 from thinwire.utils.console.bar import tracked
+from thinwire.utils.console.screen import console
 from thinwire.utils.console.words import counted
 
 _MAX_REASONS = 10  # reasons that are shown
@@ -41,6 +47,7 @@ def score_exact_match(run: Run, split: str, max_prompts: int) -> dict[str, Any]:
     reason = why_cannot_generate(run)
     if reason:
         raise ConfigError(f"--generate is not possible here, since {reason}")
+    report_missing_cache(run.stages, console(to_stderr=True, quiet=run.place.rank != 0))
     with contextlib.closing(Answerer(run)) as answerer:
         max_length = answerer.max_length
         prompts: list[Prompt] = []

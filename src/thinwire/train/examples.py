@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from rich.console import Console
 
+from thinwire.models.tracing.caches import describe_missing_cache
 from thinwire.tasks.pretrained.texts import Texts
 from thinwire.tasks.pretrained.tokens import Tokenizer
 from thinwire.train.answering import Answerer, end_token_ids, why_cannot_generate
@@ -37,8 +38,11 @@ class BeforeAfterAnswers:
         reason = why_cannot_generate(run)
         if reason:
             say(screen, f"note: no answers are shown, since {reason}; use thinwire generate")
-        else:
-            self._answerer = Answerer(run)
+            return
+        self._answerer = Answerer(run)
+        note = describe_missing_cache(run.stages)
+        if note:
+            say(screen, note)
 
     def record_baseline(self, step: int) -> None:
         """Before the first step, keep the answers and the loss in the run folder (collective)."""

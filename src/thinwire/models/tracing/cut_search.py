@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from thinwire.models._transformers_internals import muting_once_only_warnings
 from thinwire.models.model_inputs import ModelInputs
 from thinwire.models.tracing.hollow import (
     Crossing,
@@ -23,23 +24,49 @@ from thinwire.models.tracing.hollow import (
     gates,
     hollow_copy,
 )
+from thinwire.models.tracing.shape_rules import kind_of
 from thinwire.utils._torch_internals import tree_flatten, tree_leaves, tree_unflatten
 
 _READS = frozenset(("__bool__", "__float__", "__int__", "allclose", "equal", "item"))
+_WORDS = 2  # of the vocabulary, for which the search lets a head return logits
 
 
 class Blueprint:
     """A model that runs without weights, and the places where it can be cut.
 
     If blocks contain lists of blocks, ``is_inner`` chooses between the inner and the outer ones.
+    With ``is_mixed``, the blocks of a list may have different classes.
     """
 
-    def __init__(self, model: nn.Module, inputs: ModelInputs, is_inner: bool) -> None:
-        self._hollow, self.blocks = hollow_copy(model, is_inner)
+    def __init__(
+        self, model: nn.Module, inputs: ModelInputs, is_inner: bool, is_mixed: bool = False
+    ) -> None:
+        self._hollow, self.blocks = hollow_copy(model, is_inner, is_mixed)
         self._inputs = inputs
-        recorder = Recorder(self.blocks, inputs.sizes)
+        self._gates = [*gates(self._hollow)]
+        try:
+            with self._narrowing(_head_name(model)):
+                self._search()
+        except (RuntimeError, IndexError):  # The model needs all logits, as to add a bias to them.
+            self._search()
+
+    @contextlib.contextmanager
+    def _narrowing(self, head: str) -> Iterator[None]:
+        """Let the module that is or has the ``head`` return the logits of only a few words."""
+        narrowed = [gate for gate in self._gates if f"{head}.".startswith(f"{gate.name}.")]
+        for gate in narrowed:
+            gate.max_features = _WORDS
+        try:
+            yield
+        finally:
+            for gate in narrowed:
+                gate.max_features = None
+
+    def _search(self) -> None:
+        """Record the calls, and find the cuts."""
+        recorder = Recorder(self.blocks, self._inputs.sizes)
         with torch.inference_mode(False), torch.enable_grad():
-            self.run(recorder, inputs.examples)
+            self.run(recorder, self._inputs.examples)
         #: The names of modules with weights, in the order in which they are called.
         self.calls = recorder.calls
         #: The tensors that are the same in every batch, with the names of the weights they depend
@@ -51,21 +78,23 @@ class Blueprint:
 
     def run(self, run: Any, inputs: Sequence[Tensor], received: Sequence[Tensor] = ()) -> Any:
         """Run the model, whose modules are left to ``run``."""
-        for gate in gates(self._hollow):
+        for gate in self._gates:
             gate.run = run
         kind = type(self._hollow)
-        with evaluating(self._hollow):
+        with evaluating(self._hollow), muting_once_only_warnings():
             return run(lambda: self._inputs.call(self._hollow, kind, inputs), received)
 
     def _proven(self, cuts: Sequence[Cut]) -> list[Cut]:
         """Return the cuts after which the model depends only on the tensors that cross them.
 
-        Each cut also gets the inputs that later calls need.
+        Each cut also gets the inputs that later calls need. A proof takes two passes through the
+        model, so one cut stands for all of its kind, as long as no proof fails.
         """
         usual, other = self._inputs.stand_ins(), self._inputs.random()
         drawn: dict[Any, Tensor] = {}
         probe = Probe(self.calls, self.recomputed, drawn)
-        output = self.run(probe, usual)
+        with probe.opposite:  # It has nothing to invert here, and only notes the functions.
+            output = self.run(probe, usual)
 
         def is_same(cut: Cut, changed: Collection[int], is_opposite: bool) -> bool:
             inputs = [other[i] if i in changed else x for i, x in enumerate(usual)]
@@ -86,16 +115,28 @@ class Blueprint:
 
         proven: list[Cut] = []
         everything, needed = {*range(len(usual))}, set[int]()
+        proven_kinds = set[Hashable]()
+        is_regular = True
         for cut in reversed(cuts):
             lengths = {form.input for form in cut.crossings.values()}
             needed |= {i for i in everything if self._inputs.are_texts[i]} - lengths
-            is_proven = holds(cut, everything - needed)
-            if not is_proven:
+            kind = probe.kind_of_cut(cut), frozenset(needed)
+            is_proven = (is_regular and kind in proven_kinds) or holds(cut, everything - needed)
+            if is_proven:
+                proven_kinds.add(kind)
+            else:
+                is_regular = False
                 needed |= {i for i in everything - needed if not holds(cut, {i})}
                 is_proven = holds(cut, everything - needed)
             if is_proven:
                 proven.append(dataclasses.replace(cut, inputs=tuple(sorted(needed))))
         return proven[::-1]
+
+
+def _head_name(model: Any) -> str:
+    """Return the name of a language model's output layer, or an empty string."""
+    head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
+    return next((name for name, module in model.named_modules() if module is head), "")
 
 
 @contextlib.contextmanager
@@ -142,10 +183,16 @@ class Probe(Run):
         self.read_after: list[str] = []  # modules after which Python read unknown values
         self.opposite = Opposite(lambda: self.read_after.append(calls[max(self.position - 1, 0)]))
         self.given: list[list[Tensor]] = []  # to each call
+        #: For each call, the module's classes, its arguments and the functions since the last call.
+        self._kinds: list[Hashable] = []
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         self.given.append([x for x in tree_leaves((args, named)) if isinstance(x, Tensor)])
         self.opposite.is_active = False
+        if self._cut is None:
+            classes = tuple(map(type, gate.ghost.modules()))
+            self._kinds.append((classes, kind_of(args, named), tuple(self.opposite.functions)))
+        self.opposite.functions.clear()
         leaves, tree = tree_flatten(super().on_return(gate, call, args, named))
         for place, x in enumerate(leaves):
             if isinstance(x, Tensor) and x.is_floating_point():
@@ -170,6 +217,15 @@ class Probe(Run):
         seed = usual + 1 if is_other else usual
         return seed, is_other
 
+    def kind_of_cut(self, cut: Cut) -> Hashable:
+        """Return a key that cuts share if the model does the same before and behind them."""
+        # The previous call is another one for each cut, while earlier ones are usually the same.
+        crossings = tuple(
+            (None if crossing.call == cut.call - 1 else crossing.call, crossing.leaf, form)
+            for crossing, form in cut.crossings.items()
+        )
+        return self._kinds[cut.call - 1], self._kinds[cut.call], crossings, cut.recomputed
+
     def agrees(self, other: Probe, call: int) -> bool:
         """Return whether all calls from ``call`` on received the same inputs in both probes."""
         pairs = zip(self.given[call:], other.given[call:], strict=True)
@@ -188,6 +244,8 @@ class Opposite(TorchFunctionMode):
         super().__init__()
         self.is_active, self._note = True, note
         self._unknown: dict[int, Tensor] = {}  # and all that is computed from them
+        #: The names of the functions that were called while it was active.
+        self.functions: list[str] = []
 
     def add(self, tensors: Iterable[Tensor]) -> None:
         """Mark ``tensors`` as unknown, so that values that are read from them are inverted."""
@@ -195,12 +253,14 @@ class Opposite(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         output = func(*args, **(kwargs or {}))
-        if not self.is_active or not any(
-            id(x) in self._unknown for x in tree_leaves((args, kwargs))
-        ):
+        if not self.is_active:
+            return output
+        name = getattr(func, "__name__", "")
+        self.functions.append(name)
+        if not any(id(x) in self._unknown for x in tree_leaves((args, kwargs))):
             return output
         self.add(x for x in tree_leaves(output) if isinstance(x, Tensor))
-        if getattr(func, "__name__", "") not in _READS:
+        if name not in _READS:
             return output
         self._note()
         return not output if isinstance(output, bool) else -1000 * output - 1000

@@ -10,13 +10,14 @@ import contextlib
 import copy
 import dataclasses
 import itertools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from thinwire.models import _peft_internals
+from thinwire.models._transformers_internals import muting_once_only_warnings
 from thinwire.models.shells import edited, shell
 from thinwire.models.tracing.replay import Recording, Replay
 from thinwire.models.tracing.shape_rules import ShapeRule, kind_of, sizes_of
@@ -106,13 +107,17 @@ class Gate:
         self.run, self.name, self._module, self.ghost = run, name, module, ghost
         #: Whether the module leaves something for later ones in an argument, such as its keys.
         self.shares_state = False
+        #: If it is set, ``shapes`` gives the outputs at most so many features.
+        self.max_features: int | None = None
+        #: Equal modules may have this in common, and share their rules if their first calls agree.
+        self.rules_by_first_call: dict[Any, dict[Any, ShapeRule]] = {}
         self._rules: dict[Any, ShapeRule] = {}
+        self._was_called = False
         self._traces: dict[Any, _Trace] = {}
         self._general: dict[Any, tuple[list[Any], Replay]] = {}  # for all sizes
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Gate:
         """Return a gate for the copied module; the ghost without weights is shared."""
-        memo |= {id(module): module for module in self.ghost.modules()}
         new = memo[id(self)] = Gate.__new__(Gate)
         run, module = copy.deepcopy((self.run, self._module), memo)
         Gate.__init__(new, run, self.name, module, self.ghost)
@@ -128,25 +133,33 @@ class Gate:
     def shapes(self, args: Any, named: Any) -> Any:
         """Return the output of the module without values."""
         kind, sizes = kind_of(args, named), sizes_of(args, named)
+        may_share_state = False
+        if not self._was_called:
+            self._was_called = True
+            self._rules = self.rules_by_first_call.setdefault((kind, *sizes), {})
+            # Of two equal modules, only one may leave something in an object that both are given.
+            may_share_state = not all(map(_is_value, tree_leaves((args, named))))
         rule = self._rules.get(kind)
-        if rule is None:
+        if rule is None or may_share_state or self.shares_state:
             output = self._shaped(args, named)
             if kind_of(args, named) == kind:
-                self._rules[kind] = ShapeRule(sizes, output)
+                self._rules.setdefault(kind, ShapeRule(sizes, output))
             else:  # it has to run each time, to leave the same behind
                 self.shares_state = True
         elif (output := rule.output(sizes)) is None:
             output = self._shaped(args, named)
             rule.learn(sizes, output)
+        if self.max_features is not None:
+            return tree_map_only(Tensor, lambda x: x[..., : self.max_features], output)
         return output
 
     def _shaped(self, args: Any, named: Any) -> Any:
         """Run the ghost on the meta device if possible; experts need real values."""
-        with torch.no_grad():
+        with torch.no_grad(), muting_once_only_warnings():
             for kind, place in WAYS:
                 with contextlib.suppress(RuntimeError, NotImplementedError), place:
                     return self._without_values(args, named, kind)
-            return altered(self.ghost, _zeros)(*args, **named)
+            return altered(self.ghost, zeros_without_memory)(*args, **named)
 
     def _without_values(self, args: Any, named: Any, kind: torch.dtype | None) -> Any:
         args, named = tree_map_only(Tensor, _without_memory, (args, named))
@@ -182,7 +195,7 @@ class Gate:
             if len(self._traces) >= _SHAPES:
                 self._traces.clear()
             taken = tree_map_only(Tensor, _without_memory, (args, named))
-            with torch.no_grad(), _META, Recording() as recording:
+            with torch.no_grad(), muting_once_only_warnings(), _META, Recording() as recording:
                 output = self.ghost(*taken[0], **taken[1])
             self._traces[key] = _Trace(tree_leaves(taken), recording, tree_leaves(output), {})
         trace = self._traces[key]
@@ -203,11 +216,21 @@ class Gate:
         }
 
 
-def _as_returned(x: Tensor, order: Sequence[int]) -> Tensor:
-    """A copy, which others may change, with its dimensions where they were before it was sent."""
-    if [*order] == sorted(order):
-        return x.clone()
-    return x.permute([order.index(d) for d in range(x.dim())]).contiguous()
+def _is_value(x: Any) -> bool:
+    return x is None or isinstance(x, Tensor | int | float | str)
+
+
+def _describe(ghost: nn.Module) -> Hashable:
+    """Return the classes, shapes and settings in a module, except for its number in the model."""
+    found: list[Hashable] = []
+    for module in ghost.modules():
+        found.append(type(module))
+        for name, value in vars(module).items():
+            if isinstance(value, Tensor):
+                found.append((name, value.shape, value.dtype))
+            elif isinstance(value, int | str | tuple | list) and name != "layer_idx":
+                found.append((name, repr(value)))
+    return tuple(found)
 
 
 class Run:
@@ -225,11 +248,15 @@ class Run:
         self._zeros = Zeros()
         self._received: dict[Crossing, Tensor] = {}
         self._noted: dict[Crossing, Tensor] = {}
+        #: For some shapes of received tensors, the shapes that the calls of earlier stages return.
+        self._rehearsed: dict[Any, list[Any]] = {}
+        self._earlier: list[Any] | None = None  # those of the current pass
+        self._is_rehearsing = False
 
     def __call__(self, forward: Callable[[], Any], received: Sequence[Tensor]) -> Any:
         """Return the output of ``forward``, or the tensors for the next stage."""
         self._received = {
-            crossing: _as_returned(x, form.order)
+            crossing: self._as_returned(x, form.order)
             for (crossing, form), x in zip(self._taken.items(), received, strict=True)
         }
         self._noted, self.position, self._is_running = {}, 0, True
@@ -240,10 +267,44 @@ class Run:
             if self.position != len(self._calls):
                 raise ValueError(f"{self._calls[self.position]} is not called: {_CHANGING}")
             return output
-        except _Left:
+        except EndOfStage:
             return tuple(self._noted[crossing] for crossing in self._given)
         finally:
             self._received, self._noted, self._is_running = {}, {}, False
+
+    def _as_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
+        """A copy, which others may change, with its dimensions as they were before it was sent."""
+        if [*order] == sorted(order):
+            return x.clone()
+        return _unpermuted(x, order).contiguous()
+
+    def _as_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
+        """A copy, which others can't change, with rows first and positions second."""
+        return x.permute(order).clone()
+
+    def run_cached(
+        self, forward: Callable[[], Any], uncached: Callable[[], Any], received: Sequence[Tensor]
+    ) -> Any:
+        """Run a ``forward`` that hands a cache to the modules.
+
+        The modules of earlier stages would write into the cache, and lack the keys that the masks
+        expect. So their shapes come from the ``uncached`` forward, which stops at this stage.
+        """
+        key = tuple((x.shape, x.dtype) for x in received)
+        if len(self._rehearsed) > _SHAPES:
+            self._rehearsed.clear()
+        try:
+            self._earlier = self._rehearsed.get(key, [])
+            if self._section.first and not self._earlier:
+                self._is_rehearsing = True
+                with contextlib.suppress(_Rehearsed):
+                    self(uncached, received)
+                self._is_rehearsing = False
+                self._rehearsed[key] = self._earlier
+            return self(forward, received)
+        finally:
+            self._earlier = None
+            self._is_rehearsing = False
 
     def called(self, gate: Gate, args: Any, named: Any) -> Any:
         """Return the output of a module in this stage."""
@@ -252,7 +313,9 @@ class Run:
         call, self.position = self.position, self.position + 1
         end = self._section.end
         if end is not None and call == end.call:
-            raise _Left
+            raise EndOfStage
+        if self._is_rehearsing and call == self._section.first:
+            raise _Rehearsed
         if call >= len(self._calls) or self._calls[call] != gate.name:
             raise ValueError(f"{gate.name} is called at another place: {_CHANGING}")
         output = self.on_return(gate, call, args, named)
@@ -268,13 +331,50 @@ class Run:
             elif crossing in self._recomputed and not self._is_hollow:
                 leaves[leaf] = gate.recomputed(leaf, args, named)
             if crossing in self._given:
-                self._noted[crossing] = leaves[leaf].permute(self._given[crossing].order).clone()
+                self._noted[crossing] = self._as_sent(leaves[leaf], self._given[crossing].order)
         return tree_unflatten(leaves, tree)
 
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
         if call >= self._section.first and not self._is_hollow:
             return gate.computed(args, named)
-        return self._zeros.returned(call, lambda: gate.shapes(args, named), self.device)
+        earlier = self._earlier
+        if earlier is None:
+            return self._zeros.returned(call, lambda: gate.shapes(args, named), self.device)
+        if self._is_rehearsing:
+            earlier.append(tree_map_only(Tensor, _without_memory, gate.shapes(args, named)))
+        return self._zeros.returned(call, lambda: earlier[call], self.device)
+
+
+class ShapeRun(Run):
+    """A forward without weights, whose modules return zeros that take no memory.
+
+    The last module, which is usually the head, returns no values at all. A model that needs them,
+    or writes into the zeros, raises a RuntimeError.
+    """
+
+    def __init__(self, calls: Sequence[str], section: Section) -> None:
+        super().__init__(calls, section, is_hollow=True)
+        self._last = len(calls) - 1
+        self._strided: dict[Tensor, Tensor] = {}  # for each of the zeros, its layout in memory
+
+    def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
+        stand_in = _without_memory if call == self._last else self._make_zeros
+        return tree_map_only(Tensor, stand_in, gate.shapes(args, named))
+
+    def _make_zeros(self, like: Tensor) -> Tensor:
+        zeros = zeros_without_memory(like)
+        self._strided[zeros] = like
+        return zeros
+
+    def _as_returned(self, x: Tensor, order: Sequence[int]) -> Tensor:
+        return _unpermuted(x, order)
+
+    def _as_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
+        return self._strided.get(x, x).permute(order)
+
+
+def _unpermuted(x: Tensor, order: Sequence[int]) -> Tensor:
+    return x.permute([order.index(d) for d in range(x.dim())])
 
 
 class Zeros:
@@ -322,20 +422,31 @@ def _is_unchanged(x: Tensor) -> bool:
     return not version_of(x) and not x.requires_grad
 
 
-class _Left(Exception):
+class EndOfStage(Exception):
     """Raised when the forward pass reaches the beginning of the next stage."""
 
 
-def hollow_copy(model: nn.Module, is_inner: bool) -> tuple[nn.Module, dict[str, bool]]:
+class _Rehearsed(Exception):
+    """Raised when a pass that only notes shapes reaches the stage's own modules."""
+
+
+def hollow_copy(
+    model: nn.Module, is_inner: bool, is_mixed: bool
+) -> tuple[nn.Module, dict[str, bool]]:
     """Return a copy of ``model`` that computes only shapes, and its modules with weights.
 
     For the name of each such module, the result says whether it is a block of the inner or of the
-    outer lists of modules. In a model without such lists, all of them are blocks.
+    outer lists of modules. In a model without such lists, all of them are blocks. With
+    ``is_mixed``, the blocks of a list may have different classes.
     """
-    blocks = dict(_blocks(model, is_inner)) or dict(_steps(model))
+    blocks = dict(_blocks(model, is_inner, is_mixed)) or dict(_steps(model))
     modules = blocks | dict(_others(model, blocks))
     run = Run((), Section())
-    copied = edited(model, {name: gated(run, name, m, False) for name, m in modules.items()})
+    ghosts = {name: shared_ghost(module) for name, module in modules.items()}
+    copied = edited(model, {n: gated_by_ghost(run, n, None, ghost) for n, ghost in ghosts.items()})
+    rules: dict[Hashable, dict[Any, Any]] = {}
+    for gate in gates(copied):  # A pass without values takes up to a tenth of a second for a block.
+        gate.rules_by_first_call = rules.setdefault(_describe(gate.ghost), {})
     for module in copied.modules():  # those around blocks may have parameters of their own
         for name, p in own_parameters(module).items():
             if p is not None:
@@ -351,6 +462,31 @@ def gated(
     ``held``."""
     ghost = _ghost(module)
     new: Any = shell(module) if is_own else _holding(ghost, module, held)
+    new.forward = Gate(run, name, new, ghost)
+    return new  # type: ignore[no-any-return]
+
+
+def shared_ghost(module: nn.Module) -> nn.Module:
+    """Return a copy of ``module`` that gives only shapes, for all stages and their copies."""
+    ghost = _ghost(module)
+    for child in ghost.children():
+        child.eval()  # A batch norm in training would refuse a single row.
+        vars(child)["__deepcopy__"] = lambda memo, child=child: child
+    return ghost
+
+
+def gated_by_ghost(run: Run, name: str, module: nn.Module | None, ghost: nn.Module) -> nn.Module:
+    """Return ``module`` with a gate and a ``shared_ghost``; None stands for another stage's.
+
+    The children of another stage's module remain as attributes only. If they were modules of the
+    stage, the work of cutting would grow with the square of the model's depth.
+    """
+    new: Any = shell(ghost if module is None else module)
+    if module is None and not isinstance(ghost, nn.Sequential):
+        vars(new).update(children_of(new))
+        children_of(new).clear()
+        # Whoever asks the module itself finds them. Unlike a method, a function is never copied.
+        new.modules = lambda: ghost.modules()  # noqa: PLW0108
     new.forward = Gate(run, name, new, ghost)
     return new  # type: ignore[no-any-return]
 
@@ -411,8 +547,8 @@ def _cast(x: Tensor, kind: torch.dtype) -> Tensor:
     return x.to(kind) if x.is_floating_point() else x
 
 
-def _zeros(x: Tensor) -> Tensor:
-    """Zeros that take no memory."""
+def zeros_without_memory(x: Tensor) -> Tensor:
+    """Return zeros on the CPU that are like ``x``, and are all the same number in memory."""
     return torch.zeros((), dtype=x.dtype).expand(x.shape)
 
 
@@ -420,14 +556,16 @@ def _without_memory(x: Tensor) -> Tensor:
     return x.detach().to(_META)
 
 
-def _blocks(module: nn.Module, is_inner: bool, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+def _blocks(
+    module: nn.Module, is_inner: bool, is_mixed: bool = False, prefix: str = ""
+) -> Iterator[tuple[str, nn.Module]]:
     """The modules in lists of modules of one class, with their names; where there are lists within
     lists, those in the inner or in the outer ones."""
     children = list(module.named_children())
     is_list = isinstance(module, nn.ModuleList | nn.Sequential)
-    is_list = is_list and len({type(child) for _, child in children}) == 1
+    is_list = is_list and (is_mixed or len({type(child) for _, child in children}) == 1)
     for name, child in children:
-        inner = list(_blocks(child, is_inner, f"{prefix}{name}."))
+        inner = list(_blocks(child, is_inner, is_mixed, f"{prefix}{name}."))
         if is_list and _has_weights(child) and not (inner and is_inner):
             inner = [(prefix + name, child)]
         yield from inner

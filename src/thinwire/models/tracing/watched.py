@@ -8,11 +8,12 @@ next stage begins. Masks, positions and other tensors that need only a few weigh
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import math
 import weakref
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -21,8 +22,20 @@ from thinwire.models.adapter import Adapter, Part, without_view
 from thinwire.models.metering import Cost, Meter
 from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
 from thinwire.models.shells import edited
-from thinwire.models.tracing.cut_search import Blueprint
-from thinwire.models.tracing.hollow import Cut, Run, Section, gated, gates, has_nested_blocks
+from thinwire.models.tracing.caches import StageCache, choose_cache
+from thinwire.models.tracing.cut_search import Blueprint, evaluating
+from thinwire.models.tracing.hollow import (
+    Cut,
+    Run,
+    Section,
+    ShapeRun,
+    gated,
+    gated_by_ghost,
+    gates,
+    has_nested_blocks,
+    shared_ghost,
+    zeros_without_memory,
+)
 from thinwire.pipeline.link.boundary import Layout
 from thinwire.utils._torch_internals import children_of, own_parameters
 
@@ -30,6 +43,15 @@ if TYPE_CHECKING:
     from thinwire.models.stage import ModelStage
 
 _META = torch.device("meta")
+_QUIET = 0.02  # Hidden states this small do not hide what the blocks add to them.
+
+
+class _Outline(NamedTuple):
+    """What all stages of a model have in common."""
+
+    ghosts: dict[str, nn.Module]  # of all modules that get a gate
+    uncalled: list[str]
+    towers: list[str]
 
 
 class Watched(Adapter):
@@ -40,7 +62,10 @@ class Watched(Adapter):
     def __init__(self, model: nn.Module, inputs: ModelInputs) -> None:
         self._inputs, self._is_text = inputs, inputs.are_texts[0]
         self.takes_lengths = self._is_text
-        self._blueprint = Blueprint(model, inputs, is_inner=True)
+        try:
+            self._blueprint = Blueprint(model, inputs, is_inner=True)
+        except RuntimeError:  # Unlike blocks were taken for one module, which needs its weights.
+            self._blueprint = Blueprint(model, inputs, is_inner=False, is_mixed=True)
         self._cuts = self._blueprint.cuts
         if not any(map(self._is_plain, self._cuts)) and has_nested_blocks(model):
             with contextlib.suppress(Exception):  # the outer lists may be of lists, not of blocks
@@ -84,38 +109,95 @@ class Watched(Adapter):
         return [slice(*ends) for ends in itertools.pairwise([0, *ends])]
 
     def part(self, model: nn.Module, first: int, stop: int) -> Part:
+        return self.parts(model, [(first, stop)])[0]
+
+    def parts(self, model: nn.Module, ranges: Sequence[tuple[int, int]]) -> list[Part]:
+        """Return the ``part`` of each range, for which the model is examined only once."""
+        outline = _Outline({}, [], [])
+        if ranges != [(0, self.pieces(model))]:
+            uncalled, towers = self._other_names(model), self.towers(model)
+            names = dict.fromkeys([*self._blueprint.calls, *uncalled, *towers])
+            ghosts = {name: shared_ghost(model.get_submodule(name)) for name in names}
+            outline = _Outline(ghosts, uncalled, towers)
+        return [self._build_part(model, outline, first, stop) for first, stop in ranges]
+
+    def _build_part(self, model: nn.Module, outline: _Outline, first: int, stop: int) -> Part:
         begin = self._cuts[first - 1] if first else None
         end = self._cuts[stop - 1] if stop <= len(self._cuts) else None
         section = Section(begin, end)
         # a model that runs as a whole stays as it is
-        part = edited(model, {} if section == Section() else self._gated(model, section))
+        part = edited(model, {} if section == Section() else self._gated(model, outline, section))
 
         def forward(
             stage: ModelStage, inputs: tuple[Any, ...], lengths: Tensor | None, cache: Any
         ) -> Any:
-            new = inputs[0].shape[1:2]
-            if cache is not None:  # rerun all earlier positions: not every attention has a cache
-                cache.append(inputs[0])
-                inputs = _separated(torch.cat(cache, dim=1), begin)
+            if cache is not None:
+                step = functools.partial(self._step, stage, section, lengths)
+                return cache.extend(step, inputs[0])
             if inputs[0].is_meta:
                 return self._shaped(stage, section, inputs)
-            given = inputs if begin is None else self._inputs.stand_ins(begin, inputs, lengths)
-            gate = next(gates(stage), None)
+            return _alone(self._computed(stage, section, inputs, lengths))
 
-            def run_whole() -> Tensor:
-                return self._inputs.call(stage.whole, stage.whole_class, given, lengths)
-
-            output = run_whole() if gate is None else gate.run(run_whole, _received(begin, inputs))
-            if end is not None:
-                return _alone([*output, *(given[number] for number in end.inputs)], cache, new)
-            return _alone([output], cache, new)
+        def new_cache(stage: ModelStage) -> StageCache:
+            step = functools.partial(self._step, stage, section, None)
+            return choose_cache(stage, step, functools.partial(self._draw_input, stage, begin))
 
         is_plain = all(map(self._is_plain, self._cuts)) and len(self._inputs.examples) == 1
         if not is_plain:
             leaving = None if end is None else self._layouts(end)
             part.__dict__["layouts"] = self._layouts(begin), leaving
         continues = self._continues((begin, end))
-        return Part(part, forward, (lambda stage: []) if continues else None, is_joinable=continues)
+        return Part(part, forward, new_cache if continues else None, is_joinable=continues)
+
+    def _computed(
+        self,
+        stage: ModelStage,
+        section: Section,
+        inputs: Sequence[Tensor],
+        lengths: Tensor | None,
+        cache: Any = None,
+    ) -> list[Tensor]:
+        """Run a stage, with a ``cache`` of the transformers library or none."""
+        begin, end = section.begin, section.end
+        given = inputs if begin is None else self._inputs.stand_ins(begin, inputs, lengths)
+        run_whole = functools.partial(
+            self._inputs.call, stage.whole, stage.whole_class, given, lengths
+        )
+        gate = next(gates(stage), None)
+        received = _received(begin, inputs)
+        if gate is None:
+            output = run_whole(cache)
+        elif cache is None:
+            output = gate.run(run_whole, received)
+        else:
+            output = gate.run.run_cached(functools.partial(run_whole, cache), run_whole, received)
+        if end is None:
+            return [output]
+        return [*output, *(given[number] for number in end.inputs)]
+
+    def _step(
+        self, stage: ModelStage, section: Section, lengths: Tensor | None, x: Tensor, cache: Any
+    ) -> Tensor:
+        """Run a stage in generation, where all that crosses a cut is joined in one tensor."""
+        # In training, blocks with activation checkpointing would drop the cache.
+        drops_cache = stage.training and getattr(stage, "is_gradient_checkpointing", False)
+        with evaluating(stage) if drops_cache else contextlib.nullcontext():
+            outputs = self._computed(stage, section, _separated(x, section.begin), lengths, cache)
+        return torch.cat([y.flatten(2) for y in outputs], dim=2)
+
+    def _draw_input(
+        self, stage: ModelStage, begin: Cut | None, rows: int, positions: int
+    ) -> Tensor:
+        """Return a random input for a stage in generation."""
+        draw = torch.Generator().manual_seed(0)
+        device = next(stage.parameters()).device
+        if begin is None:
+            words = stage.model_config.get_text_config().vocab_size
+            return torch.randint(words, (rows, positions), generator=draw).to(device)
+        width = sum(math.prod(form.features) for form in begin.crossings.values())
+        entering, _ = stage.arguments(torch.empty(rows, positions, dtype=torch.int64))
+        x = _QUIET * torch.randn(rows, positions, width, generator=draw)
+        return x.to(device, entering[0].dtype)
 
     def _continues(self, cuts: Sequence[Cut | None]) -> bool:
         """Return whether a stage between these cuts can generate: all that crosses them has values
@@ -126,7 +208,9 @@ class Watched(Adapter):
             if cut is not None
         )
 
-    def _gated(self, model: nn.Module, section: Section) -> dict[str, nn.Module | None]:
+    def _gated(
+        self, model: nn.Module, outline: _Outline, section: Section
+    ) -> dict[str, nn.Module | None]:
         """The modules of a stage that have weights in the whole model."""
         calls, begin, end = self._blueprint.calls, section.begin, section.end
         run = Run(calls, section)
@@ -135,11 +219,17 @@ class Watched(Adapter):
             w for c in (begin.recomputed if begin else ()) for w in self._blueprint.recomputed[c]
         ]
         modules: dict[str, nn.Module | None] = {}
+        recomputing = {calls[crossing.call] for crossing in begin.recomputed} if begin else set()
         for name in dict.fromkeys(calls):
-            weights = {w.removeprefix(f"{name}.") for w in held if w.startswith(f"{name}.")}
-            modules[name] = gated(run, name, model.get_submodule(name), name in own, weights)
-        for name in [*self._other_names(model), *(self.towers(model) if begin else ())]:
-            modules[name] = gated(run, name, model.get_submodule(name), is_own=False)
+            module = model.get_submodule(name)
+            if name in recomputing:
+                weights = {w.removeprefix(f"{name}.") for w in held if w.startswith(f"{name}.")}
+                modules[name] = gated(run, name, module, name in own, weights)
+            else:
+                ghost = outline.ghosts[name]
+                modules[name] = gated_by_ghost(run, name, module if name in own else None, ghost)
+        for name in [*outline.uncalled, *(outline.towers if begin else ())]:
+            modules[name] = gated_by_ghost(run, name, None, outline.ghosts[name])
         return modules
 
     def towers(self, model: Any) -> list[str]:
@@ -149,7 +239,11 @@ class Watched(Adapter):
         decoder = next(n for n, module in model.named_modules() if module is model.get_decoder())
         used = [f"{name}." for name in (*self._blueprint.calls, decoder)]
         towers: list[str] = []
+        called = map(model.get_submodule, self._blueprint.calls)
+        inner = {id(module) for outer in called for module in outer.modules()}
         for name, module in model.named_modules():
+            if id(module) in inner:
+                continue
             is_near = any(
                 other.startswith(f"{name}.") or name.startswith(other)
                 for other in (*used, *(f"{tower}." for tower in towers))
@@ -182,19 +276,29 @@ class Watched(Adapter):
     def _shaped(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
         """Return the outputs of a stage on the meta device."""
         begin, end = section.begin, section.end
-        zeros = [torch.zeros_like(x, device="cpu") for x in inputs]
+        zeros = [zeros_without_memory(x) for x in inputs]
         given = zeros if begin is None else self._inputs.stand_ins(begin, zeros)
-        run = Run(self._blueprint.calls, section, is_hollow=True)
-        output = self._blueprint.run(run, given, _received(begin, zeros))
+        calls = self._blueprint.calls
+        received = _received(begin, zeros)
+        try:
+            output = self._blueprint.run(ShapeRun(calls, section), given, received)
+        except RuntimeError:  # The model needs real tensors.
+            given = [x.contiguous() for x in given]
+            output = self._blueprint.run(Run(calls, section, is_hollow=True), given, received)
         learns = any(x.requires_grad for x in (*inputs, *stage.parameters()))
         if end is None:
-            return output.to(_META).requires_grad_(learns)
+            return _shape_of(output).requires_grad_(learns)
         before = dict(zip(begin.crossings, inputs, strict=False)) if begin else {}
         leaving = [
-            x.to(_META).requires_grad_(before[c].requires_grad if c in before else learns)
+            _shape_of(x).requires_grad_(before[c].requires_grad if c in before else learns)
             for c, x in zip(end.crossings, output, strict=True)
         ]
-        return _alone([*leaving, *(given[number].to(_META) for number in end.inputs)])
+        return _alone([*leaving, *(_shape_of(given[number]) for number in end.inputs)])
+
+
+def _shape_of(x: Tensor) -> Tensor:
+    """Return a dense tensor on the meta device that is like ``x``."""
+    return torch.empty_like(x, device=_META)
 
 
 def _received(begin: Cut | None, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
@@ -211,13 +315,8 @@ def _separated(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
     return tuple(y.reshape(*x.shape[:2], *shape) for y, shape in zip(parts, shapes, strict=True))
 
 
-def _alone(outputs: Sequence[Tensor], cache: Any = None, new: Sequence[int] = ()) -> Any:
-    """Return a stage's output: one tensor or a tuple.
-
-    With a ``cache``, it has only the ``new`` positions, joined in one tensor.
-    """
-    if cache is not None:
-        return torch.cat([x[:, -new[0] :].flatten(2) for x in outputs], dim=2)
+def _alone(outputs: Sequence[Tensor]) -> Any:
+    """Return a stage's output: one tensor or a tuple."""
     tensors = tuple(map(without_view, outputs))
     return tensors if len(tensors) > 1 else tensors[0]
 

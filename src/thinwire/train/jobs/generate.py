@@ -19,6 +19,7 @@ from thinwire.models import TextGenerator, Token
 from thinwire.tasks.base import GenerationSetup
 from thinwire.tasks.registry import task_of
 from thinwire.train import out_of_memory
+from thinwire.train.answering import report_missing_cache
 from thinwire.train.build import build_transports
 from thinwire.train.checkpoint import weights
 from thinwire.train.checkpoint.latest import find_checkpoint
@@ -53,6 +54,8 @@ def run_generation(
     forward = config.plan.forward
     codec = request.codec or _choose_codec(forward, request.converses)
     local = generation.make_local_generator(request.temperature, request.top_p, request.seed)
+    if local is None:
+        report_missing_cache([module], screen)
     generator = local or TextGenerator(
         module,
         transport,

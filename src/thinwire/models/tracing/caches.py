@@ -1,0 +1,206 @@
+"""The caches with which traced stages generate, and the trial that chooses among them.
+
+A stage hands transformers' own cache to the model, and fills only the layers of its blocks. Whether
+that gives the outputs of a pass without a cache is tried once, with the stage's real weights. A
+stage that fails the trial computes all earlier positions again for each token.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import math
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.models.tracing.cut_search import evaluating
+
+#: Runs a stage on [rows, positions, …], with a cache of the transformers library or with None.
+Step = Callable[[Tensor, Any], Tensor]
+
+_ROWS = 3  # of the trial; the median ignores a row in which rounding has chosen other experts
+_ONE_BY_ONE = 6, 1, 1, 1  # the positions of its passes; a prompt is longer than most convolutions
+_IN_TURNS = 6, 3
+_TINY = 1e-20  # The token for padding may give only zeros.
+
+
+class StageCache(ABC):
+    """The state of a traced stage for one batch of texts."""
+
+    @abstractmethod
+    def extend(self, step: Step, x: Tensor) -> Tensor:
+        """Return the stage's output for the positions ``x``, which follow the earlier ones."""
+
+    @abstractmethod
+    def rewind(self, count: int) -> bool:
+        """Forget the last ``count`` positions, and return whether a prompt can follow.
+
+        If it can't, the cache has to be replaced.
+        """
+
+
+class _InputCache(StageCache):
+    """Keeps only the inputs, and computes all of them again."""
+
+    def __init__(self) -> None:
+        self._inputs: list[Tensor] = []
+
+    def extend(self, step: Step, x: Tensor) -> Tensor:
+        self._inputs.append(x)
+        return step(torch.cat(self._inputs, dim=1), None)[:, -x.shape[1] :]
+
+    def rewind(self, count: int) -> bool:
+        return not count
+
+
+class _LayerCache(StageCache):
+    """Keeps the keys, values and recurrent states of the stage's layers.
+
+    ``takes_several`` says whether their states can be continued by several positions at once.
+    """
+
+    def __init__(self, config: Any, takes_several: bool) -> None:
+        self._cache = _partial_cache_class()(config=config)
+        self._takes_several = takes_several
+
+    def extend(self, step: Step, x: Tensor) -> Tensor:
+        if self._cache.past_positions and x.shape[1] > 1 and not self._takes_several:
+            return torch.cat([self.extend(step, one) for one in x.split(1, dim=1)], dim=1)
+        output = step(x, self._cache)
+        self._cache.past_positions += x.shape[1]
+        return output
+
+    def rewind(self, count: int) -> bool:
+        from transformers import DynamicLayer
+
+        if not count or not self._takes_several:
+            return self._takes_several
+        # Sliding windows and recurrent states have forgotten what they would need.
+        if any(type(layer) is not DynamicLayer for layer in self._cache.layers):
+            return False
+        self._cache.past_positions -= count
+        for layer in self._cache.layers:
+            surplus = layer.get_seq_length() - self._cache.past_positions
+            if surplus > 0:
+                layer.crop(-surplus)
+        return True
+
+
+@functools.cache
+def _partial_cache_class() -> Any:
+    """Return the class of a cache of which only some layers are filled."""
+    from transformers.cache_utils import CacheLayerMixin, DynamicCache
+
+    class PartialCache(DynamicCache):
+        """Models take positions and the sizes of masks from the first layer of each kind, which
+        may belong to another stage."""
+
+        past_positions = 0
+
+        def get_seq_length(self, layer_idx: int = 0) -> int:
+            if layer_idx:
+                return super().get_seq_length(layer_idx)
+            first = self.layers[0]
+            length = first.get_seq_length() if isinstance(first, CacheLayerMixin) else 0
+            return max(length, self.past_positions)
+
+        def get_query_offset(self, layer_idx: int = 0) -> int:
+            return self.past_positions
+
+        def get_mask_sizes(self, query_length: int, layer_idx: int) -> tuple[int, int]:
+            # A layer of another stage gets keys of one value, and then knows the sizes itself.
+            layers = (x for x in self.layers[layer_idx:] if isinstance(x, CacheLayerMixin))
+            layer = next(layers, None)
+            if layer is not None and layer.get_seq_length() < self.past_positions:
+                keys = torch.zeros(1, 1, self.past_positions - layer.get_seq_length(), 1)
+                layer.update(keys, keys)
+            return super().get_mask_sizes(query_length, layer_idx)
+
+    return PartialCache
+
+
+class _Continues(enum.Enum):
+    """By how many positions at once a stage can continue transformers' cache."""
+
+    NONE = enum.auto()
+    ONE = enum.auto()
+    SEVERAL = enum.auto()
+
+
+_TRIED: weakref.WeakKeyDictionary[nn.Module, _Continues] = weakref.WeakKeyDictionary()
+
+
+def choose_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor]) -> StageCache:
+    """Return an empty cache of the best kind that works for ``stage``.
+
+    ``draw_input`` returns a random input with the given numbers of rows and positions.
+    """
+    if stage.model_config is None or any(p.is_meta for p in stage.parameters()):
+        return _InputCache()
+    if stage not in _TRIED:
+        with torch.no_grad(), evaluating(stage):
+            _TRIED[stage] = _try_cache(stage, step, draw_input)
+    if _TRIED[stage] is _Continues.NONE:
+        return _InputCache()
+    return _LayerCache(stage.model_config, _TRIED[stage] is _Continues.SEVERAL)
+
+
+def _try_cache(stage: Any, step: Step, draw_input: Callable[[int, int], Tensor]) -> _Continues:
+    """Compare passes that continue a cache with one pass without it."""
+
+    def measure_error(sizes: Sequence[int]) -> float:
+        cache = _LayerCache(stage.model_config, takes_several=True)
+        found = torch.cat([cache.extend(step, part) for part in x.split([*sizes], dim=1)], dim=1)
+        norms = expected.float().norm(dim=2).clamp(min=_TINY)
+        errors = (found.float() - expected.float()).norm(dim=2) / norms
+        return float(errors.cpu().median(dim=0).values.max())
+
+    continues = _Continues.NONE
+    try:
+        x = draw_input(_ROWS, sum(_ONE_BY_ONE))
+        expected = step(x, None)
+        resolution = _resolution(stage, expected)
+        rounding = measure_error(_ONE_BY_ONE)
+        if rounding <= 2 * math.sqrt(resolution):  # About half of the digits agree.
+            continues = _Continues.ONE
+            # A layer that restarts its state may change little, so this limit is much closer.
+            if measure_error(_IN_TURNS) <= 4 * max(rounding, resolution):
+                continues = _Continues.SEVERAL
+    except torch.OutOfMemoryError:
+        raise
+    except Exception:  # noqa: BLE001  whatever a model raises that has a cache of its own, or none
+        return continues
+    return continues
+
+
+def _resolution(stage: nn.Module, output: Tensor) -> float:
+    """Return the relative rounding error of the operations that have computed ``output``."""
+    dtypes = {p.dtype for p in stage.parameters() if p.is_floating_point()}
+    dtypes |= {output.dtype, torch.float32}  # Some layers always compute in float32.
+    if not output.is_cpu:
+        dtypes.add(torch.float16)  # A GPU may multiply in TF32, which has as many digits.
+    if torch.is_autocast_enabled(output.device.type):
+        dtypes.add(torch.get_autocast_dtype(output.device.type))
+    return max(torch.finfo(dtype).eps for dtype in dtypes)
+
+
+def keeps_cache(stage: Any) -> bool:
+    """Return whether a stage with its weights generates without computing earlier positions again.
+
+    Raises:
+        ValueError: The stage can't generate at all.
+    """
+    return not isinstance(stage.new_cache(), _InputCache)
+
+
+def describe_missing_cache(stages: Sequence[Any]) -> str | None:
+    """Return a note for the user if one of these stages generates without a cache."""
+    if all(map(keeps_cache, stages)):
+        return None
+    name = stages[0].whole_class.__name__
+    return f"note: the cache of {name} fails a trial, so each token computes the whole text again"
