@@ -482,7 +482,9 @@ def gated_by_ghost(run: Run, name: str, module: nn.Module | None, ghost: nn.Modu
     stage, the work of cutting would grow with the square of the model's depth.
     """
     new: Any = shell(ghost if module is None else module)
-    if module is None and not isinstance(ghost, nn.Sequential):
+    # Containers and PEFT's wrappers look their children up in ways of their own.
+    is_wrapper = type(ghost).__getattr__ is not nn.Module.__getattr__
+    if module is None and not (is_wrapper or isinstance(ghost, nn.Sequential)):
         vars(new).update(children_of(new))
         children_of(new).clear()
         # Whoever asks the module itself finds them. Unlike a method, a function is never copied.
