@@ -8,18 +8,21 @@ import pytest
 import torch
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils.checkpoint import checkpoint
 
 import thinwire as tw
 from tests.devices.common import CLOSE, KIND, on_an_accelerator, on_cuda, simulated
-from tests.models import saved
+from tests.models import saved, todays
 from tests.models.test_experts import save
 from tests.train.pretrained.test_memory import settings
 from thinwire.models import attention_kernels
 from thinwire.models.joining import masks
 from thinwire.pipeline.single_process import process_group
+from thinwire.planning import precision
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import example_inputs
 from thinwire.planning.measure import survey
+from thinwire.planning.measure.compute import time_one_pass
 from thinwire.tasks.base import MicrobatchSpec
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.utils import devices
@@ -86,7 +89,7 @@ def test_experts_need_no_more_memory_without_gradients_than_with_them(tmp_path):
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_the_estimate_follows_the_math_kernel(llama, dtype, recomputes):
     options = ["--lora.rank=2", f"--model.dtype={dtype}", f"--train.recompute={recomputes}"]
-    model = Pretrained(settings(llama, *options), TOKENS, ())
+    model = Pretrained(settings(llama, *options, "--data.pack=false"), TOKENS, ())
     (stage,) = model.build_stages_on([0], DEVICE)
     inputs = example_inputs(model, 0, 2, 1, DEVICE)
     with sdpa_kernel(SDPBackend.MATH):
@@ -96,6 +99,65 @@ def test_the_estimate_follows_the_math_kernel(llama, dtype, recomputes):
     estimate = model.estimate_activations(0, fused._replace(math_attention=unfused))
     assert sum(estimate) == pytest.approx(peak, rel=0.15)
     assert sum(model.estimate_activations(0, fused)) < peak / 2
+
+
+def build_todays_model(folder, family, *options):
+    """Return a tiny model with adapters, and its only stage as a run prepares it."""
+    todays.save(family, folder, dtype=torch.bfloat16)
+    targets = "q_proj,in_proj" if family == "nemotron-h" else "all-linear"
+    words = ["--nproc=1", f"--device={KIND}", "--data.pack=false", "--train.recompute"]
+    config = settings(folder, *words, "--lora.rank=2", f"--lora.targets={targets}", *options)
+    model = Pretrained(config, TOKENS, ())
+    load = MicrobatchSpec(1, TOKENS, memory.is_mixed_precision(DEVICE, config), is_on_cpu=False)
+    model.estimate_activations(0, load)  # A run estimates before it loads.
+    (stage,) = model.build_stages_on([0], DEVICE)
+    model.reduce_memory([stage])
+    return model, precision.prepare_stage(stage, config, DEVICE), load
+
+
+def peak_of_training(stage, recomputes):
+    for module in stage.modules():
+        if hasattr(module, "gradient_checkpointing"):
+            module.gradient_checkpointing = recomputes
+    tokens = torch.arange(TOKENS, device=DEVICE)[None]
+    time_one_pass(stage, [tokens[:, :8]])  # This makes the gradients, which are no activations.
+    return peak_of(lambda: time_one_pass(stage, [tokens]))
+
+
+@pytest.mark.long
+@on_cuda
+@pytest.mark.parametrize(
+    ("family", "dtype"),
+    [
+        *[(family, "float32") for family in ("qwen3.5", "gemma4", "gemma4-moe", "glm")],
+        *[(family, "nf4") for family in ("qwen3.5-moe", "gpt-oss", "nemotron-h")],
+    ],
+)
+def test_the_estimate_is_just_above_the_peak(family, dtype, tmp_path):
+    model, stage, load = build_todays_model(tmp_path, family, f"--model.dtype={dtype}")
+    for recomputes in (False, True):
+        estimate = sum(model.estimate_activations(0, load._replace(recomputes=recomputes)))
+        assert 1 <= estimate / peak_of_training(stage, recomputes) <= 1.2
+
+
+@pytest.mark.long
+@on_cuda
+def test_the_estimate_follows_a_kernel_that_only_the_device_has(tmp_path, monkeypatch):
+    from transformers.models.qwen3_5 import modeling_qwen3_5 as source
+
+    plain = source.torch_chunk_gated_delta_rule
+
+    def kernel(query, *args, **kwargs):
+        if query.device.type != KIND:
+            return plain(query, *args, **kwargs)
+        return checkpoint(plain, query, *args, **kwargs, use_reentrant=False)  # It keeps less.
+
+    monkeypatch.setattr(source, "torch_chunk_gated_delta_rule", kernel)
+    model, stage, load = build_todays_model(tmp_path, "qwen3.5")
+    peak = peak_of_training(stage, recomputes=False)
+    counted = sum(model.estimate_activations(0, load))
+    model.correct_activations(memory.measure_ratios(model.config, model, [0], TOKENS, DEVICE))
+    assert peak <= sum(model.estimate_activations(0, load)) < 0.85 * counted
 
 
 @simulated

@@ -15,7 +15,7 @@ import thinwire as tw
 from tests.devices.common import KIND, on_an_accelerator, on_cuda, simulated
 from tests.models.test_bitsandbytes_kernel import fake_bitsandbytes
 from thinwire.models import loading, narrow, quantized, widening
-from thinwire.models.widening_memory import widening_bytes
+from thinwire.models.counting.blocks import BlockCounter, Computation
 
 pytestmark = on_an_accelerator
 DTYPES = [torch.bfloat16, torch.float16, torch.float32]
@@ -147,7 +147,9 @@ def test_widening_takes_the_estimated_memory_and_keeps_none(family, form, dtype)
     sizes = {"hidden_size": 640, "intermediate_size": 8192, "moe_intermediate_size": 640}
     sizes |= {"num_experts": 8, "num_experts_per_tok": 8, "head_dim": 64}
     model = one_block(family, **sizes, num_attention_heads=2, num_key_value_heads=2)
-    estimate = widening_bytes(tw.split(model, 1)[0], form, dtype.itemsize)
+    counter = BlockCounter(model, ["model.layers.0"], (), form, with_experts=True, narrows=False)
+    how = Computation(None if dtype == torch.float32 else dtype)
+    estimate = counter.count([torch.zeros(1, 2, dtype=torch.int64)], how)["model.layers.0"][0].peak
     stage = with_weights(model, form, target_modules=["q_proj"])
     ids = torch.zeros(1, 2, dtype=torch.int64, device=KIND)
     before = torch.accelerator.memory_allocated()

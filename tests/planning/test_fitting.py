@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 import transformers
 
@@ -77,6 +79,8 @@ def test_adapters_leave_the_experts_alone_only_if_they_would_not_fit(tmp_path) -
 
 def test_the_arrangement_counts_the_kernel_and_the_allocator_of_a_site(run) -> None:
     work = fit_to_memory(*run, machine(2e9), Constraints(), can_narrow=False).work
+    # The scores of short texts take less than the output that a fused kernel keeps.
+    work = dataclasses.replace(work, extent=work.extent._replace(longest=256, largest=()))
     candidate = Search(work, machine(2e9), ()).find_closest_fit()
 
     def total(**facts) -> int:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import types
+from unittest import mock
+
 import pytest
 import torch
 import transformers
 
-from tests.models import saved
+from tests.models import saved, todays
 from tests.train.pretrained.test_memory import CPU, settings
 from thinwire.models.attention_kernels import Heads, heads_of
+from thinwire.models.counting.blocks import BlockCounter
+from thinwire.models.counting.storages import StorageCounter
 from thinwire.planning.arrange.balancing import Balancer
 from thinwire.planning.arrange.candidates import Candidate, Constraints, Layout
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.estimate import memory
 from thinwire.planning.estimate.work import estimate_work, example_inputs, make_per_block_config
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
+from thinwire.tasks.pretrained.footprint import ActivationEstimator
 from thinwire.tasks.pretrained.model import Pretrained
 from thinwire.tasks.registry import task_of
 
@@ -100,7 +106,7 @@ def kept_by_autograd(model: Pretrained) -> int:
 @pytest.fixture(scope="module")
 def llama(tmp_path_factory: pytest.TempPathFactory) -> Pretrained:
     folder = saved.save(tmp_path_factory.mktemp("llama"), hidden_size=64)
-    return Pretrained(settings(folder), TOKENS, ())
+    return Pretrained(settings(folder, "--data.pack=false"), TOKENS, ())
 
 
 def test_the_activations_of_a_dense_model_are_those_that_autograd_keeps(llama) -> None:
@@ -112,9 +118,63 @@ def test_activation_checkpointing_holds_only_the_input_of_each_block(llama) -> N
     (stage,) = llama.build_stages([0])
     blocks = sum(name.endswith("q_proj.weight") for name, _ in stage.named_parameters())
     estimate = llama.estimate_activations(0, MicrobatchSpec(ROWS, TOKENS, recomputes=True))
-    assert estimate.boundary == 4 * ROWS * TOKENS * 64
-    assert estimate.held == blocks * estimate.boundary
+    assert estimate.held == pytest.approx(blocks * 4 * ROWS * TOKENS * 64, rel=0.02)
     assert (
         estimate.transient
         > llama.estimate_activations(0, MicrobatchSpec(ROWS, TOKENS)).held / blocks
     )
+
+
+def test_a_later_block_keeps_as_much_as_the_first_under_partial_checkpointing(tmp_path) -> None:
+    """The last blocks are kept, and unlike the first one their input always has a gradient."""
+    options = "--data.pack=false", "--lora.rank=2", "--lora.targets=down_proj"
+    model = Pretrained(settings(saved.save(tmp_path, num_hidden_layers=2), *options), TOKENS, ())
+    first, last = (model.estimate_activations(k, MicrobatchSpec(1, TOKENS)).held for k in (0, 1))
+    assert first >= last
+
+
+@pytest.mark.parametrize("can_count", [True, False])
+def test_each_active_expert_counts(can_count, tmp_path, monkeypatch, caplog) -> None:
+    if not can_count:
+        monkeypatch.setattr(BlockCounter, "count", mock.Mock(side_effect=RuntimeError("no values")))
+    held = []
+    for active in (1, 5):
+        config = todays.config_of("gemma4-moe", num_hidden_layers=1, top_k_experts=active)
+        with torch.device("meta"):
+            model = transformers.Gemma4ForCausalLM(config.text_config).requires_grad_(False)
+        stage = types.SimpleNamespace(
+            stage_index=0, num_stages=2, named_parameters=model.named_parameters
+        )
+        estimator = ActivationEstimator(
+            model,
+            settings(saved.save(tmp_path), "--data.pack=false"),
+            BlockCounter(model, ["model.layers.0"], (), None, False, False),
+            lambda *shape: [torch.zeros(shape, dtype=torch.int64)],
+            packs=False,
+        )
+        held.append(estimator.estimate(stage, MicrobatchSpec(1, TOKENS)).held)
+    # Each further expert keeps at least the output of its first projection, in float32.
+    assert held[1] - held[0] > 4 * TOKENS * 4 * 2 * config.text_config.moe_intermediate_size
+    assert ("only guessed" in caplog.text) != can_count
+
+
+def test_the_count_follows_tensors_whose_sizes_depend_on_values() -> None:
+    scores = torch.empty(100, 4, device="meta")
+    with StorageCounter() as storages:
+        chosen = scores.argmax(1)
+        rows = [scores[chosen == expert] for expert in range(4)]
+        del chosen
+    assert storages.live == sum(x.nbytes for x in rows) == scores.nbytes
+
+
+@pytest.mark.long
+def test_a_loop_over_positions_is_counted_in_short_rows(tmp_path) -> None:
+    saved.save(tmp_path)  # for its tokenizer
+    config = transformers.MambaConfig(vocab_size=128, hidden_size=32, num_hidden_layers=2)
+    transformers.MambaForCausalLM(config).save_pretrained(tmp_path)
+    model = Pretrained(settings(tmp_path, "--data.pack=false"), 320, ())
+    spy = mock.patch.object(BlockCounter, "count", autospec=True, side_effect=BlockCounter.count)
+    with spy as count:
+        estimate = model.estimate_activations(0, MicrobatchSpec(ROWS + 1, 320))
+    assert all(call.args[1][0].shape[1] < 320 for call in count.call_args_list)
+    assert 1 <= estimate.held / (ROWS + 1) / (kept_by_autograd(model) / ROWS) <= 1.1

@@ -55,7 +55,7 @@ class QuantizedExperts(nn.ModuleList):
         self._stacks = empty_parts(matrices.shape, form, str(device))
         for expert, (layer, matrix) in enumerate(zip(self, matrices, strict=True)):
             own = parts and {name: stack[expert] for name, stack in parts.items()}
-            quantize(layer, matrix, form, "cpu", own)
+            quantize(layer, matrix, form, own["codes"].device if own else "cpu", own)
             for name, stack in self._stacks.items():
                 setattr(layer, name, stack[expert].copy_(getattr(layer, name)))
         self.shape, self.is_transposed = weight.shape, is_transposed

@@ -27,11 +27,8 @@ def head_of(stage: Any, config: Any) -> ChunkedHead:
     layer = stage.get_output_embeddings() if hasattr(stage, "get_output_embeddings") else None
     if layer is not None and (probed := _probe(stage, layer)) is not None:
         hidden, logits = probed
-        text = config.get_text_config()
-        factors = (getattr(text, name, None) or 1 for name in ("logit_scale", "lm_head_multiplier"))
-        scale = math.prod(factors) / (getattr(text, "logits_scaling", None) or 1)
-        caps = (getattr(text, n, None) for n in ("final_logit_softcapping", "logits_soft_cap"))
-        for cap in (None, *filter(None, caps)):
+        scale, caps = read_scale_and_caps(config)
+        for cap in (None, *caps):
             head = ChunkedHead(layer, logits.shape[-1], scale, cap)
             with torch.no_grad():
                 found = head.logits(hidden)
@@ -39,6 +36,15 @@ def head_of(stage: Any, config: Any) -> ChunkedHead:
             if found.shape == logits.shape and found.to(logits).allclose(logits, close, close):
                 return head
     raise ValueError(f"the logits of {stage.whole_class.__name__} are not those of its head alone")
+
+
+def read_scale_and_caps(config: Any) -> tuple[float, list[float]]:
+    """Return the factor of the logits in a configuration, and the soft-cappings that it names."""
+    text = config.get_text_config()
+    factors = (getattr(text, name, None) or 1 for name in ("logit_scale", "lm_head_multiplier"))
+    scale = math.prod(factors) / (getattr(text, "logits_scaling", None) or 1)
+    caps = (getattr(text, name, None) for name in ("final_logit_softcapping", "logits_soft_cap"))
+    return scale, [cap for cap in caps if cap]
 
 
 def _probe(stage: Any, layer: nn.Module) -> tuple[Tensor, Tensor] | None:

@@ -69,7 +69,10 @@ class QuantizedLinear(nn.Module):
         """Yield the weight in float32, some rows at a time, each valid until the next."""
         count = max(1, _WIDENED // (self.in_features + GROUPS["int8"]))
         group = GROUPS["nf4" if self.codes.dtype == torch.uint8 else "int8"]
-        room = scratch(self.codes.device)
+        if self.codes.is_cpu:
+            room = scratch(self.codes.device)
+        else:  # An accelerator allocates fast, and would miss the buffer's memory for good.
+            room = self.scales.new_empty(group * self.scales[:count].numel(), dtype=torch.float32)
         for first in range(0, len(self.codes), count):
             codes, scales, exact = (
                 x[first : first + count] for x in (self.codes, self.scales, self.outliers)
@@ -84,7 +87,7 @@ class QuantizedLinear(nn.Module):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def forward(self, x: Tensor) -> Tensor:
-        if x.is_cpu or x.is_meta:
+        if x.is_cpu:
             return by_rows(x, self)
         y: Tensor = _WholeProduct.apply(autocast_input(x), self)  # type: ignore[no-untyped-call]
         return y if self.bias is None else y + self.bias.to(y.dtype)

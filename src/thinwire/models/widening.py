@@ -33,7 +33,8 @@ def nf4_levels() -> Tensor:
 
 def autocast_input(x: Tensor) -> Tensor:
     """Return ``x`` in the dtype in which a linear layer would multiply it."""
-    kind = x.device.type
+    # Autocast does not know the meta device, on which memory is counted under that of the CPU.
+    kind = "cpu" if x.is_meta else x.device.type
     if torch.is_autocast_enabled(kind) and x.dtype != torch.float64:
         return x.to(torch.get_autocast_dtype(kind))
     return x

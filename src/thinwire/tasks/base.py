@@ -108,6 +108,11 @@ class MicrobatchSpec(NamedTuple):
         trained: The share of the positions that have a target.
         is_on_cpu: Whether the stage runs on a CPU.
         math_attention: The dtypes, by name, in which its device has no fused attention kernel.
+        texts: The most texts that it may have, which are shorter than ``positions``.
+        is_uneven: Whether these texts need an attention mask, for their padding or in one row.
+        spread: How many times its positions they may have when each has its prefix, and all are
+            padded to one width.
+        prefix: The tokens that these texts may share.
     """
 
     rows: float
@@ -117,6 +122,10 @@ class MicrobatchSpec(NamedTuple):
     trained: float = 1.0
     is_on_cpu: bool = True
     math_attention: tuple[str, ...] = ()
+    texts: int = 1
+    is_uneven: bool = False
+    spread: float = 1.0
+    prefix: int = 0
 
 
 class ShardedLayer(NamedTuple):
@@ -216,6 +225,20 @@ class Model(ABC):
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
         """Estimate the memory of a micro-batch of texts in a stage."""
         return ActivationBytes()
+
+    def measure_activations(
+        self, indices: Sequence[int], load: MicrobatchSpec, device: torch.device
+    ) -> Mapping[str, tuple[float, float]]:
+        """Train a block of each kind in some stages on a GPU, if its kernels may matter.
+
+        Returns:
+            For the name of a block, the measured over the estimated bytes: of the tensors that it
+            keeps, and of the rest of its peak.
+        """
+        return {}
+
+    def correct_activations(self, ratios: Mapping[str, tuple[float, float]]) -> None:  # noqa: B027
+        """Let all later estimates follow the ratios of ``measure_activations``."""
 
     def block_range(self, stage_index: int) -> range:
         """Return the indices of a stage's blocks, or an empty range if they are not numbered."""

@@ -210,7 +210,7 @@ def _recorded(device: torch.device, timed: bool = False) -> torch.Event:
 
 def upload(x: Tensor, device: torch.device) -> Tensor:
     """Return ``x`` on ``device``, without waiting for queued work; do not change ``x`` later."""
-    if not x.is_cpu or device.type == "cpu":
+    if not x.is_cpu or device.type in ("cpu", "meta"):
         return x.to(device)
     if device.type not in _WITH_EVENTS:
         if len(_uploading) >= _MOST_UPLOADS:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -15,6 +16,8 @@ from torch import Tensor, nn
 import thinwire as tw
 from thinwire import optim
 from thinwire.config.config import Config
+from thinwire.models.joining.mixers import MAX_MIXER_FACTOR
+from thinwire.models.packing import MAX_PADDING
 from thinwire.pipeline.ahead_schedule import AHEAD, USUAL_DEPTH, in_flight
 from thinwire.planning.resolve.device import resolve_precision
 from thinwire.ranks import gather_json
@@ -111,13 +114,15 @@ class RankMemoryModel(NamedTuple):
         for stage, activations in stages.items():
             count = max_in_flight(self.schedule, self.ahead, stage, *shape)
             loads = [
-                load._replace(rows=rows)
+                _fill_with_texts(load._replace(rows=rows), microbatching, extent)
                 for rows in microbatching.max_microbatch_rows(extent, count)
             ]
             estimates = [self._estimate_microbatch(activations, variant) for variant in loads]
             held, boundary, transient = zip(*estimates, strict=True)
+            # A stage between two others keeps both its input and its output.
+            ends = 2 if 0 < stage < microbatching.stages - 1 else 1
             mean = ActivationBytes(
-                sum(held) / len(loads), sum(boundary) / len(loads), max(transient)
+                sum(held) / len(loads), ends * sum(boundary) / len(loads), max(transient)
             )
             in_stages.append((mean, len(loads)))
         return sum_memory(
@@ -139,6 +144,37 @@ class RankMemoryModel(NamedTuple):
         # The kept blocks are freed before the first of the others is recomputed.
         transient = max(plain.transient, checkpointed.transient - share * plain.held)
         return ActivationBytes(held, plain.boundary, transient)
+
+
+def _fill_with_texts(
+    load: MicrobatchSpec, microbatching: Microbatching, extent: SampleLengths
+) -> MicrobatchSpec:
+    """Return a micro-batch with the worst case of the texts that may have its tokens."""
+    if not extent.lengths:  # All micro-batches are padded to the width of their batch.
+        return load._replace(is_uneven=extent.valid < 1)
+    prefixes = extent.prefixes or [()] * len(extent.lengths)
+    pairs = zip(extent.lengths, prefixes, strict=True)
+    shortest = max(1, min(length - len(prefix) for length, prefix in pairs))
+    tokens = load.rows * extent.longest
+    if microbatching.tokens is None:
+        most_texts = math.ceil(microbatching.share / microbatching.num_microbatches)
+        together = tokens
+    else:
+        most_texts = microbatching.max_samples
+        together = min(tokens, microbatching.tokens + extent.longest_prefix)
+    # The first text brings the prefix, and the others only their own tokens.
+    texts = min(most_texts, 1 + int((together - extent.lengths[0]) / shortest))
+    # A long text has a micro-batch to itself, and may need more than any short ones together.
+    if texts <= 1 or MAX_MIXER_FACTOR * together <= tokens:
+        return load
+    prefix = extent.longest_prefix
+    padded = texts * extent.longest
+    if microbatching.tokens is not None:  # It limits the padding of the texts' own tokens too.
+        padded = min(padded, microbatching.tokens + prefix + texts * prefix)
+    # The models that pack are strictly causal, and need no mask for a little padding.
+    tolerated = MAX_PADDING if microbatching.packs else 1
+    is_uneven = extent.longest > tolerated * shortest
+    return load._replace(texts=texts, is_uneven=is_uneven, spread=padded / tokens, prefix=prefix)
 
 
 def estimate_need(
@@ -177,6 +213,23 @@ def estimate_need(
 def is_mixed_precision(device: torch.device, config: Config) -> bool:
     """Return whether stages on ``device`` run under autocast."""
     return resolve_precision(device, config) in ("bf16", "fp16")
+
+
+def measure_ratios(
+    config: Config, model: Model, stages: Sequence[int], positions: int, device: torch.device
+) -> Mapping[str, tuple[float, float]]:
+    """Return the result of ``Model.measure_activations``, for samples of ``positions`` tokens."""
+    # A CPU runs the code that was counted, and MPS records no peak.
+    if device.type in ("cpu", "mps") or not positions:
+        return {}
+    load = MicrobatchSpec(
+        1,
+        positions,
+        is_mixed_precision(device, config),
+        is_on_cpu=False,
+        math_attention=model.math_attention_dtypes(device),
+    )
+    return model.measure_activations(stages, load, device)
 
 
 def sum_memory(
@@ -388,6 +441,8 @@ def check_and_log_memory(
     device = devices.choose(config.device, ranks.index(rank))
     unfused = {device: model.math_attention_dtypes(current)}
     extent = estimate_run_lengths(config, samples, model)
+    stages = [s for other in ranks for s in _stages_at(config, _pipeline_position(config, other))]
+    model.correct_activations(measure_ratios(config, model, stages, extent.longest, current))
     need = _check_memory(config, model, ranks, extent, unfused)[rank]
     if config.is_on_cpu:
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])

@@ -1,37 +1,48 @@
-"""Estimates the memory of a pretrained model's stage from the shapes of its weights."""
+"""Estimates the activation memory of a pretrained model's stages, from that of their blocks."""
 
 from __future__ import annotations
 
-import collections
-import contextlib
+import functools
+import logging
 import math
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
-from torch.overrides import TorchFunctionMode
 
 from thinwire.config.config import CAUSAL, KINDS, MICROBATCH_TOKENS, QUANTIZED, SEQ2SEQ, Config
 from thinwire.data.rules import switches
-from thinwire.models._transformers_internals import attention_of
 from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
-from thinwire.models.metering import measure
-from thinwire.models.widening_memory import widening_bytes
+from thinwire.models.counting.blocks import BlockCounter, Computation, Correction
+from thinwire.models.counting.training import BlockBytes
+from thinwire.models.heads import read_scale_and_caps
+from thinwire.models.joining.mixers import MAX_MIXER_FACTOR
+from thinwire.models.narrow import VALUES_PER_SLICE
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.tasks.pretrained.adapters import block_prefix
+from thinwire.utils.console.words import one_line
 
-#: A block keeps about as many values as enter and leave its matrices. These are the bytes for each,
-#: and those that its backward pass adds, in float32 and in half precision, as measured on Qwen3.
-_SAVED_BYTES, _BACKWARD = {False: 4.0, True: 2.8}, {False: 2.0, True: 1.7}
-_SAVED_NARROW = 2.3  # without autocast, apart from the inputs of adapters
-_FULL_TRAINING = 1.25  # times as much is kept for the gradients of all weights
+_LOG = logging.getLogger(__name__)
 _SCRATCH = 35e6  # bytes in which a CPU's forward and backward threads widen quantized rows
 _COPIES_OF_LOGITS = 4  # the logits, their log-softmax, and the gradients of both
+#: For the tensors whose sizes depend on values, such as the padded tokens of experts.
+_MARGIN = 1.03
+_COPIES_IN_A_PASS = 2  # of the hidden states: as they are received, and in the embedding's place
+_COPIES_AT_THE_HEAD = 3  # of the hidden states: in the last norm, for the head, and their gradient
 _ATTENTION_DTYPES = ("float32", "bfloat16", "float16")
-_SCORE_COPIES = 2  # Beside the kept softmax, a pass holds its gradient and that of the scores.
+_FEWEST_ROWS = 0.25  # A micro-batch with fewer tokens counts as this share of the longest sample.
+_FEWEST_POSITIONS = 2  # A single position may be taken for a step of generation.
+_MANY_ROWS = 64  # of the fewest positions, from which the cost of one more text is taken
+_SHORT_ROW = 64  # positions, at which a layer is counted that loops over them
+_LOOP_OPERATIONS = 10  # A round of a loop has at least so many, in both passes together.
+_MEASURED_POSITIONS = 512  # at most, in a trial on a device
+_KEPT_PADDING = 1.1  # times the planned positions, above which ``WholeTexts`` recomputes mixers
+#: A block that can't be counted is taken to keep this many bytes for each value that enters or
+#: leaves one of its matrices. That is the figure of a recurrent block, and twice that of Qwen3.
+_GUESSED_BYTES = 8
+_GUESSED_PEAK = 1.5  # times the saved bytes
 
 
 def math_attention_dtypes(hf_config: Any, config: Config, device: torch.device) -> tuple[str, ...]:
@@ -61,195 +72,234 @@ def attention_dtype(config: Config, is_mixed: bool) -> str:
     return "bfloat16" if config.model.dtype == "bfloat16" else "float32"
 
 
+class _Shape(NamedTuple):
+    """The rows that a model computes for a micro-batch, and the positions of each."""
+
+    rows: int
+    positions: int
+
+
 class ActivationEstimator:
-    """The activation memory of a stage, which grows with the rows of a micro-batch.
+    """Estimates the activation memory of a model's stages.
+
+    The blocks are counted for micro-batches of 1/4, 1/2, 1, 2, … times the longest sample, each
+    when it is first needed. Other sizes are interpolated.
 
     Args:
-        stage: A stage of ``split``.
-        inputs: Its inputs for one sample, on the meta device.
-        positions: The tokens of a sample that enter the model, and those of its decoder.
+        model: The whole model, with its adapters.
         config: The run's settings.
-        is_mixed: Whether the stage runs under autocast.
-        is_traceable: Whether its blocks compute on the meta device as they do with weights.
+        counter: The counter of its blocks.
+        make_inputs: Returns its inputs on the meta device, for a number of rows and positions.
+        packs: Whether its texts can share a row.
     """
 
     def __init__(
         self,
-        stage: Any,
-        inputs: Sequence[Tensor],
-        positions: tuple[int, int],
+        model: Any,
         config: Config,
-        is_mixed: bool,
-        is_traceable: bool,
+        counter: BlockCounter,
+        make_inputs: Callable[[int, int], Sequence[Tensor]],
+        packs: bool,
     ) -> None:
-        self._stage, self._config = stage, config
-        text = stage.model_config.get_text_config()
-        is_half = is_mixed or config.model.dtype == "bfloat16"
-        values = _activations_per_block(stage, text, positions)
-        trainable = {block_prefix(name) for name, p in stage.named_parameters() if p.requires_grad}
-        saving = [n for block, n in values.items() if block in trainable or not config.train.frozen]
-        twin = stage.meta_stages[stage.stage_index]
-        traced = _trace_saved_bytes(twin, inputs, config, is_mixed) if is_traceable else None
-        self._saved, self._copies = traced or _guess_saved_bytes(
-            stage, sum(saving), positions[0], config, is_mixed
-        )
-        self._largest = self._saved * max(saving, default=0) / max(sum(saving), 1)
-        self._backward = max(values.values(), default=0) * _BACKWARD[is_half]
-        self._widening = 0
-        if config.model.dtype in QUANTIZED:
-            self._widening = widening_bytes(twin, config.model.dtype, 2 if is_mixed else 4)
-        self._boundary = 4 * positions[0] * getattr(text, "hidden_size", 0)
-        is_narrow = config.model.dtype == "bfloat16" or (is_mixed and config.has_bf16_vocab)
-        self._inputs = len(saving) * self._boundary / (2 if is_narrow else 1)
-        self._blocks = max(len(saving), 1)
-        self._logits = positions[1] * getattr(text, "vocab_size", 0)
-        self._heads = heads_of(text) if attention_of(text) == "sdpa" else None
-        self._attending = len(saving)
-        self._positions = positions[0]
+        self._model = model
+        self._text_config = model.config.get_text_config()
+        self._width: int = getattr(self._text_config, "hidden_size", 0)
+        self._config = config
+        self._counter = counter
+        self._make_inputs = make_inputs
+        self._packs = packs
+        self._counts: dict[tuple[_Shape, Computation], dict[str, list[BlockBytes]]] = {}
+        self._blocks: dict[int, dict[str, bool]] = {}
+        self._can_count = True
+        #: For the name of a block, what the run's devices have measured.
+        self.corrections: Mapping[str, Correction] = {}
 
-    def estimate(self, load: MicrobatchSpec) -> ActivationBytes:
-        """Return the memory of a micro-batch."""
-        rows, stage, config = load.rows, self._stage, self._config
-        held, transient = rows * self._saved + self._copies, rows * self._backward
-        scores, widened = self._math_attention_bytes(load)
-        transient += _SCORE_COPIES * scores
-        if load.recomputes:
-            held = rows * self._inputs
-            transient += rows * self._largest + self._copies / self._blocks + scores + widened
-        else:
-            held += self._attending * (scores + widened)
-        if not load.is_on_cpu:
-            transient += self._widening
+    def estimate(self, stage: Any, load: MicrobatchSpec) -> ActivationBytes:
+        """Return the memory of a micro-batch in a stage of ``split``."""
+        held = transient = shared = 0.0
+        for name, has_gradients in self._blocks_of(stage).items():
+            correction = self.corrections.get(name, Correction())
+            for block in self._add_texts(name, load):
+                saved = _MARGIN * block.saved * correction.saved
+                rest = _MARGIN * (block.peak - block.saved) * correction.transient
+                shared = block.shared
+                held += block.embedding
+                if has_gradients and load.recomputes:
+                    held += block.inputs
+                    rest += saved
+                elif has_gradients:
+                    held += saved
+                transient = max(transient, rest)
+        hidden = 4 * load.rows * load.positions * self._width
         if stage.stage_index == stage.num_stages - 1:
-            transient = max(
-                transient, _logits_memory_bytes(stage, rows * self._logits, load, config)
-            )
-        if load.is_on_cpu and config.model.dtype in QUANTIZED:
+            # The last input is the decoder's, if the model has one.
+            positions = self._make_inputs(1, load.positions)[-1].shape[1]
+            logits = load.rows * positions * getattr(self._text_config, "vocab_size", 0)
+            head = _logits_memory_bytes(stage, logits, load, self._config)
+            transient = max(transient, head + _COPIES_AT_THE_HEAD * hidden)
+        if load.is_on_cpu and self._config.model.dtype in QUANTIZED:
             transient += _SCRATCH
-        return ActivationBytes(held, rows * self._boundary, transient + rows * self._boundary)
+        transient += _COPIES_IN_A_PASS * hidden
+        return ActivationBytes(held, hidden + shared, transient)
 
-    def _math_attention_bytes(self, load: MicrobatchSpec) -> tuple[float, float]:
-        """Return the bytes that a block keeps beyond those of a fused kernel: of scores, and of
-        wider queries, keys and values. The math kernel computes in float32."""
-        heads = self._heads
-        dtype = attention_dtype(self._config, load.is_mixed)
-        if heads is None or dtype not in load.math_attention:
-            return 0, 0
-        tokens = load.rows * self._positions
-        scores = 4 * heads.queries * tokens * min(tokens, self._max_positions_per_row())
-        if dtype == "float32":
-            return scores, 0
-        return scores, 2 * heads.queries * tokens * (2 * heads.key_size + heads.value_size)
+    def measure(
+        self, stages: Sequence[Any], load: MicrobatchSpec, device: torch.device
+    ) -> dict[str, Correction]:
+        """Return the corrections for the blocks of some stages, from a trial on an accelerator."""
+        names = [name for stage in stages for name in self._blocks_of(stage)]
+        load = load._replace(rows=1, positions=min(load.positions, _MEASURED_POSITIONS))
+        inputs = self._make_inputs(1, load.positions)
+        try:
+            return self._counter.measure(names, inputs, self._computation_of(load), device)
+        except Exception:  # noqa: BLE001  The estimate says why the model can't be counted.
+            return {}
 
-    def _max_positions_per_row(self) -> float:
-        """Return the most positions of a row, which short texts may share."""
+    def _blocks_of(self, stage: Any) -> dict[str, bool]:
+        """Return the names of a stage's blocks, and whether the backward pass reaches each."""
+        if stage.stage_index not in self._blocks:
+            parameters = [*stage.named_parameters()]
+            learning = block_names([name for name, p in parameters if p.requires_grad])
+            self._blocks[stage.stage_index] = {
+                name: name in learning or not self._config.train.frozen
+                for name in block_names([name for name, _ in parameters])
+            }
+        return self._blocks[stage.stage_index]
+
+    def _add_texts(self, name: str, load: MicrobatchSpec) -> list[BlockBytes]:
+        """Return the memory of each call of a block, with what several texts add to its tokens.
+
+        A recurrent layer pads each text to whole chunks, and keeps a state for each. If the texts
+        are joined, it also sees copies of their prefix, and padding.
+        """
+        how = self._computation_of(load)
+        calls = self._interpolate(name, load, how)
+        others = load.texts - (1 if how.is_joined else max(1, math.floor(load.rows)))
+        if not calls or others <= 0 or (how.is_joined and not calls[0].mixer_saved):
+            return calls
+        if not how.is_joined:  # Each text has a pass of its own.
+            more = others * self._count(name, _Shape(1, _FEWEST_POSITIONS), how)[0].saved
+            return [x._replace(saved=x.saved + more, peak=x.peak + more) for x in calls]
+        # The texts share one pass, with its copies of weights, which so many rows outweigh.
+        shortest = self._count(name, _Shape(_MANY_ROWS, _FEWEST_POSITIONS), how)[0]
+        padding = others * shortest.mixer_saved / _MANY_ROWS
+        kept, at_once = self._mixer_factors(load)
+        sizes = []
+        for call in calls:
+            # Short texts may need less together than the long one that was counted.
+            saved = max(0, (kept - 1) * call.mixer_saved + padding)
+            peak = max(saved, (at_once - 1 + padding / call.mixer_saved) * call.mixer_peak)
+            sizes.append(call._replace(saved=call.saved + saved, peak=call.peak + peak))
+        return sizes
+
+    def _mixer_factors(self, load: MicrobatchSpec) -> tuple[float, float]:
+        """Return how many times the positions of joined texts a mixer keeps, and has at once."""
+        if load.is_on_cpu:  # There it is never recomputed.
+            return load.spread, load.spread
+        tokens = load.rows * load.positions
+        limit = self._config.pipeline.microbatch_tokens
+        planned = load.prefix + limit if limit else max(tokens, load.prefix + MICROBATCH_TOKENS)
+        kept = min(load.spread, _KEPT_PADDING * planned / tokens)
+        return kept, min(load.spread, MAX_MIXER_FACTOR * planned / tokens)
+
+    def _interpolate(self, name: str, load: MicrobatchSpec, how: Computation) -> list[BlockBytes]:
+        """Return the memory of each call of a block.
+
+        The interpolation is linear in the logarithms. That is exact for tensors that grow with the
+        tokens or with their square, and errs upwards for their sums and maxima.
+        """
+        exponent = math.log2(max(load.rows, _FEWEST_ROWS))
+        share = exponent % 1
+        below, above = (
+            self._count(name, self._shape_of(load._replace(rows=2**whole)), how)
+            for whole in (math.floor(exponent), math.ceil(exponent))
+        )
+        return [
+            BlockBytes(*(a ** (1 - share) * b**share for a, b in zip(low, high, strict=True)))
+            for low, high in zip(below, above, strict=True)
+        ]
+
+    def _count(self, name: str, shape: _Shape, how: Computation) -> list[BlockBytes]:
+        key = shape, how
+        if self._can_count and key not in self._counts:
+            try:
+                self._counts[key] = self._count_all(shape, how)
+            except Exception as error:  # noqa: BLE001  An estimate must not end a run.
+                self._can_count = False
+                _LOG.warning(
+                    "note: the memory of activations is only guessed, since %s can't be trained "
+                    "without weights (%s)",
+                    type(self._model).__name__,
+                    one_line(error),
+                )
+        if key in self._counts:
+            return self._counts[key].get(name, [])
+        block = self._model.get_submodule(name)
+        return [_guess_block(block, self._text_config, shape.rows * shape.positions)]
+
+    def _count_all(self, shape: _Shape, how: Computation) -> dict[str, list[BlockBytes]]:
+        if shape.positions <= 4 * _SHORT_ROW or not self._loops_over_positions:
+            return self._counter.count(self._make_inputs(*shape), how)
+        # The same tokens in short rows need as much, and take far fewer rounds of the loop.
+        folds = math.ceil(shape.positions / _SHORT_ROW)
+        counts = self._counter.count(self._make_inputs(folds * shape.rows, _SHORT_ROW), how)
+        # Only the masks grow with the length of a row.
+        return {
+            name: [call._replace(shared=folds * call.shared) for call in calls]
+            for name, calls in counts.items()
+        }
+
+    @functools.cached_property
+    def _loops_over_positions(self) -> bool:
+        """Whether a recurrent layer takes its positions one by one, and not in chunks."""
+        few, more = (self._counter.count_operations(self._make_inputs(1, n)) for n in (8, 16))
+        return more - few >= 8 * _LOOP_OPERATIONS
+
+    def _shape_of(self, load: MicrobatchSpec) -> _Shape:
+        tokens = math.ceil(load.rows * load.positions)
+        if load.rows <= 1:
+            return _Shape(1, tokens)
+        if not self._is_joined(load):
+            return _Shape(round(load.rows), load.positions)
+        if load.prefix or self._config.pipeline.microbatch_tokens is not None:
+            return _Shape(1, tokens)
+        rows = max(1, tokens // max(load.positions, MICROBATCH_TOKENS))
+        return _Shape(rows, math.ceil(tokens / rows))
+
+    def _is_joined(self, load: MicrobatchSpec) -> bool:
+        """Return whether samples of unlike lengths share rows, instead of being padded."""
+        return self._packs and self._config.has_own_widths and load.is_uneven
+
+    def _computation_of(self, load: MicrobatchSpec) -> Computation:
         config = self._config
-        if config.data.pack or not (self._stage.packs and config.has_own_widths):
-            return self._positions
-        if config.pipeline.microbatch_tokens is None:
-            return max(self._positions, MICROBATCH_TOKENS)
-        return math.inf  # The whole micro-batch is one row.
+        dtype = attention_dtype(config, load.is_mixed)
+        return Computation(
+            autocast=getattr(torch, dtype) if load.is_mixed else None,
+            is_on_cpu=load.is_on_cpu,
+            fuses_attention=dtype not in load.math_attention,
+            is_padded=load.is_uneven and not self._is_joined(load),
+            is_joined=self._is_joined(load) or (self._packs and config.data.pack),
+        )
 
 
-def _guess_saved_bytes(
-    stage: Any, values: int, positions: int, config: Config, is_mixed: bool
-) -> tuple[float, float]:
-    """Estimate the result of ``_trace_saved_bytes`` from the values that pass the matrices."""
-    text, is_narrow = stage.model_config.get_text_config(), config.model.dtype == "bfloat16"
-    width, active = getattr(text, "hidden_size", 0), getattr(text, "num_experts_per_tok", None) or 1
-    saved = values * (_SAVED_NARROW if is_narrow and not is_mixed else _SAVED_BYTES[is_mixed])
-    extra, copies, blocks = 0.0, 0.0, set()
-    for name, weight in stage.named_parameters():
-        blocks.add(block := block_prefix(name))
-        if block and weight.dim() == 1 and "norm" in name and name.endswith("weight"):
-            extra += 4 * width * (1 if len(weight) == width else 0.6)  # of queries or keys
-        elif "lora_A" in name and "experts" not in name and is_narrow and not is_mixed:
-            if not switches(config.data.rules).mixes_lora_precision:
-                extra += 4 * weight.shape[1]  # Each adapter has its input in float32.
-        elif _is_experts(name, weight):
-            extra += active * width * (2 if is_narrow or is_mixed else 4)  # the sorted tokens
-            if config.model.dtype not in QUANTIZED:
-                copies += weight.nbytes
-    extra = max(0, extra - 2 * 4 * width * len(blocks - {None}))  # _SAVED_BYTES has two norms.
-    if values:
-        saved += positions * extra
-    else:
-        copies = 0.0
-    return saved * (_FULL_TRAINING if config.lora.rank is None else 1), copies
+def block_names(tensor_names: Sequence[str]) -> list[str]:
+    """Return the names of the blocks that have the named tensors, in their order."""
+    prefixes = dict.fromkeys(map(block_prefix, tensor_names))
+    return [prefix.removesuffix(".") for prefix in prefixes if prefix]
 
 
-def _trace_saved_bytes(
-    twin: nn.Module, inputs: Sequence[Tensor], config: Config, is_mixed: bool
-) -> tuple[float, float] | None:
-    """Run a stage without weights, and return the bytes that it keeps for the backward pass: of
-    activations, and of autocast's copies of weights. Returns None if that can't be traced."""
-    if any(_is_experts(name, weight) for name, weight in twin.named_parameters()):
-        return None  # Without values, each token would get a copy of its experts.
-    if is_mixed and config.has_bf16_vocab:
-        inputs = [x.bfloat16() if x.is_floating_point() and x.dim() == 3 else x for x in inputs]
-    mode = _EmulateDevice(is_mixed, config.model.dtype in QUANTIZED)
-    with contextlib.ExitStack() as stack:
-        for module in twin.modules():
-            for name, value in (("training", True), ("gradient_checkpointing", False)):
-                if hasattr(module, name):
-                    stack.callback(setattr, module, name, getattr(module, name))
-                    setattr(module, name, value)
-        # A model may refuse training without values in any way, and an estimate must not end a run.
-        with contextlib.suppress(Exception), mode, torch.enable_grad():
-            return measure(twin, twin.parameters(), *inputs)[1].kept, mode.copies
-    return None
-
-
-class _FakeKernel(torch.autograd.Function):
-    """A fake kernel that returns its last tensor and saves the first ``num_saved``."""
-
-    @staticmethod
-    def forward(ctx: Any, num_saved: int, *tensors: Tensor) -> Tensor:
-        ctx.save_for_backward(*tensors[:num_saved])
-        return tensors[-1]
-
-
-class _EmulateDevice(TorchFunctionMode):
-    """Gives the meta device fused attention, and with ``is_mixed`` the casts of autocast."""
-
-    def __init__(self, is_mixed: bool, is_quantized: bool) -> None:
-        super().__init__()
-        self._is_mixed, self._is_quantized, self.copies = is_mixed, is_quantized, 0
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kernel: Callable[..., Tensor] = _FakeKernel.apply
-        if func is functional.scaled_dot_product_attention and len(args) >= 3:
-            q, k, v = (x.bfloat16() if self._is_mixed else x for x in args[:3])
-            output = q.new_empty(len(q), q.shape[2], q.shape[1], v.shape[3]).transpose(1, 2)
-            return kernel(4, q, k, v, output)
-        if func is functional.linear and self._is_mixed:
-            x, weight = args[0].bfloat16(), args[1]
-            is_cast = weight.requires_grad or not self._is_quantized
-            if is_cast and weight.dtype == torch.float32:
-                self.copies += 2 * weight.numel()
-            output = x.new_empty(*x.shape[:-1], len(weight))
-            return kernel(int(weight.requires_grad), x, weight, output).clone()  # not a view
-        return func(*args, **kwargs or {})
-
-
-def _is_experts(name: str, weight: Tensor) -> bool:
-    return weight.dim() == 3 and "experts" in name
-
-
-def _activations_per_block(
-    stage: nn.Module, text_config: Any, positions: tuple[int, int]
-) -> dict[str, int]:
-    """Return, for each block, how many values of a sample enter and leave its matrices."""
-    active = getattr(text_config, "num_experts_per_tok", None) or 1
-    features = collections.Counter[str]()
-    for name, weight in stage.named_parameters():
-        if (block := block_prefix(name)) and weight.dim() > 1 and "lora_" not in name:
-            is_experts = _is_experts(name, weight)
-            features[block] += active * sum(weight.shape[1:]) if is_experts else sum(weight.shape)
-    scores = 0
-    if attention_of(text_config) == "eager":  # which keeps the scores and their softmax
-        scores = 2 * getattr(text_config, "num_attention_heads", 0) * positions[0]
-    return {block: (n + scores) * positions["decoder." in block] for block, n in features.items()}
+def _guess_block(block: nn.Module, text_config: Any, tokens: float) -> BlockBytes:
+    """Guess the memory of a block from the values that enter and leave its matrices."""
+    counts = (getattr(text_config, n, None) for n in ("num_experts_per_tok", "top_k_experts"))
+    active = next(filter(None, counts), 1)
+    values = 0
+    for name, weight in block.named_parameters():
+        if weight.dim() == 3 and "experts" in name:
+            values += active * sum(weight.shape[1:])
+        elif weight.dim() > 1 and "lora_" not in name:
+            values += sum(weight.shape)
+    saved = _GUESSED_BYTES * values * tokens
+    inputs = 4 * tokens * getattr(text_config, "hidden_size", 0)
+    return BlockBytes(saved, _GUESSED_PEAK * saved, inputs)
 
 
 def _logits_memory_bytes(
@@ -266,4 +316,14 @@ def _logits_memory_bytes(
     if config.model.dtype == "bfloat16" and switches(config.data.rules).mixes_lora_precision:
         copies += 1  # The master weights are cast to bfloat16, and that copy gets a gradient too.
     chunk_logits = min(load.trained * num_logits, LOGITS_A_CHUNK)
-    return (5 if is_plain else 8) * chunk_logits + copies * learned
+    # An accelerator widens a head in bfloat16 a slice at a time, unless it computes in that dtype.
+    widened = 0
+    if config.model.dtype in QUANTIZED and is_plain and not load.is_on_cpu:
+        widened = 4 * min(sum(p.numel() for p in head.parameters()), VALUES_PER_SLICE)
+    scale, caps = read_scale_and_caps(stage.model_config)
+    logit_bytes = 5 if is_plain else 8
+    if caps:  # The result of tanh is kept, and each step of the backward pass makes a copy.
+        logit_bytes = 17 if is_plain else 12
+    elif scale != 1:
+        logit_bytes = 9
+    return logit_bytes * chunk_logits + copies * learned + widened

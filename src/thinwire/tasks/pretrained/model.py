@@ -8,7 +8,7 @@ import functools
 import inspect
 import itertools
 import sys
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -30,6 +30,7 @@ from thinwire.config.resumed_settings import is_kept
 from thinwire.data.rules import switches
 from thinwire.models import adapter_of, split, token_rows
 from thinwire.models.attention_kernels import prefer_fused_kernels
+from thinwire.models.counting.blocks import BlockCounter, Correction
 from thinwire.models.cutting import Balance, base_of
 from thinwire.models.files import Files
 from thinwire.models.hub import HubError
@@ -262,7 +263,6 @@ class Pretrained(Model):
         adapter = adapter_of(model)
         #: The encoders for images or sound, which no stage has.
         self.towers = adapter.towers(model) if isinstance(adapter, Watched) else []
-        self._is_traceable = not isinstance(adapter, Watched)
         for name in self.towers:
             model.get_submodule(name).requires_grad_(False)
         self._freeze_blocks(model)
@@ -292,7 +292,6 @@ class Pretrained(Model):
             stage.joining = self._joining
         self.can_pack = self._is_by_position and all(stage.packs for stage in self.stages)
         self._shorter: dict[int, Pretrained] = {}
-        self._footprints: dict[tuple[Hashable, int, bool], footprint.ActivationEstimator] = {}
         self.is_stochastic = config.model.dropout > 0 or config.lora.dropout > 0 or bool(alpha)
         # Each copy of a prefix would draw its own noise.
         is_exact = self._joining.shares_prefixes and not self.is_stochastic
@@ -488,19 +487,32 @@ class Pretrained(Model):
         return WeightSizes(base_of(self.module), self.config)
 
     def estimate_activations(self, index: int, load: MicrobatchSpec) -> ActivationBytes:
-        key = index, load.positions, load.is_mixed
-        if key not in self._footprints:
-            model = self.copy_for_length(load.positions)
-            inputs, _ = model.meta_stage_io(index, len(self.stages), 1)
-            # The last input is the decoder's, if the model has one.
-            positions = model.context, model.all_meta_inputs(1)[-1].shape[1]
-            stage = self.stages[index]
-            alike = stage.shape_key(inputs), load.positions, load.is_mixed
-            self._footprints[key] = self._footprints.get(alike) or footprint.ActivationEstimator(
-                stage, inputs, positions, self.config, load.is_mixed, self._is_traceable
-            )
-            self._footprints[alike] = self._footprints[key]
-        return self._footprints[key].estimate(load)
+        load = load._replace(positions=load.positions or self.context)
+        return self._activations.estimate(self.stages[index], load)
+
+    def measure_activations(
+        self, indices: Sequence[int], load: MicrobatchSpec, device: torch.device
+    ) -> Mapping[str, tuple[float, float]]:
+        # The models that have an adapter of their own compute with torch's kernels alone.
+        if not isinstance(adapter_of(base_of(self.module)), Watched):
+            return {}
+        return self._activations.measure([self.stages[i] for i in indices], load, device)
+
+    def correct_activations(self, ratios: Mapping[str, tuple[float, float]]) -> None:
+        self._activations.corrections = {name: Correction(*x) for name, x in ratios.items()}
+
+    @functools.cached_property
+    def _activations(self) -> footprint.ActivationEstimator:
+        model = base_of(self.module)
+        blocks = footprint.block_names([*self._sizes])
+        counter = BlockCounter(model, blocks, self._joining.mixers, *quantization_args(self.config))
+
+        def make_inputs(rows: int, positions: int) -> Sequence[Tensor]:
+            return self.copy_for_length(positions).all_meta_inputs(rows)
+
+        return footprint.ActivationEstimator(
+            model, self.config, counter, make_inputs, self.can_pack
+        )
 
     def block_range(self, stage_index: int) -> range:
         return self.stages[stage_index].model_part.pieces

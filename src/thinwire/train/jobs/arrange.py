@@ -17,6 +17,7 @@ from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Sites
 from thinwire.planning.estimate.storage import FreeSpace
 from thinwire.planning.measure import survey
+from thinwire.planning.measure.activations import correct_activations
 from thinwire.planning.resolve.replication import expand_local_steps
 from thinwire.tasks.base import Data
 from thinwire.train.place import RankPlace
@@ -61,6 +62,7 @@ def choose_arrangement(
         sites, ram = survey.gather_devices(config)
         config, reason = _choose_initial_dtype(config, request, sites)
         fit, sites = _fit_to_machines(config, data, sites, fixed, request, place.rank, screen)
+        correct_activations(fit, sites, fixed)
         sites = survey.time_devices(sites, fit, place.rank)
         sites = fitting.set_autocast(sites, fit.config)
     with own_group() as group:
