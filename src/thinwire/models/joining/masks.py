@@ -165,7 +165,8 @@ def _attend_by_text(tensors: Sequence[Tensor], mask: _TextsMask, options: dict[s
     shared = start = mask.sizes[0]
     outputs = []
     if shared:
-        outputs.append(attend(*prefix, mask[0, 0, :shared, :shared] if mask.has_window else None))
+        window = mask[0, 0, :shared, :shared] if mask.has_window else None
+        outputs.append(attend(prefix[0], prefix[1], prefix[2], window))
     for query, key, value in texts:
         span = slice(start, start + query.shape[2])
         start = span.stop

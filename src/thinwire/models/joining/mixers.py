@@ -25,7 +25,7 @@ from thinwire.utils import devices
 #: One call of a mixer has at most so many times the positions for which memory was planned.
 MAX_MIXER_FACTOR = 2
 #: A mixer keeps the activations of at most so many times these positions for the backward pass.
-_MAX_KEPT_FACTOR = 1.1
+MAX_KEPT_FACTOR = 1.1
 
 
 class _Batch(NamedTuple):
@@ -65,7 +65,7 @@ class WholeTexts:
             self._batches.append(_Batch(*(devices.upload(x, device) for x in indices)))
         self._sources = devices.upload(sources, device)
         # A CPU has memory to spare, and its time goes mostly into the mixers.
-        self._recomputes = total > _MAX_KEPT_FACTOR * planned and device.type != "cpu"
+        self._recomputes = total > MAX_KEPT_FACTOR * planned and device.type != "cpu"
 
     @contextlib.contextmanager
     def apply_to(self, model: nn.Module, classes: tuple[type, ...]) -> Iterator[None]:
@@ -77,7 +77,7 @@ class WholeTexts:
             yield
 
     @contextlib.contextmanager
-    def _apply_to_block(self, block: Any, mixers: Sequence[nn.Module]) -> Iterator[None]:
+    def _apply_to_block(self, block: Any, mixers: Sequence[Any]) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             if next(block.parameters(), None) is None:
                 # The block belongs to another stage, and only gives the shape of its output.
@@ -87,7 +87,8 @@ class WholeTexts:
                 yield
                 return
             is_checkpointed = block.training and block.gradient_checkpointing
-            recomputes = self._recomputes and not is_checkpointed
+            # A checkpointed block keeps nothing anyway, but would recompute all batches at once.
+            recomputes = self._recomputes and (len(self._batches) > 1 or not is_checkpointed)
             forwards = {
                 mixer: functools.partial(self._run_mixer, mixer, mixer.forward, recomputes)
                 for mixer in mixers

@@ -99,7 +99,7 @@ def _skip_repeated_blocks(model: Any) -> list[nn.Module]:
     return repeated
 
 
-def _describe_block(block: nn.Module) -> Hashable:
+def _describe_block(block: nn.Module) -> tuple[Any, ...]:
     """Return the classes and the plain attributes of a block's modules, without its number."""
     return tuple(
         (type(module), name, value)

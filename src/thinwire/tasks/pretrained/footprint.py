@@ -17,7 +17,7 @@ from thinwire.models.attention_kernels import MATH, heads_of, kernel_of
 from thinwire.models.counting.blocks import BlockCounter, Computation, Correction
 from thinwire.models.counting.training import BlockBytes
 from thinwire.models.heads import read_scale_and_caps
-from thinwire.models.joining.mixers import MAX_MIXER_FACTOR
+from thinwire.models.joining.mixers import MAX_KEPT_FACTOR, MAX_MIXER_FACTOR
 from thinwire.models.narrow import VALUES_PER_SLICE
 from thinwire.pipeline.chunked_head import LOGITS_A_CHUNK
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
@@ -38,7 +38,6 @@ _MANY_ROWS = 64  # of the fewest positions, from which the cost of one more text
 _SHORT_ROW = 64  # positions, at which a layer is counted that loops over them
 _LOOP_OPERATIONS = 10  # A round of a loop has at least so many, in both passes together.
 _MEASURED_POSITIONS = 512  # at most, in a trial on a device
-_KEPT_PADDING = 1.1  # times the planned positions, above which ``WholeTexts`` recomputes mixers
 #: A block that can't be counted is taken to keep this many bytes for each value that enters or
 #: leaves one of its matrices. That is the figure of a recurrent block, and twice that of Qwen3.
 _GUESSED_BYTES = 8
@@ -198,7 +197,7 @@ class ActivationEstimator:
         tokens = load.rows * load.positions
         limit = self._config.pipeline.microbatch_tokens
         planned = load.prefix + limit if limit else max(tokens, load.prefix + MICROBATCH_TOKENS)
-        kept = min(load.spread, _KEPT_PADDING * planned / tokens)
+        kept = min(load.spread, MAX_KEPT_FACTOR * planned / tokens)
         return kept, min(load.spread, MAX_MIXER_FACTOR * planned / tokens)
 
     def _interpolate(self, name: str, load: MicrobatchSpec, how: Computation) -> list[BlockBytes]:
