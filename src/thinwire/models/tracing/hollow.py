@@ -222,7 +222,7 @@ def _is_value(x: Any) -> bool:
 
 def _describe(ghost: nn.Module) -> Hashable:
     """Return the classes, shapes and settings in a module, except for its number in the model."""
-    found: list[Hashable] = []
+    found: list[Any] = []
     for module in ghost.modules():
         found.append(type(module))
         for name, value in vars(module).items():
@@ -261,7 +261,7 @@ class Run:
         }
         self._noted, self.position, self._is_running = {}, 0, True
         self.device = received[0].device if received else self.device
-        self._zeros.begin((self.device, *(x.shape for x in received)))
+        self._zeros.begin(self.device, [x.shape for x in received])
         try:
             output = forward()
             if self.position != len(self._calls):
@@ -280,7 +280,7 @@ class Run:
 
     def _as_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
         """A copy, which others can't change, with rows first and positions second."""
-        return x.permute(order).clone()
+        return x.permute(*order).clone()
 
     def run_cached(
         self, forward: Callable[[], Any], uncached: Callable[[], Any], received: Sequence[Tensor]
@@ -370,7 +370,7 @@ class ShapeRun(Run):
         return _unpermuted(x, order)
 
     def _as_sent(self, x: Tensor, order: Sequence[int]) -> Tensor:
-        return self._strided.get(x, x).permute(order)
+        return self._strided.get(x, x).permute(*order)
 
 
 def _unpermuted(x: Tensor, order: Sequence[int]) -> Tensor:
@@ -389,9 +389,12 @@ class Zeros:
         self._current: dict[int, tuple[Any, list[Tensor]]] = {}
         self._tensors: dict[Any, Tensor] = {}
 
-    def begin(self, received: Any) -> None:
-        """Start a forward pass; ``received`` has everything that the shapes depend on."""
-        if len(self._outputs) > _SHAPES:  # a text that grows token by token
+    def begin(self, device: torch.device, shapes: Sequence[torch.Size]) -> None:
+        """Start a forward pass that has received tensors of these ``shapes``."""
+        received = device, *shapes
+        # Widths vary from pass to pass, and an accelerator's memory is planned for one of them.
+        most = _SHAPES if device.type == "cpu" else 0
+        if len(self._outputs) > most and received not in self._outputs:
             self._outputs.clear()
             self._tensors.clear()
         self._current = self._outputs.setdefault(received, {})
