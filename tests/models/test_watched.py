@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 import thinwire as tw
+from tests.models import todays
 from tests.models.families import CLASSES, LENGTH, VOCAB, tokens
 from thinwire.models import adapter_of
 
@@ -336,3 +337,12 @@ def test_tracing_neither_gives_nor_uses_up_a_warning_about_kernels(caplog) -> No
     assert not caplog.messages
     run(stages, x)
     assert caplog.messages == ["the kernel is missing"]
+
+
+@pytest.mark.long
+def test_the_shapes_for_a_long_context_are_found_without_its_masks():
+    """The mask of a sliding window over a million positions would take a terabyte."""
+    _, last = tw.split(todays.build("gemma4"), 2)
+    (hidden,), (logits,) = last.arguments(torch.empty(2, 2**20, dtype=torch.int64, device="meta"))
+    assert (hidden.shape, logits.shape) == ((2, 2**20, 128), (2, 2**20, 512))
+    assert hidden.requires_grad

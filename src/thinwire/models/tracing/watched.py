@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from thinwire.models.adapter import Adapter, Part, without_view
 from thinwire.models.metering import Cost, Meter
 from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
+from thinwire.models.packing import as_tuple
 from thinwire.models.shells import edited
 from thinwire.models.tracing.caches import StageCache, choose_cache
 from thinwire.models.tracing.cut_search import Blueprint, evaluating
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     from thinwire.models.stage import ModelStage
 
 _META = torch.device("meta")
+_LONG = 4096  # Beyond so many positions, shapes are taken from a text of _SHORT ones.
+_SHORT = 1021  # a prime, which no other dimension is likely to have
 _QUIET = 0.02  # Hidden states this small do not hide what the blocks add to them.
 
 
@@ -135,7 +138,7 @@ class Watched(Adapter):
                 step = functools.partial(self._step, stage, section, lengths)
                 return cache.extend(step, inputs[0])
             if inputs[0].is_meta:
-                return self._shaped(stage, section, inputs)
+                return self._shaped_briefly(stage, section, inputs)
             return _alone(self._computed(stage, section, inputs, lengths))
 
         def new_cache(stage: ModelStage) -> StageCache:
@@ -273,6 +276,18 @@ class Watched(Adapter):
         hidden = [] if cut is None else [form.input for form in cut.crossings.values()]
         return [Layout(i, True) for i in hidden] + [Layout(i, False) for i in inputs]
 
+    def _shaped_briefly(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
+        """Return the result of ``_shaped``, if possible without running a long text.
+
+        The masks of that pass are real, and take 17 GB for a context of 131,072 tokens.
+        """
+        positions = inputs[0].shape[1] if inputs[0].dim() > 1 else 0
+        if positions > _LONG and self._continues((section.begin, section.end)):
+            outputs = as_tuple(self._shaped(stage, section, [x[:, :_SHORT] for x in inputs]))
+            if all(x.shape[1:2] == (_SHORT,) and _SHORT not in x.shape[2:] for x in outputs):
+                return _alone([_lengthened(x, positions) for x in outputs])
+        return self._shaped(stage, section, inputs)
+
     def _shaped(self, stage: ModelStage, section: Section, inputs: Sequence[Tensor]) -> Any:
         """Return the outputs of a stage on the meta device."""
         begin, end = section.begin, section.end
@@ -299,6 +314,11 @@ class Watched(Adapter):
 def _shape_of(x: Tensor) -> Tensor:
     """Return a dense tensor on the meta device that is like ``x``."""
     return torch.empty_like(x, device=_META)
+
+
+def _lengthened(x: Tensor, positions: int) -> Tensor:
+    """Return a tensor on the meta device that is like ``x``, but has so many ``positions``."""
+    return x.new_empty(len(x), positions, *x.shape[2:]).requires_grad_(x.requires_grad)
 
 
 def _received(begin: Cut | None, inputs: Sequence[Tensor]) -> Sequence[Tensor]:
