@@ -98,3 +98,33 @@ def test_the_arrangement_counts_the_kernel_and_the_allocator_of_a_site(run) -> N
 def test_a_given_precision_decides_on_autocast(precision: str, is_mixed: bool) -> None:
     config = by_name.build({"train.precision": precision})
     assert set_autocast(machine(1e9), config).sites[0].is_mixed is is_mixed
+
+
+def test_an_embedding_stays_in_ram_only_where_that_saves_recomputing_or_a_narrower_dtype(tmp_path):
+    """The embedding has 268 MB, and so has the head."""
+    saved.save(tmp_path)
+    sizes = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 2}
+    config = transformers.LlamaConfig(**sizes, vocab_size=65536, architectures=["LlamaForCausalLM"])
+    config.save_pretrained(tmp_path)
+    options = [f"--model.path={tmp_path}", f"--data.path={saved.chats(tmp_path / 'a.jsonl')}"]
+    options += ["--lora.rank=2", "--model.context=32", "--train.batch=1", "--nproc=1"]
+    settings = complete_config(read_arguments(options))
+    data = task_of(settings).load_data(settings)
+    work = fit_to_memory(settings, data, machine(2e9), Constraints(), False).work
+
+    def closest(memory, fixed=Constraints(), **facts):  # noqa: B008  a tuple
+        sites = machine(memory).replace_all(**{"device": "cuda:0"} | facts)
+        search = Search(work, sites, (), fixed=fixed)
+        candidate = search.find_closest_fit()
+        return candidate, search.balancer.rank_memory(candidate)[0].total
+
+    plain, need = closest(2e9)
+    assert "train.offload_embeddings" not in plain.settings
+    tight, less = closest(need - 1)
+    assert tight.settings["train.offload_embeddings"]
+    assert (tight.missing, tight.recompute, need - less) == (0, False, 4 * 65536 * 1024)
+    assert closest(less, Constraints(offloads_tables=False))[0].missing
+    assert closest(less, ram=200e6)[0].missing
+    assert closest(less, device="mps")[0].missing
+    card = machine(less).replace_all(device="cuda:0")
+    assert fit_to_memory(settings, data, card, Constraints(), True).config.model.dtype == "float32"

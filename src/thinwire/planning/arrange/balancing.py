@@ -23,12 +23,14 @@ from thinwire.planning.simulation import StageTimes
 from thinwire.tasks.base import ActivationBytes, MicrobatchSpec
 from thinwire.tasks.cuts import even_stage_ends, stage_blocks
 from thinwire.tasks.microbatches import Microbatching, round_up_microbatches
+from thinwire.utils import devices
 
 _MAX_MICROBATCHES = 64  # unless no fewer fit
 _TOKENS = (128, 256, 512, 1024, 2048, 4096)
 _FIXED_SHARE = 0.1  # A pass keeps a device busy if no more of its time is independent of its size.
 _PREFIXES = 4  # Below so many times its prefix, a larger micro-batch saves much by sharing that.
 _THRESHOLD_STEPS = 32  # Finer steps would be less than a block.
+_TABLE_SHARE = 0.5  # of the free RAM may go to embedding tables; references may take the rest.
 _rank_stages = functools.cache(tw.stages_of_rank)
 
 
@@ -52,6 +54,7 @@ class Balancer:
         self.fixed = fixed
         self._weights = [0, *itertools.accumulate(block.weights for block in work.blocks)]
         self._trained = [0, *itertools.accumulate(block.parameters for block in work.blocks)]
+        self._tables = [0, *itertools.accumulate(block.tables for block in work.blocks)]
         self._activations = functools.cache(self._stage_activations)
         self._block_memory = functools.cache(
             lambda load: [b.activations(load) for b in work.blocks]
@@ -86,6 +89,24 @@ class Balancer:
         if self._has_first_and_last_block(spans):  # Both blocks have counted the tied parameters.
             count -= sum(map(math.prod, self.work.ties))
         return count
+
+    def _count_table_bytes(self, spans: Sequence[range]) -> int:
+        """Return the bytes that a process with these blocks may keep in RAM."""
+        size = sum(self._tables[blocks.stop] - self._tables[blocks.start] for blocks in spans)
+        if self._has_first_and_last_block(spans):  # The head needs a tied embedding on the device.
+            size -= self._tables[-1] - self.work.tables
+        return size
+
+    def _may_offload_tables(self, layout: Layout) -> bool:
+        """Return whether tables may stay in RAM, which on each machine must hold all of them."""
+        if self.fixed.offloads_tables is not None:
+            return self.fixed.offloads_tables
+        size = self._tables[-1]
+        sites = [self.sites[site] for site in layout.order]
+        # A machine with several devices may have a copy for each replica.
+        return size > 0 and all(
+            size * min(layout.replicas, site.index + 1) <= _TABLE_SHARE * site.ram for site in sites
+        )
 
     def _has_first_and_last_block(self, spans: Sequence[range]) -> bool:
         return spans[0].start == 0 and spans[-1].stop == len(self.work.blocks)
@@ -124,11 +145,18 @@ class Balancer:
             )
             stages = tuple(self.stages_at(candidate, position))
             spans = tuple(stage_blocks(candidate.stops, stage) for stage in stages)
-            needs.append(self._need(process, stages, spans))
+            in_ram = 0
+            if candidate.offloads_tables and devices.has_own_memory(site.device):
+                in_ram = self._count_table_bytes(spans)
+            needs.append(self._need(process, stages, spans, in_ram))
         return needs
 
     def _estimate_need(
-        self, process: memory.RankMemoryModel, stages: Sequence[int], spans: Sequence[range]
+        self,
+        process: memory.RankMemoryModel,
+        stages: Sequence[int],
+        spans: Sequence[range],
+        in_ram: int,
     ) -> memory.MemoryNeed:
         work = self.work
         weights = sum(self._weights[blocks.stop] - self._weights[blocks.start] for blocks in spans)
@@ -138,7 +166,7 @@ class Balancer:
             stage: functools.partial(self._activations, blocks)
             for stage, blocks in zip(stages, spans, strict=True)
         }
-        sizes = weights, self.count_trainable(spans)
+        sizes = weights - in_ram, self.count_trainable(spans)
         return process.estimate_need(sizes, work.state, work.extent, activations)
 
     def missing_bytes(self, candidate: Candidate) -> float:
@@ -173,6 +201,7 @@ class Balancer:
         """Yield the candidates of a layout for each size of micro-batch, also those that don't fit.
 
         A lower depth and activation checkpointing are tried only where memory limits the cuts.
+        Before them, embedding tables are left in RAM, which costs almost no time.
         """
         fixed = self.fixed
         work = self.work
@@ -201,6 +230,7 @@ class Balancer:
                     tokens=tokens,
                     sizes=sizes,
                     saving=saving,
+                    offloads_tables=self._may_offload_tables(layout),
                 )
                 best = self._balance_cuts(best, lambda candidate: 0.0)
                 for recompute, depth in itertools.product(recomputes, depths):
@@ -227,18 +257,25 @@ class Balancer:
         return [USUAL_DEPTH, 1] if microbatches > 2 else [USUAL_DEPTH]
 
     def _set_missing_bytes(self, candidate: Candidate) -> Candidate:
+        """Fill in the missing bytes, and return the tables to the devices if they fit there."""
+        if candidate.offloads_tables and not self.fixed.offloads_tables:
+            on_devices = replace(candidate, offloads_tables=False)
+            missing = self.missing_bytes(on_devices)
+            if missing == self.missing_bytes(candidate):
+                return replace(on_devices, missing=missing)
         return replace(candidate, missing=self.missing_bytes(candidate))
 
     def fit_recompute(self, candidate: Candidate) -> Candidate:
         """Return a candidate with no more activation checkpointing than its memory forces."""
+        candidate = replace(candidate, offloads_tables=self._may_offload_tables(candidate.layout))
         if self.fixed.recompute is not None or not self.work.recomputes_by_size:
             return self._set_missing_bytes(candidate)
         plain = self._set_missing_bytes(replace(candidate, recompute=False, thresholds=()))
         if not plain.missing:
             return plain
-        candidate = self._set_missing_bytes(replace(candidate, recompute=True, thresholds=()))
-        if candidate.missing:
-            return candidate
+        candidate = replace(candidate, recompute=True, thresholds=())
+        if self.missing_bytes(candidate):
+            return self._set_missing_bytes(candidate)
         # All ranks bisect at once, since the memory of each depends on its own number alone.
         sites = [self.sites[site] for site in candidate.layout.order]
         rows = -(-max(candidate.shares) // candidate.microbatches)
@@ -253,7 +290,8 @@ class Balancer:
                 if needs[rank].total <= site.memory:
                     limits[rank] = tried[rank]
             step //= 2
-        return replace(candidate, thresholds=tuple(limits) if any(limits) else ())
+        thresholds = tuple(limits) if any(limits) else ()
+        return self._set_missing_bytes(replace(candidate, thresholds=thresholds))
 
     def _build_microbatching(
         self, layout: Layout, share: int, count: int, tokens: int | None

@@ -38,6 +38,7 @@ class Constraints(NamedTuple):
         starter: Whether the first machine has the first ranks, as under ``thinwire start``.
         tokens: The value of ``pipeline.microbatch_tokens``.
         threshold: The least value in ``train.recompute_above``.
+        offloads_tables: The value of ``train.offload_embeddings``.
     """
 
     microbatches: int | None = None
@@ -50,6 +51,7 @@ class Constraints(NamedTuple):
     starter: bool = False
     tokens: int | None = None
     threshold: int | None = None
+    offloads_tables: bool | None = None
 
     @classmethod
     def from_settings(cls, settings: Mapping[str, Any], starter: bool = False) -> Constraints:
@@ -73,6 +75,7 @@ class Constraints(NamedTuple):
             starter,
             settings.get("pipeline.microbatch_tokens"),
             threshold,
+            settings.get("train.offload_embeddings"),
         )
 
 
@@ -95,6 +98,7 @@ class Candidate:
         thresholds: With ``recompute``, the size above which each rank uses activation
             checkpointing. If it is empty, they do so for all micro-batches.
         saving: The share of the positions that shared prefixes save.
+        offloads_tables: Whether frozen embedding tables stay in RAM.
     """
 
     layout: Layout
@@ -117,6 +121,7 @@ class Candidate:
     sizes: tuple[int, ...] = ()
     thresholds: tuple[int, ...] = ()
     saving: float = 0.0
+    offloads_tables: bool = False
 
     def mean_rows(self, replica: int) -> float:
         """Return the mean size of a replica's micro-batches, in samples of the usual length."""
@@ -174,6 +179,8 @@ class Candidate:
             settings["train.recompute_above"] = ",".join(thresholds)
         elif self.recompute:
             settings["train.recompute"] = True
+        if self.offloads_tables:
+            settings["train.offload_embeddings"] = True
         if self.cuts:
             settings["pipeline.schedule"] = self.schedule
             if self.ahead:

@@ -23,7 +23,12 @@ from thinwire.tasks.registry import task_of
 from thinwire.utils import devices
 
 #: The given settings that the search does not vary.
-_FIXED_SETTINGS = ("train.recompute", "train.offload", "train.recompute_above")
+_FIXED_SETTINGS = (
+    "train.recompute",
+    "train.offload",
+    "train.recompute_above",
+    "train.offload_embeddings",
+)
 
 
 def prepare_search(

@@ -12,6 +12,7 @@ import thinwire as tw
 from thinwire.config.config import BY_EPOCHS, Config, ConfigError
 from thinwire.models import adapter_of
 from thinwire.models.shells import edited
+from thinwire.models.tables import token_tables
 from thinwire.models.tracing.watched import Watched
 from thinwire.planning.arrange.candidates import Candidate, Constraints
 from thinwire.planning.arrange.search import EXACT, Search
@@ -115,6 +116,8 @@ def fit_to_memory(
         for need, site in zip(needs, used, strict=True)
     ]
     means = [f"{fit.config.model.dtype} weights"]
+    if closest.offloads_tables:
+        means.append("embeddings in RAM")
     if closest.recompute:
         means.append("activation checkpointing")
     means.append(format_microbatches(closest.microbatches, closest.tokens))
@@ -136,7 +139,8 @@ def replace_lora_targets(config: Config, targets: str) -> Config:
 
 
 def _count_parameters(config: Config) -> tuple[int, int]:
-    """Return a lower bound of a LoRA run's parameters, and those of the adapters on experts."""
+    """Return a lower bound of the parameters on a LoRA run's devices, and those of the adapters on
+    experts."""
     from thinwire.tasks.pretrained.adapters import count_expert_lora_params
     from thinwire.tasks.pretrained.model import build_meta_model
 
@@ -144,9 +148,9 @@ def _count_parameters(config: Config) -> tuple[int, int]:
     adapter = adapter_of(model)
     towers = adapter.towers(model) if isinstance(adapter, Watched) else []  # No stage has them.
     held = edited(model, dict.fromkeys(towers))
-    return sum(x.numel() for x in held.parameters()), count_expert_lora_params(
-        held, config.lora.rank or 0
-    )
+    tables = {table.weight for table in token_tables(model)}  # They may stay in RAM.
+    count = sum(x.numel() for x in held.parameters() if x not in tables)
+    return count, count_expert_lora_params(held, config.lora.rank or 0)
 
 
 def _find_closest_candidate(fit: SizedRun, sites: Sites, fixed: Constraints) -> Candidate | None:

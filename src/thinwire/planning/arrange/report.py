@@ -112,6 +112,8 @@ def explain_choices(
     checkpointing = "activation checkpointing" if best.recompute else "no activation checkpointing"
     if best.thresholds:
         checkpointing += f" above {listed([f'{tokens:,}' for tokens in best.thresholds])} tokens"
+    if best.offloads_tables:
+        weights += ", embeddings in RAM"
     means = listed([weights, format_microbatches(best.microbatches, best.tokens), checkpointing])
     fixed = search.fixed
     is_fixed = fixed.microbatches or fixed.tokens or fixed.recompute is not None

@@ -42,6 +42,7 @@ class Site:
         index: Its number among the devices of its machine, which follow each other in a list.
         math_attention: The dtypes, by name, in which it has no fused attention for the model.
         has_fixed_segments: Whether its allocator needs a reserve for lack of expandable segments.
+        ram: The free RAM of its machine, in bytes.
     """
 
     name: str
@@ -56,6 +57,7 @@ class Site:
     index: int = 0
     math_attention: tuple[str, ...] = ()
     has_fixed_segments: bool = False
+    ram: float = math.inf
 
 
 @dataclass(frozen=True)

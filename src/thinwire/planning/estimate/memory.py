@@ -337,7 +337,26 @@ def _check_memory(
                 f"which has {bytes_text(capacity)}",
                 f"{advice} (to try it anyway: --train.check-memory false)",
             )
+    _check_tables_fit_ram(config, model, ranks)
     return needs
+
+
+def _count_tables_in_ram(config: Config, model: Model, rank: int) -> int:
+    """Return the bytes of the embedding tables that a rank keeps in RAM, beside its device."""
+    if not (config.train.offload_embeddings and devices.has_own_memory(config.device)):
+        return 0
+    return model.estimate_table_size(_stages_at(config, _pipeline_position(config, rank)))
+
+
+def _check_tables_fit_ram(config: Config, model: Model, ranks: Sequence[int]) -> None:
+    tables = sum(_count_tables_in_ram(config, model, rank) for rank in ranks)
+    capacity = physical_memory()
+    if config.train.check_memory and capacity and tables > capacity:
+        raise DoesNotFitError(
+            f"the run does not fit: the embeddings of {config.model.path} would take "
+            f"{bytes_text(tables)} in this machine's RAM, which has {bytes_text(capacity)}",
+            "set --train.offload-embeddings false, or spread the model over more machines",
+        )
 
 
 def _pipeline_position(config: Config, rank: int) -> int:
@@ -448,6 +467,8 @@ def check_and_log_memory(
         need = dataclasses.replace(need, runtime=need.runtime + resident_memory()[0])
     line = _describe_memory(config, rank, ranks.index(rank), need)
     is_detail = isinstance(line, Detail)  # Neither a longer line nor JSON keeps the mark.
+    if tables := _count_tables_in_ram(config, model, rank):
+        line += f"; {bytes_text(tables)} of embeddings in RAM"
     if ref_bytes:
         line += f"; {bytes_text(ref_bytes)} of references in RAM"
     for text, is_marked in dict(gather_json([line, is_detail])).items():

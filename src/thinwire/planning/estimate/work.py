@@ -69,6 +69,7 @@ class BlockWork(NamedTuple):
         shape: The shape of its output for a sample of the usual length.
         activations: Returns the memory of a micro-batch.
         has_gradients: Whether its output has a gradient.
+        tables: The bytes of those weights that are frozen tables, and may stay in RAM.
     """
 
     parameters: int
@@ -76,6 +77,7 @@ class BlockWork(NamedTuple):
     shape: tuple[int, ...]
     activations: Callable[[MicrobatchSpec], ActivationBytes]
     has_gradients: bool = True
+    tables: int = 0
 
 
 @dataclass(frozen=True)
@@ -92,6 +94,7 @@ class ModelWorkload:
         by_tokens: Whether micro-batches are made by their tokens, unless their number is fixed.
         packs: Whether texts can share a row.
         recomputes_by_size: Whether activation checkpointing can depend on a micro-batch's tokens.
+        tables: The bytes that a process with all blocks may keep in RAM; a tied head may not.
     """
 
     blocks: Sequence[BlockWork]
@@ -107,6 +110,7 @@ class ModelWorkload:
     by_tokens: bool = False
     packs: bool = False
     recomputes_by_size: bool = False
+    tables: int = 0
 
     @property
     def parameters(self) -> int:
@@ -120,6 +124,7 @@ def make_per_block_config(config: Config) -> Config:
         config.pipeline, stages=task_of(config).count_blocks(config), cuts=None, microbatches=1
     )
     train = dataclasses.replace(config.train, recompute=False, offload=False, recompute_above=None)
+    train = dataclasses.replace(train, offload_embeddings=False)
     return dataclasses.replace(
         config.draft(), train=train, parallel=ParallelConfig(), pipeline=pipeline
     )
@@ -150,6 +155,7 @@ def estimate_work(config: Config, data: Data) -> tuple[ModelWorkload, Model]:
         by_tokens=config.pipeline.microbatch_tokens is not None,
         packs=model.can_pack,
         recomputes_by_size=bool(extent.lengths) and KINDS[config.model.kind] != SEQ2SEQ,
+        tables=model.estimate_table_size(range(config.num_stages)),
     )
     return work, model
 
@@ -177,7 +183,8 @@ def _estimate_block(config: Config, model: Model, index: int, extent: SampleLeng
     sizes = model.estimate_weight_size([index])
     if sizes is not None:
         estimate = functools.partial(model.estimate_activations, index)
-        return BlockWork(sizes[1], sizes[0], shape, estimate, has_gradients)
+        tables = model.estimate_table_size([index])
+        return BlockWork(sizes[1], sizes[0], shape, estimate, has_gradients, tables)
     # This kind of model has no estimate of its memory, so the block is run and measured.
     cpu = torch.device("cpu")
     stage = model.build_dummy_stage(index, cpu)

@@ -60,6 +60,7 @@ def choose_arrangement(
     show_preset(screen, request.lines)
     with waiting(screen, "measuring the machines …"):
         sites, ram = survey.gather_devices(config)
+        sites = sites.replace_all(ram=ram)
         config, reason = _choose_initial_dtype(config, request, sites)
         fit, sites = _fit_to_machines(config, data, sites, fixed, request, place.rank, screen)
         correct_activations(fit, sites, fixed)
