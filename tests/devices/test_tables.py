@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from tests.devices.common import KIND, losses, on_an_accelerator, on_cuda, thinwire
+from tests.devices.common import CLOSE, KIND, losses, on_an_accelerator, on_cuda, thinwire
 from tests.models import todays
 from tests.models.test_tables import TOKENS, count_bytes, model_of
 from thinwire.planning.precision import prepare_stage
@@ -55,6 +55,20 @@ def test_an_embedding_that_is_also_the_head_of_its_process_stays_on_the_device(t
     assert first.get_input_embeddings().weight is last.lm_head.weight
     assert last.lm_head.weight.device.type == KIND
     assert model.estimate_table_size([0, 1]) == 0
+
+
+@pytest.mark.long
+def test_stages_with_their_columns_in_ram_continue_a_text_as_the_whole_model_does(tmp_path):
+    todays.save("gemma4-e4b", tmp_path)
+    _, (first, last), _ = load(tmp_path, [0, 1], OFFLOAD)
+    table = last.get_submodule("model.language_model.embed_tokens_per_layer")
+    assert table.weight.is_cpu
+    caches = first.new_cache(), last.new_cache()
+    with torch.no_grad():
+        steps = TOKENS.to(DEVICE).split([12, 1, 1], dim=1)
+        logits = [last(first(x, cache=caches[0]), cache=caches[1]).cpu() for x in steps]
+        expected = todays.build("gemma4-e4b")(TOKENS).logits
+    torch.testing.assert_close(torch.cat(logits, dim=1), expected, atol=CLOSE, rtol=CLOSE)
 
 
 @pytest.mark.long

@@ -13,6 +13,7 @@ from thinwire.models.balance import build_parts, costs, thrifty
 from thinwire.models.model_inputs import as_inputs
 from thinwire.models.registry import adapter_of
 from thinwire.models.stage import ModelStage, stages_of
+from thinwire.models.tracing.watched import Watched
 
 Balance = Literal["params", "time", "memory"] | Sequence[int]
 
@@ -76,7 +77,10 @@ def split(
             ranges = thrifty(costs(model, adapter, balance, example), adapter.crossing, n)
     else:
         ranges = _as_asked(balance, n, pieces)
-    return stages_of(model, build_parts(model, adapter, ranges), adapter.takes_lengths)
+    stages = stages_of(model, build_parts(model, adapter, ranges), adapter.takes_lengths)
+    if isinstance(adapter, Watched):
+        adapter.trim_stages(stages)
+    return stages
 
 
 def _as_asked(sizes: Sequence[int], n: int, pieces: int) -> list[tuple[int, int]]:

@@ -21,7 +21,8 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
-from thinwire.codecs import codec
+from thinwire.codecs import Codec, codec
+from thinwire.models.joined_ids import CodecBesideIds
 from thinwire.models.tracing.caches import StageCache
 from thinwire.network import Handle, MemoryTransport, Transport, TransportError
 from thinwire.network.tls.group import transport_of
@@ -133,7 +134,10 @@ class TextGenerator:
                 f"temperature {temperature} and top_p {top_p}: temperature must be at least 0, "
                 "and top_p must be in (0, 1]"
             )
-        self._stage, self._codec, self._deadline = stage, codec(code), deadline
+        self._stage, self._deadline = stage, deadline
+        self._codec: Codec | CodecBesideIds = codec(code)
+        if vocab_size := getattr(stage, "sent_vocab_size", 0):  # Token ids must arrive exactly.
+            self._codec = CodecBesideIds(codec(code), vocab_size)
         self._temperature, self._top_p = temperature, top_p
         self._random = torch.Generator().manual_seed(seed)
         self._last = stage.num_stages - 1

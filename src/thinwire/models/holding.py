@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.models.columns import whole_name
 from thinwire.models.experts import are_transposed, quantizable_experts, quantize_experts
 from thinwire.models.files import Files, opened, tensor_file
 from thinwire.models.narrow import vocabulary_matrices
@@ -42,7 +43,7 @@ class Holding:
         self.vocabulary = vocabulary_matrices(model, narrows_tables) if narrows else set()
         self.in_ram = offloadable_tables(stages, table_weights(model)) if offloads else set()
         self.tensors = {
-            name: tensor.bfloat16() if name in self.vocabulary else tensor
+            name: tensor.bfloat16() if whole_name(name) in self.vocabulary else tensor
             for stage in stages
             for name, tensor in stage.named_tensors().items()
         }

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from thinwire.models._transformers_internals import constructor, group_experts
+from thinwire.models.columns import whole_name
 from thinwire.models.cutting import Balance, base_of, split
 from thinwire.models.dequantizing import KEY, method_of
 from thinwire.models.experts import wide_experts
@@ -23,12 +24,14 @@ from thinwire.models.holding import Holding, received_parts
 from thinwire.models.initial_weights import draw
 from thinwire.models.narrow import is_stored_in_bf16, narrow
 from thinwire.models.quantized import GROUPS, empty_parts
+from thinwire.models.registry import adapter_of
 from thinwire.models.releases import outdated
 from thinwire.models.shrinking.layers import LAYOUT, apply_layout
 from thinwire.models.stage import ModelStage
 from thinwire.models.stored_weights import StoredWeights, untie_as_stored
 from thinwire.models.tables import keep_in_ram, token_tables
 from thinwire.models.token_rows import CHANGES
+from thinwire.models.tracing.watched import Watched
 from thinwire.utils.console.bar import tracked
 
 _LOG = logging.getLogger(__name__)
@@ -60,7 +63,8 @@ def load(
     """Load one or more pipeline stages of a pretrained model of the transformers library.
 
     Only the weights of the requested stages take memory. For a model on the Hugging Face Hub, only
-    the weight files that contain them are downloaded.
+    the weight files that contain them are downloaded. With quantized weights or PEFT's adapters, a
+    stage holds only its own blocks' columns of frozen per-layer embeddings.
 
     Args:
         source: A folder with ``config.json`` and safetensors files, or a model id on the Hub.
@@ -111,7 +115,11 @@ def load(
         with parameters_on_meta():
             model = prepare(model)
         check_adapters(model)
-    stages = split(model, of, balance)
+    adapter = adapter_of(base_of(model))
+    can_be_saved = form is None and base_of(model) is model
+    if isinstance(adapter, Watched) and not can_be_saved:
+        adapter = adapter.split_per_layer_embeddings(base_of(model))
+    stages = split(model, of, balance, adapter=adapter)
     chosen = [stages[index] for index in indices]
     materialise(chosen, base_of(model), files, device, seed, form, True, narrows, narrows)
     return chosen[0] if isinstance(stage, int) else chosen
@@ -326,7 +334,7 @@ def _place(
     for stage in stages:
         keep_in_ram(stage, holding.in_ram)
         stage.to(device)  # buffers that no file has
-        for name in holding.vocabulary & stage.state_dict().keys():
+        for name in holding.vocabulary & {*map(whole_name, stage.state_dict())}:
             narrow(stage.get_submodule(name.removesuffix(".weight")))
 
 

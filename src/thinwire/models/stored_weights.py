@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models._transformers_internals import loaded_names
+from thinwire.models.columns import take_part, whole_name
 from thinwire.models.dequantizing import Dequantized
 from thinwire.models.files import Files
 
@@ -27,8 +28,9 @@ HAS_OWN_HEAD: dict[str, bool] = {}
 
 
 def plain_name(name: str) -> str:
-    """Return the name that a tensor had before PEFT wrapped or copied its layer."""
-    return _WRAPPED.sub("", name)
+    """Return the name that a tensor had before PEFT wrapped or copied its layer, and before a
+    stage took a part of it."""
+    return _WRAPPED.sub("", whole_name(name))
 
 
 @dataclasses.dataclass
@@ -93,7 +95,14 @@ class StoredWeights:
         for group, wanted in self._grouped(names):
             tensors = self._converted(group, all(name in narrow for name in wanted))
             for name in wanted:
-                yield name, tensors.get(plain_name(name), tensors[group.first])
+                yield name, self._part(name, tensors.get(plain_name(name), tensors[group.first]))
+
+    def _part(self, name: str, stored: Tensor) -> Tensor:
+        """Return a stage's part of a tensor; one of a wrong shape stays whole, to be refused."""
+        whole = whole_name(name)
+        if whole == name or stored.shape != self._model.get_parameter(whole).shape:
+            return stored
+        return take_part(name, stored)
 
     def sources(self, names: Collection[str], narrow: Collection[str]) -> dict[str, bool]:
         """Return the stored names that ``read`` needs, each with whether bfloat16 is enough."""

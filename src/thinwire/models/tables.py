@@ -14,18 +14,18 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from thinwire.models.columns import whole_name
+from thinwire.models.registry import adapter_of
 from thinwire.models.shells import extended_class
 from thinwire.models.stage import ModelStage
+from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
 from thinwire.utils._torch_internals import own_parameters
 
 
 def token_tables(model: Any) -> list[nn.Embedding]:
     """Return the input embedding of a model, followed by its other tables with a row for each
-    token, such as per-layer embeddings and those of n-grams.
-
-    Tables of positions are small, and some models read them whole instead of looking rows up.
-    """
+    token, such as per-layer embeddings and those of n-grams."""
     try:
         embedding = model.get_input_embeddings()
     except NotImplementedError:
@@ -33,14 +33,19 @@ def token_tables(model: Any) -> list[nn.Embedding]:
     embedding = getattr(embedding, "base_layer", embedding)  # PEFT may have wrapped it.
     if not isinstance(embedding, nn.Embedding):
         return []
-    others = [
-        layer
-        for layer in model.modules()
+    others = {
+        name: layer
+        for name, layer in model.named_modules()
         if isinstance(layer, nn.Embedding) and layer is not embedding
         # A table may lack the rows of special tokens.
         if 2 * layer.num_embeddings > embedding.num_embeddings
-    ]
-    return [embedding, *others]
+    }
+    # The registered architectures have no other tables of tokens.
+    adapter = adapter_of(model) if others else None
+    if not isinstance(adapter, Watched):
+        return [embedding]
+    # A model reads the weight of a table that it never calls, instead of looking rows up.
+    return [embedding, *(layer for name, layer in others.items() if adapter.is_called(name))]
 
 
 def table_weights(model: Any) -> set[str]:
@@ -61,7 +66,7 @@ def offloadable_tables(stages: Sequence[ModelStage], tables: set[str]) -> set[st
     for stage in stages:
         for name in stage.state_dict():
             first = stage.first_names.get(name, name)
-            if name in tables:
+            if whole_name(name) in tables:
                 looked_up.add(first)
             else:
                 multiplied.add(first)

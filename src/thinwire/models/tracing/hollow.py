@@ -10,6 +10,7 @@ import contextlib
 import copy
 import dataclasses
 import itertools
+import math
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -60,6 +61,11 @@ class Form(NamedTuple):
     input: int | None
     features: tuple[int, ...] = ()
 
+    @property
+    def width(self) -> int:
+        """The number of values for each position."""
+        return math.prod(self.features)
+
 
 @dataclasses.dataclass(frozen=True)
 class Cut:
@@ -70,6 +76,7 @@ class Cut:
         values: Their number of values for the model's examples.
         inputs: The indices of the model's inputs that are sent unchanged.
         recomputed: The tensors that are the same in every batch, and are computed on both sides.
+        repeated: The earlier calls that the later side computes too, from the tensors that it gets.
     """
 
     call: int
@@ -77,6 +84,7 @@ class Cut:
     values: int
     inputs: tuple[int, ...] = ()
     recomputed: frozenset[Crossing] = frozenset()
+    repeated: frozenset[int] = frozenset()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -241,6 +249,7 @@ class Run:
         begin, end = section.begin, section.end
         self._taken = {} if begin is None else begin.crossings
         self._recomputed = frozenset[Crossing]() if begin is None else begin.recomputed
+        self._repeated = frozenset[int]() if begin is None else begin.repeated
         self._given = {} if end is None else end.crossings
         self._busy = {crossing.call for crossing in (*self._taken, *self._given, *self._recomputed)}
         self.position, self._is_running = 0, False
@@ -330,12 +339,17 @@ class Run:
                 leaves[leaf] = self._received[crossing]
             elif crossing in self._recomputed and not self._is_hollow:
                 leaves[leaf] = gate.recomputed(leaf, args, named)
-            if crossing in self._given:
-                self._noted[crossing] = self._as_sent(leaves[leaf], self._given[crossing].order)
+            self.note(crossing, leaves[leaf])
         return tree_unflatten(leaves, tree)
 
+    def note(self, crossing: Crossing, x: Tensor) -> None:
+        """Record the value of a tensor if the next stage needs it."""
+        if crossing in self._given:
+            self._noted[crossing] = self._as_sent(x, self._given[crossing].order)
+
     def on_return(self, gate: Gate, call: int, args: Any, named: Any) -> Any:
-        if call >= self._section.first and not self._is_hollow:
+        is_repeated = call in self._repeated and not self._is_rehearsing
+        if (call >= self._section.first or is_repeated) and not self._is_hollow:
             return gate.computed(args, named)
         earlier = self._earlier
         if earlier is None:

@@ -8,6 +8,7 @@ next stage begins. Masks, positions and other tensors that need only a few weigh
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import itertools
 import math
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.models.adapter import Adapter, Part, without_view
+from thinwire.models.joined_ids import DIGITS, from_digits, to_digits
 from thinwire.models.metering import Cost, Meter
 from thinwire.models.model_inputs import ModelInputs, example_input, has_towers, input_names
 from thinwire.models.packing import as_tuple
@@ -37,6 +39,7 @@ from thinwire.models.tracing.hollow import (
     shared_ghost,
     zeros_without_memory,
 )
+from thinwire.models.tracing.per_layer import PerLayerEmbeddings, find_per_layer_embeddings
 from thinwire.pipeline.link.boundary import Layout
 from thinwire.utils._torch_internals import children_of, own_parameters
 
@@ -61,6 +64,8 @@ class Watched(Adapter):
     """Cuts models of one kind."""
 
     limit = ", since too much would have to be sent elsewhere; let it run as a whole"
+    #: Set by ``split_per_layer_embeddings``.
+    _per_layer: PerLayerEmbeddings | None = None
 
     def __init__(self, model: nn.Module, inputs: ModelInputs) -> None:
         self._inputs, self._is_text = inputs, inputs.are_texts[0]
@@ -89,6 +94,34 @@ class Watched(Adapter):
         is_whole = [*order] == sorted(order) and (not self._is_text or number == 0)
         return is_whole and not (others or cut.inputs or cut.recomputed)
 
+    def split_per_layer_embeddings(self, model: nn.Module) -> Watched:
+        """Return an adapter with the same pieces, whose stages hold the per-layer embeddings of
+        their own blocks. It is this one if the model has none that are frozen.
+
+        Call ``trim_stages`` with its stages. They can't be saved, since they have parts of tensors.
+        """
+        found = find_per_layer_embeddings(model, self._blueprint, self._inputs)
+        if found is None or not found.is_frozen(model, found.table):
+            return self
+        adapter = copy.copy(self)
+        positions = self._inputs.examples[0].numel()
+        cuts = [found.shorten(cut, positions) for cut in self._cuts]
+        vars(adapter).update(_per_layer=found, _cuts=cuts, crossing=[cut.values for cut in cuts])
+        return adapter
+
+    def trim_stages(self, stages: Sequence[ModelStage]) -> None:
+        """Drop the per-layer embeddings of other stages' blocks from each of ``stages``."""
+        if self._per_layer is None or len(stages) == 1:
+            return
+        for stage in stages:
+            pieces = stage.model_part.pieces
+            section = self._section(pieces.start, pieces.stop)
+            self._per_layer.trim_stage(stage, section, self._blueprint.calls)
+
+    def is_called(self, name: str) -> bool:
+        """Return whether the model calls the module ``name``, or one that has it."""
+        return any(f"{name}.".startswith(f"{called}.") for called in self._blueprint.calls)
+
     def pieces(self, model: nn.Module) -> int:
         return len(self._cuts) + 1
 
@@ -104,6 +137,12 @@ class Watched(Adapter):
         for own in self._own_calls():
             modules = map(model.get_submodule, {*self._blueprint.calls[own]})
             sizes.append(sum({id(p): p.numel() for m in modules for p in m.parameters()}.values()))
+        if self._per_layer is not None:
+            calls = range(len(self._blueprint.calls))
+            for piece, own in enumerate(self._own_calls()):
+                moved = self._per_layer.count_parameters(model, calls[own])
+                sizes[0] -= moved
+                sizes[piece] += moved
         return sizes
 
     def _own_calls(self) -> list[slice]:
@@ -124,10 +163,15 @@ class Watched(Adapter):
             outline = _Outline(ghosts, uncalled, towers)
         return [self._build_part(model, outline, first, stop) for first, stop in ranges]
 
-    def _build_part(self, model: nn.Module, outline: _Outline, first: int, stop: int) -> Part:
+    def _section(self, first: int, stop: int) -> Section:
+        """Return the calls of the pieces in ``range(first, stop)``."""
         begin = self._cuts[first - 1] if first else None
         end = self._cuts[stop - 1] if stop <= len(self._cuts) else None
-        section = Section(begin, end)
+        return Section(begin, end)
+
+    def _build_part(self, model: nn.Module, outline: _Outline, first: int, stop: int) -> Part:
+        section = self._section(first, stop)
+        begin, end = section.begin, section.end
         # a model that runs as a whole stays as it is
         part = edited(model, {} if section == Section() else self._gated(model, outline, section))
 
@@ -149,6 +193,8 @@ class Watched(Adapter):
         if not is_plain:
             leaving = None if end is None else self._layouts(end)
             part.__dict__["layouts"] = self._layouts(begin), leaving
+        if any(cut and cut.repeated for cut in (begin, end)):  # Generation sends token ids too.
+            part.__dict__["sent_vocab_size"] = model.config.get_text_config().vocab_size
         continues = self._continues((begin, end))
         return Part(part, forward, new_cache if continues else None, is_joinable=continues)
 
@@ -186,6 +232,8 @@ class Watched(Adapter):
         drops_cache = stage.training and getattr(stage, "is_gradient_checkpointing", False)
         with evaluating(stage) if drops_cache else contextlib.nullcontext():
             outputs = self._computed(stage, section, _separated(x, section.begin), lengths, cache)
+        if section.end is not None and section.end.inputs:
+            outputs[-1] = to_digits(outputs[-1], outputs[0].dtype)
         return torch.cat([y.flatten(2) for y in outputs], dim=2)
 
     def _draw_input(
@@ -194,19 +242,23 @@ class Watched(Adapter):
         """Return a random input for a stage in generation."""
         draw = torch.Generator().manual_seed(0)
         device = next(stage.parameters()).device
+        words = stage.model_config.get_text_config().vocab_size
         if begin is None:
-            words = stage.model_config.get_text_config().vocab_size
             return torch.randint(words, (rows, positions), generator=draw).to(device)
-        width = sum(math.prod(form.features) for form in begin.crossings.values())
+        width = sum(form.width for form in begin.crossings.values())
         entering, _ = stage.arguments(torch.empty(rows, positions, dtype=torch.int64))
         x = _QUIET * torch.randn(rows, positions, width, generator=draw)
+        if begin.inputs:
+            ids = torch.randint(words, (rows, positions), generator=draw)
+            x = torch.cat([x, to_digits(ids, x.dtype)], dim=2)
         return x.to(device, entering[0].dtype)
 
     def _continues(self, cuts: Sequence[Cut | None]) -> bool:
         """Return whether a stage between these cuts can generate: all that crosses them has values
         for each position of the model's only text."""
         return self._inputs.are_texts == [True] and all(
-            not cut.inputs and all(form.input == 0 for form in cut.crossings.values())
+            (cut.repeated or not cut.inputs)
+            and all(form.input == 0 for form in cut.crossings.values())
             for cut in cuts
             if cut is not None
         )
@@ -218,6 +270,8 @@ class Watched(Adapter):
         calls, begin, end = self._blueprint.calls, section.begin, section.end
         run = Run(calls, section)
         own = {*calls[section.first : None if end is None else end.call]}
+        if begin is not None:
+            own |= {calls[call] for call in begin.repeated}
         held = [
             w for c in (begin.recomputed if begin else ()) for w in self._blueprint.recomputed[c]
         ]
@@ -303,9 +357,14 @@ class Watched(Adapter):
         learns = any(x.requires_grad for x in (*inputs, *stage.parameters()))
         if end is None:
             return _shape_of(output).requires_grad_(learns)
-        before = dict(zip(begin.crossings, inputs, strict=False)) if begin else {}
+        pairs = zip(begin.crossings if begin else (), inputs, strict=False)
+        has_gradient = {crossing: x.requires_grad for crossing, x in pairs}
+        if begin is None and self._per_layer is not None:
+            embedding = self._per_layer.embedding
+            parameters = stage.get_submodule(calls[embedding.call]).parameters()
+            has_gradient[embedding] = any(p.requires_grad for p in parameters)
         leaving = [
-            _shape_of(x).requires_grad_(before[c].requires_grad if c in before else learns)
+            _shape_of(x).requires_grad_(has_gradient.get(c, learns))
             for c, x in zip(end.crossings, output, strict=True)
         ]
         return _alone([*leaving, *(_shape_of(given[number]) for number in end.inputs)])
@@ -330,9 +389,14 @@ def _separated(x: Tensor, begin: Cut | None) -> tuple[Tensor, ...]:
     """Return the tensors that the stage before has joined in generation."""
     if begin is None:
         return (x,)
+    ids = []
+    if begin.inputs:
+        ids.append(from_digits(x[..., -DIGITS:]))
+        x = x[..., :-DIGITS]
     shapes = [form.features for form in begin.crossings.values()]
     parts = x.split([math.prod(shape) for shape in shapes], dim=2)
-    return tuple(y.reshape(*x.shape[:2], *shape) for y, shape in zip(parts, shapes, strict=True))
+    tensors = (y.reshape(*x.shape[:2], *shape) for y, shape in zip(parts, shapes, strict=True))
+    return (*tensors, *ids)
 
 
 def _alone(outputs: Sequence[Tensor]) -> Any:

@@ -129,6 +129,7 @@ class ActivationEstimator:
                 elif has_gradients:
                     held += saved
                 transient = max(transient, rest)
+        held += self._repeated_bytes(stage, load)
         hidden = 4 * load.rows * load.positions * self._width
         if stage.stage_index == stage.num_stages - 1:
             # The last input is the decoder's, if the model has one.
@@ -152,6 +153,15 @@ class ActivationEstimator:
             return self._counter.measure(names, inputs, self._computation_of(load), device)
         except Exception:  # noqa: BLE001  The estimate says why the model can't be counted.
             return {}
+
+    def _repeated_bytes(self, stage: Any, load: MicrobatchSpec) -> float:
+        """Return the bytes that a later stage keeps of computing its per-layer embeddings."""
+        # The planner adds up stages of one block, of which only the last may count them.
+        counts = stage.stage_index == stage.num_stages - 1 or len(stage.model_part.pieces) > 1
+        if not (counts and stage.stage_index and getattr(stage, "sent_vocab_size", 0)):
+            return 0
+        names = self._blocks_of(stage.meta_stages[0])
+        return sum(block.embedding for name in names for block in self._add_texts(name, load))
 
     def _blocks_of(self, stage: Any) -> dict[str, bool]:
         """Return the names of a stage's blocks, and whether the backward pass reaches each."""

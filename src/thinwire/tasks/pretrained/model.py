@@ -241,6 +241,15 @@ def _prepare_lora(model: Any, config: Config, adds_new_layers: bool) -> Any:
     return peft_model
 
 
+def _splits_per_layer_embeddings(config: Config) -> bool:
+    """Return whether the stages of a run hold the per-layer embeddings of their own blocks."""
+    # Without adapters, a checkpoint has the whole table under one name.
+    is_possible = config.lora.rank is not None and config.num_stages > 1
+    # Stages repeat the layers beside the table, whose adapters would diverge in local steps.
+    is_possible = is_possible and not is_averaging_weights(config)
+    return is_possible and switches(config.data.rules).splits_per_layer_embeddings
+
+
 def _add_neftune_noise(alpha: float, embedding: nn.Module, tokens: Any, x: Tensor) -> Tensor:
     """Add NEFTune's uniform noise (arXiv 2310.05914), whose norm does not depend on the shape."""
     bound = alpha / x[0].numel() ** 0.5
@@ -273,6 +282,8 @@ class Pretrained(Model):
             add_noise = functools.partial(_add_neftune_noise, alpha)
             reader.get_input_embeddings().register_forward_hook(add_noise)
         self.module = _prepare_lora(model, config, adds_new_layers=source is None)
+        if isinstance(adapter, Watched) and _splits_per_layer_embeddings(config):
+            adapter = adapter.split_per_layer_embeddings(model)
         trained = edited(model, dict.fromkeys(self.towers)) if self.towers else model
         try:
             balance = self._blocks_per_stage(config)

@@ -8,6 +8,7 @@ from torch import nn
 
 from thinwire.config.config import QUANTIZED, Config
 from thinwire.data.rules import switches
+from thinwire.models.columns import take_part, whole_name
 from thinwire.models.experts import quantizable_experts
 from thinwire.models.loading import configuration
 from thinwire.models.narrow import is_stored_in_bf16, vocabulary_matrices
@@ -33,7 +34,7 @@ class WeightSizes:
     """The bytes that the weights of ``model`` take in a run, for the stages of one process."""
 
     def __init__(self, model: nn.Module, config: Config) -> None:
-        tensors = model.state_dict()
+        tensors = {name: x.to("meta") for name, x in model.state_dict().items()}
         form = config.model.dtype
         self._sizes = {name: float(x.nbytes) for name, x in tensors.items()}
         if form in QUANTIZED:
@@ -45,6 +46,7 @@ class WeightSizes:
         if config.has_bf16_vocab:
             for name in vocabulary_matrices(model, narrows_tables(config)):
                 self._sizes[name] = 2 * tensors[name].numel()
+        self._tensors = tensors
         self._tables = table_weights(model)
 
     def count_all(self, stages: Sequence[ModelStage]) -> int:
@@ -56,4 +58,9 @@ class WeightSizes:
         return self._count(offloadable_tables(stages, self._tables))
 
     def _count(self, names: set[str]) -> int:
-        return round(sum(self._sizes[name] for name in names))
+        size = 0.0
+        for name in names:
+            whole = self._tensors[whole_name(name)]
+            share = take_part(name, whole).numel() / max(whole.numel(), 1)
+            size += share * self._sizes[whole_name(name)]
+        return round(size)
