@@ -143,7 +143,10 @@ def test_each_active_expert_counts(can_count, tmp_path, monkeypatch, caplog) -> 
         with torch.device("meta"):
             model = transformers.Gemma4ForCausalLM(config.text_config).requires_grad_(False)
         stage = types.SimpleNamespace(
-            stage_index=0, num_stages=2, named_parameters=model.named_parameters
+            stage_index=0,
+            num_stages=2,
+            named_parameters=model.named_parameters,
+            model_part=types.SimpleNamespace(pieces=range(1)),
         )
         estimator = ActivationEstimator(
             model,

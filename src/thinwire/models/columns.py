@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional
 
-from thinwire.models.shells import extended_class
+from thinwire.models.shells import extend_class
 from thinwire.utils._torch_internals import own_parameters
 
 _PART = re.compile(r"\[(:,)?(\d+):(\d+)\]$")
@@ -32,12 +32,13 @@ def take_part(name: str, whole: Tensor) -> Tensor:
     return whole[:, part] if match[1] else whole[part]
 
 
-def output_width(layer: nn.Module) -> int | None:
+def output_width(layer: Any) -> int | None:
     """Return the columns of a layer's output, or None if ``keep_columns`` can't take the layer."""
     if isinstance(layer, nn.Embedding) and layer.max_norm is None:
         return layer.embedding_dim
-    if type(layer) is nn.Linear and layer.bias is None:
-        return layer.out_features
+    is_plain = type(layer) is nn.Linear  # A subclass may do more than multiply.
+    if is_plain and layer.bias is None:
+        return int(layer.out_features)
     return None
 
 
@@ -49,7 +50,7 @@ def keep_columns(layer: Any, columns: range) -> None:
     layer.margins = columns.start, (output_width(layer) or 0) - columns.stop
     whole: Any = own_parameters(layer).pop("weight")
     layer.register_parameter(name, nn.Parameter(take_part(name, whole), requires_grad=False))
-    layer.__class__ = extended_class(type(layer), _SomeColumns)
+    extend_class(layer, _SomeColumns)
 
 
 class _SomeColumns(nn.Module):

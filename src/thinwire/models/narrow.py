@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from thinwire.models.quantized import by_rows, scratch
-from thinwire.models.shells import extended_class
+from thinwire.models.shells import extend_class
 from thinwire.models.tables import token_tables
 from thinwire.models.widening import autocast_input
 
@@ -57,7 +57,7 @@ def narrow(layer: nn.Module) -> None:
     if not isinstance(layer, nn.Embedding):
         layer.__class__ = NarrowLinear
     elif not isinstance(layer, _NarrowEmbedding):
-        layer.__class__ = extended_class(type(layer), _NarrowEmbedding)
+        extend_class(layer, _NarrowEmbedding)
 
 
 def _is_bf16_autocast(x: Tensor) -> bool:

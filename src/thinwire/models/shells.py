@@ -33,9 +33,14 @@ def shell(module: nn.Module) -> nn.Module:
     return new
 
 
+def extend_class(layer: object, mixin: type) -> None:
+    """Let the methods of ``mixin`` override those of one layer."""
+    kind: type = type(layer)
+    layer.__class__ = _subclass(kind, mixin)
+
+
 @functools.cache
-def extended_class(kind: type, mixin: type) -> type[nn.Module]:
-    """Return a subclass of a layer's class whose methods are overridden by those of ``mixin``."""
+def _subclass(kind: type, mixin: type) -> type:
     return type(kind.__name__, (mixin, kind), {"__module__": mixin.__module__})
 
 

@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from thinwire.models.columns import whole_name
 from thinwire.models.registry import adapter_of
-from thinwire.models.shells import extended_class
+from thinwire.models.shells import extend_class
 from thinwire.models.stage import ModelStage
 from thinwire.models.tracing.watched import Watched
 from thinwire.utils import devices
@@ -88,7 +88,7 @@ def keep_in_ram(stage: ModelStage, tables: set[str]) -> None:
         vars(layer).update({last: table, "table_name": last})
         layer.register_buffer("device_marker", torch.empty(0), persistent=False)
         if not isinstance(layer, _InRam):
-            layer.__class__ = extended_class(type(layer), _InRam)
+            extend_class(layer, _InRam)
 
 
 class _InRam(nn.Module):

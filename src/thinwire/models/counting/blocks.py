@@ -180,7 +180,7 @@ class BlockCounter:
     ) -> dict[str, list[BlockBytes]]:
         """Return the result of ``count``, and add the blocks that were trained to ``trials``."""
         mixers = self._mixers if how.is_joined else ()
-        counts = collections.defaultdict(list)
+        counts: dict[str, list[BlockBytes]] = collections.defaultdict(list)
         arguments: list[Tensor] = []
 
         def call_block(name: str, *args: Any, **kwargs: Any) -> Any:
@@ -200,7 +200,7 @@ class BlockCounter:
             counts[name].append(size._replace(peak=size.peak + gradients, embedding=embedding))
             return trials[key].output
 
-        model = self._hollow_model(call_block, how)
+        model: Any = self._hollow_model(call_block, how)
         autocast = autocast_on_meta(how.autocast)
         device = EmulatedDevice(how.is_on_cpu, how.fuses_attention, shares_bias=how.is_joined)
         with (
@@ -262,7 +262,7 @@ class BlockCounter:
         return {name: x.zero_() for name, x in empty_parts(shape, self._form, str(device)).items()}
 
 
-def _kind_of(block: nn.Module) -> Hashable:
+def _kind_of(block: nn.Module) -> tuple[Any, ...]:
     """Return a key that blocks share if they have the same layers, weights and options.
 
     Integers are left out, since each block knows its index.

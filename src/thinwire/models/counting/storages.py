@@ -190,7 +190,7 @@ def _tensors(values: Sequence[Any]) -> Iterator[Tensor]:
             yield from _tensors(value)
 
 
-def _describe(value: Any) -> Hashable:
+def _describe(value: Any) -> tuple[Any, ...]:
     """Return everything about an operator's argument that the layout of its result depends on."""
     if isinstance(value, Tensor):
         return value.shape, value.stride(), value.dtype

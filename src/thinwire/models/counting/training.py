@@ -70,7 +70,7 @@ def train_block(
             if isinstance(module, mixers):
                 stack.enter_context(module.register_forward_pre_hook(note_call, with_kwargs=True))
         size, output = _train_module(block, args, kwargs, memory)
-    alone = [_train_module(*call, memory)[0] for call in calls]
+    alone = [_train_module(call[0], call[1], call[2], memory)[0] for call in calls]
     mixer_saved = sum(x.saved for x in alone)
     mixer_peak = sum(x.peak for x in alone)
     return size._replace(mixer_saved=mixer_saved, mixer_peak=mixer_peak), output

@@ -169,7 +169,7 @@ class Watched(Adapter):
         end = self._cuts[stop - 1] if stop <= len(self._cuts) else None
         return Section(begin, end)
 
-    def _build_part(self, model: nn.Module, outline: _Outline, first: int, stop: int) -> Part:
+    def _build_part(self, model: Any, outline: _Outline, first: int, stop: int) -> Part:
         section = self._section(first, stop)
         begin, end = section.begin, section.end
         # a model that runs as a whole stays as it is
