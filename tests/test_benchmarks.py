@@ -101,6 +101,18 @@ def test_the_time_to_a_loss_lies_between_two_epochs() -> None:
 
 
 @pytest.mark.long
+def test_the_smallest_cards_hold_half_of_the_weights(tmp_path: Path) -> None:
+    transformers = pytest.importorskip("transformers")
+    from benchmarks.memory import models_on_two_cards as table
+
+    model = table.dense(transformers.LlamaConfig, 14, 8192, 28672, 64, vocab_size=512)
+    with mock.patch.dict(table.OLDER, wide=model):
+        row = table.describe_model("wide", ["int8", "bfloat16"], 64, tmp_path)
+    # Half of the 12.0 billion weights take 6 GB in int8, and 12 GB in bfloat16.
+    assert row == ["wide", "8 GB", "16 GB", "yes", "yes", "yes"]
+
+
+@pytest.mark.long
 def test_shaped_hosts_reach_each_other_at_their_rate_and_leave_nothing() -> None:
     if problem := shaped.why_not():
         pytest.skip(f"no shaped network on this machine: {problem}")

@@ -1,41 +1,54 @@
-"""Which model ``thinwire finetune --nodes 2`` fits on which two cards, as the planner estimates it.
+"""Which model packs chats, shares a prefix and keeps a cache, and which two cards hold it.
 
-The models have their real sizes and no weights, so this needs neither a GPU nor a download. A
-second table has the sizes of their files. The guide shows both.
+The answers are those of thinwire's own trials and of its planner. The models have their real sizes
+and no weights, so this needs neither a GPU nor a download. The table takes a few minutes. A second
+one has the sizes of GGUF files. The guide shows both.
 
 python -m benchmarks.memory.models_on_two_cards
-python -m benchmarks.memory.models_on_two_cards --only Qwen3-14B --cards 6+12 --tokens 4096
+python -m benchmarks.memory.models_on_two_cards --only Qwen3-14B --dtypes int8 bfloat16 --tokens 512
+python -m benchmarks.memory.models_on_two_cards --files
 """
 
 from __future__ import annotations
 
 import argparse
+import bisect
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import torch
 import transformers
 
-from benchmarks.finetune.real_size_waits import write_chats
+import thinwire as tw
 from benchmarks.memory import stages_on_gpu
+from tests.models import todays
 from thinwire.config import by_name
-from thinwire.config.config import Config, ConfigError
+from thinwire.models.tracing.caches import keeps_cache
 from thinwire.planning.arrange import fitting
 from thinwire.planning.arrange.candidates import Constraints
+from thinwire.planning.arrange.search import Search
 from thinwire.planning.arrange.sites import Site, Sites
 from thinwire.planning.measure.survey import USABLE_SHARE
 from thinwire.planning.resolve.preset import FEWER_TARGETS, RANK, choose_preset
 from thinwire.planning.resolve.resolve import resolve
-from thinwire.tasks.base import Data
 from thinwire.tasks.pretrained.gguf.architecture import GgufConverter
 from thinwire.tasks.pretrained.gguf.writing import estimate_file_size
 from thinwire.tasks.registry import task_of
 
 RUNTIME_BYTES = 0.5e9  # that CUDA takes before the free memory is measured
-CARDS = ["8+8", "8+12", "12+12", "16+16", "24+24"]
+CARD_SIZES = (6, 8, 12, 16, 24, 32, 48)  # in GB
+#: The models of 2026, with their names in tests/models/todays.toml.
+FAMILIES = {
+    "Qwen3.5 to 3.8, 27B": "qwen3.5",
+    "Qwen3.6-35B-A3B": "qwen3.5-moe",
+    "Gemma 4 31B": "gemma4",
+    "Gemma 4 26B-A4B": "gemma4-moe",
+    "Gemma 4 E4B": "gemma4-e4b",
+    "gpt-oss-20b": "gpt-oss",
+    "Nemotron 3 Nano": "nemotron-h",
+    "GLM-4.7-Flash": "glm",
+}
 
 
 def dense(kind: type, layers: int, width: int, inner: int, heads: int, **others: Any) -> Any:
@@ -50,7 +63,7 @@ def dense(kind: type, layers: int, width: int, inner: int, heads: int, **others:
     )
 
 
-MODELS = {
+OLDER = {
     "Qwen3-4B": dense(transformers.Qwen3Config, 36, 2560, 9728, 32, tie_word_embeddings=True),
     "Qwen3-8B": stages_on_gpu.MODELS["Qwen3-8B"],
     "Qwen3-14B": dense(transformers.Qwen3Config, 40, 5120, 17408, 40),
@@ -63,52 +76,65 @@ MODELS = {
         max_position_embeddings=131072,
     ),
 }
+TINY: dict[str, Any] = {"num_hidden_layers": 2, "hidden_size": 64, "vocab_size": 512}
+TINY |= {"intermediate_size": 64, "moe_intermediate_size": 16}
+#: The rows of the guide's table.
+USUAL = [*FAMILIES, "Qwen3-8B", "Qwen3-30B-A3B"]
 
 
-def sites_of(cards: str) -> Sites:
+def make_two_cards(size: int) -> Sites:
     """Return idle CUDA cards with bfloat16. A card that is sold with 8 GB has 8 GiB."""
-    sites = []
-    for number, size in enumerate(cards.split("+")):
-        memory = USABLE_SHARE * (float(size) * 2**30 - RUNTIME_BYTES)
-        sites.append(Site(f"card {number}", memory=memory, device="cuda:0", has_bf16=True))
-    return Sites(sites, [[0.0] * len(sites) for _ in sites])
+    memory = USABLE_SHARE * (size * 2**30 - RUNTIME_BYTES)
+    sites = [Site(f"card {k}", memory=memory, device="cuda:0", has_bf16=True) for k in range(2)]
+    return Sites(sites, [[0.0, 0.0], [0.0, 0.0]])
 
 
-def verdicts(model: Any, pairs: list[str], tokens: int, folder: Path) -> Iterator[str]:
-    """Yield the type of the weights that finetune chooses for each pair of cards."""
+def find_smallest_cards(run: fitting.SizedRun, fixed: Constraints) -> str:
+    """Return the least usual size of two equal cards on which the planner can arrange a run."""
+
+    def fits(size: int) -> bool:
+        sites = fitting.set_autocast(make_two_cards(size), run.config)
+        closest = Search(run.work, sites, (), fixed=fixed).find_closest_fit()
+        return closest is not None and not closest.missing
+
+    index = bisect.bisect_left(CARD_SIZES, True, key=fits)
+    return f"{CARD_SIZES[index]} GB" if index < len(CARD_SIZES) else "no"
+
+
+def try_cache(name: str) -> bool:
+    """Return whether two stages generate with a cache.
+
+    That trial needs weights, so it takes a tiny model of the same class.
+    """
+    if name in FAMILIES:
+        model = todays.build(FAMILIES[name])
+    else:
+        tiny = type(OLDER[name])(**TINY)
+        model = transformers.AutoModelForCausalLM.from_config(tiny)
+    return all(map(keeps_cache, tw.split(model.eval(), 2)))
+
+
+def describe_model(name: str, dtypes: list[str], tokens: int, folder: Path) -> list[str]:
+    """Return a model's row of the table, for a run with the defaults of finetune."""
+    model = OLDER[name] if name in OLDER else todays.published_config(FAMILIES[name])
     model.save_pretrained(folder)
-    stages_on_gpu.save_tokenizer(folder, 1000)
-    write_chats(folder / "chats.jsonl", 500, tokens - 1)  # The template adds one token.
-    given = {"model.path": str(folder), "data.path": str(folder / "chats.jsonl")}
-    given |= {"model.kind": "causal-lm", "model.context": tokens, "out": str(folder / "run")}
+    todays.tokenizer_of(FAMILIES.get(name, "qwen3")).save_pretrained(folder)
+    chats = todays.write_chats(folder / "chats.jsonl", 500, longest=tokens)
+    given = {"model.path": str(folder), "data.path": chats, "out": str(folder / "run")}
+    given |= {"model.kind": "causal-lm", "model.context": tokens}
     given["lora.tokens"] = None  # Looking for untrained tokens would need the weights.
     defaults, _ = choose_preset(given, is_arranged=True)
-    fewer_targets = defaults.pop(FEWER_TARGETS, None)
-    config = resolve(by_name.build(defaults | given | {"nproc": 1, "model.dtype": "bfloat16"}))
+    label = name
+    if FEWER_TARGETS in defaults:  # finetune gives up the adapters of experts before it refuses.
+        defaults["lora.targets"] = defaults.pop(FEWER_TARGETS)
+        label += ", attention only"
+    config = resolve(by_name.build(defaults | given | {"nproc": 1}))
     data = task_of(config).load_data(config)
-    describe = fitting.size_run_at_dtype
-    described = {}
-
-    def cached(config: Config, data: Data, dtype: str) -> fitting.SizedRun:
-        # Describing a model takes seconds, and gives the same for all cards.
-        if (config.lora, dtype) not in described:
-            described[config.lora, dtype] = describe(config, data, dtype)
-        return described[config.lora, dtype]
-
+    runs = [fitting.size_run_at_dtype(config, data, dtype) for dtype in dtypes]
     fixed = Constraints.from_settings(defaults, starter=True)
-    for cards in pairs:
-        try:
-            with mock.patch.object(fitting, "size_run_at_dtype", cached):
-                found = fitting.fit_to_memory(
-                    config, data, sites_of(cards), fixed, True, fewer_targets
-                )
-        except ConfigError as error:
-            if "does not fit" not in str(error):
-                raise
-            yield "no"
-        else:
-            dtype = found.config.model.dtype
-            yield dtype if found.config.lora == config.lora else f"{dtype}, attention only"
+    cards = [find_smallest_cards(run, fixed) for run in runs]
+    abilities = runs[0].model.can_pack, runs[0].model.shares_prefixes, try_cache(name)
+    return [label, *cards, *("yes" if is_able else "no" for is_able in abilities)]
 
 
 def file_sizes(model: Any) -> list[str]:
@@ -138,18 +164,20 @@ def print_header(*cells: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=MODELS, default=[*MODELS])
-    parser.add_argument("--cards", nargs="+", default=CARDS, help="in GB, the starter's first")
-    parser.add_argument("--tokens", type=int, default=2048, help="of the longest chat")
+    parser.add_argument("--only", nargs="+", choices=[*FAMILIES, *OLDER], default=USUAL)
+    parser.add_argument("--dtypes", nargs="+", choices=fitting.DTYPES, default=["nf4"])
+    parser.add_argument("--tokens", type=int, default=2000, help="of the longest chat")
+    parser.add_argument("--files", action="store_true", help="print the second table instead")
     options = parser.parse_args()
-    print_header("Model", *(f"{cards.replace('+', ' + ')} GB" for cards in options.cards))
+    if options.files:
+        print_header("Model", "16 bits", "`q5_0`", "`q4_0`", "Adapter")
+        for name, model in OLDER.items():
+            print_row(name, *file_sizes(model))
+        return
+    print_header("Model", *(f"`{dtype}`" for dtype in options.dtypes), "Packs", "Shares", "Caches")
     for name in options.only:
         with tempfile.TemporaryDirectory() as folder:
-            print_row(name, *verdicts(MODELS[name], options.cards, options.tokens, Path(folder)))
-    print()
-    print_header("Model", "16 bits", "`q5_0`", "`q4_0`", "Adapter")
-    for name in options.only:
-        print_row(name, *file_sizes(MODELS[name]))
+            print_row(*describe_model(name, options.dtypes, options.tokens, Path(folder)))
 
 
 if __name__ == "__main__":
