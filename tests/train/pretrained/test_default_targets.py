@@ -58,6 +58,18 @@ def test_a_run_without_targets_says_what_it_leaves_out(tmp_path):
     assert lines == ["adapters: none on out_proj, which PEFT refuses in this model"]
 
 
+@pytest.mark.long
+def test_matrices_that_several_blocks_share_are_left_out(tmp_path):
+    sizes = {"hidden_size": 32, "num_attention_heads": 2, "n_mamba_heads": 2, "vocab_size": 64}
+    config = transformers.Zamba2Config(
+        num_hidden_layers=4, layers_block_type=["mamba", "hybrid"] * 2, **sizes
+    )
+    model = transformers.Zamba2ForCausalLM(config)
+    adapted = trained(add_adapters(model, configured(tmp_path, "--lora.alpha=4")))
+    assert any(".in_proj." in name for name in adapted)
+    assert not any(".shared_transformer." in name for name in adapted)
+
+
 @pytest.mark.parametrize("targets", ["all-linear", "in_proj,out_proj"])
 def test_given_targets_are_still_refused(tmp_path, targets):
     model = base(tmp_path, "Mamba2ForCausalLM", **HYBRIDS["Mamba2ForCausalLM"])

@@ -174,7 +174,11 @@ def choose_default_targets(model: Any, config: Config) -> DefaultTargets:
 
 
 def _copy_distinct_blocks(model: Any) -> Any:
-    """Return a copy of ``model`` with one block of each kind, and none of a vision tower."""
+    """Return a copy of ``model`` with one block of each kind, and none of a vision tower.
+
+    Blocks that share weights all stay, since such a weight takes no adapter.
+    """
+    tied = {id(model.get_parameter(names[0])) for names in tied_names(model)}
     language_model = model.get_decoder() if hasattr(model.config, "text_config") else model
     trained = {*language_model.modules()}
     kinds = set()
@@ -185,7 +189,8 @@ def _copy_distinct_blocks(model: Any) -> Any:
         for block in blocks:
             is_frozen = not any(parameter.requires_grad for parameter in block.parameters())
             kind = (name, *(key for key, _ in block.named_parameters()))
-            if is_frozen or kind in kinds or block not in trained:
+            is_repeated = kind in kinds and tied.isdisjoint(map(id, block.parameters()))
+            if is_frozen or is_repeated or block not in trained:
                 replaced[id(block)] = nn.Identity()
             else:
                 kinds.add(kind)
@@ -199,7 +204,8 @@ def _linear_names(model: nn.Module) -> list[str]:
         for name, layer in model.named_modules()
         if isinstance(layer, nn.Linear) and block_prefix(name) and not _is_router(layer)
     )
-    return [*dict.fromkeys(names)]
+    # A number would match the blocks themselves.
+    return [name for name in dict.fromkeys(names) if not name.isdecimal()]
 
 
 def _is_expert_stack(name: str, parameter: nn.Parameter) -> bool:
