@@ -423,6 +423,8 @@ class Pretrained(Model):
 
     def _describe_tables_in_ram(self) -> str:
         config = self.config
+        if config.is_on_cpu:
+            return "--train.offload-embeddings has no effect on a CPU, which has all weights in RAM"
         size = 0
         for rank in range(config.ranks):
             indices = stages_of_rank(
