@@ -278,10 +278,23 @@ class PipelineStage(pipelining.PipelineStage):
         if options:
             args = (args[0], {**(args[1] or {}), **options}, *args[2:])
         watch = self.watch if self.step_plan.train else None
-        with self.stopwatch.running(), watch.running() if watch else contextlib.nullcontext():
+        with (
+            self.stopwatch.running(),
+            watch.running() if watch else contextlib.nullcontext(),
+            torch.no_grad() if self._is_frozen_start() else contextlib.nullcontext(),
+        ):
             output = super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
         self._outputs[fwd_chunk_id] = _to_tuple(output)
         return output
+
+    def _is_frozen_start(self) -> bool:
+        """Return whether this is a first stage that learns nothing and gets no gradients.
+
+        With activation checkpointing, transformers makes its output ask for one all the same.
+        """
+        if not self.is_first or self.is_last or any(x.requires_grad for x in self.outputs):
+            return False
+        return not any(parameter.requires_grad for parameter in self.submod.parameters())
 
     def _to_device(self, received: Sequence[Tensor | None]) -> tuple[Any, ...]:
         return tuple(None if x is None else devices.upload(x, self.device) for x in received)

@@ -147,6 +147,16 @@ def test_a_shared_token_counts_in_the_router_loss_once_for_each_chat(family, tmp
 
 
 @pytest.mark.long
+def test_a_first_stage_without_adapters_may_recompute(tmp_path):
+    chats = write_chats(tmp_path / "chats.jsonl", [20] * 6)
+    words = [*todays_options(tmp_path, "nemotron-h"), "--train.recompute"]
+    words += ["--lora.rank=2", "--lora.targets=q_proj"]  # Only the last stage has attention.
+    assert one_process.train(tmp_path / "run", words).how == "complete"
+    expected = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "model")
+    assert losses(tmp_path / "run") == pytest.approx([sgd_step(expected, chats)], abs=1e-5)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("rules", "shares"), [(5, False), (6, True)])
 def test_a_stored_run_of_a_recurrent_model_goes_on_without_sharing(rules, shares, tmp_path):
     write_chats(tmp_path / "chats.jsonl", [20] * 6)
